@@ -44,19 +44,20 @@ async function problemOf(response) {
 // Asked again when the connection breaks: what reads or replaces, and what the master makes only once for its key.
 const RETRIES_MS = [100, 400, 1500]
 const isRepeatable = ({ method = 'GET', headers }) => method !== 'POST' || Boolean(headers['Idempotency-Key'])
-const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms) })
+export const pause = (ms) => new Promise((resolve) => { setTimeout(resolve, ms) })
 
-async function ask(path, query, options) {
+// `take` makes the result of the answer, whose connection can still break then.
+async function ask(path, query, { take = (response) => response, ...options } = {}) {
   for (let tries = 0; ; tries += 1) {
     try {
       const response = await fetch(addressOf(path, query), { credentials: 'same-origin', ...options })
       if (!response.ok) throw await problemOf(response)
       const index = response.headers.get('Pistage-Applied-Index')
       if (index !== null) reads.since = Math.min(reads.since ?? Infinity, index)
-      return response
+      return await take(response)
     } catch (error) {
       if (error.name === 'AbortError' || error instanceof Problem) throw error
-      if (tries === RETRIES_MS.length || !isRepeatable(options)) throw unreachable()
+      if (tries === RETRIES_MS.length || !isRepeatable(options)) throw Object.assign(unreachable(), { isLostRead: !options.method })
       await pause(RETRIES_MS[tries])
     }
   }
@@ -73,9 +74,9 @@ async function read(path, query, options) {
     return await ask(path, query, options)
   } catch (error) {
     if (error.code !== 'unavailable') throw error
-    const response = await ask(path, { ...query, stale: 1 }, options)
+    const result = await ask(path, { ...query, stale: 1 }, options)
     noteStale(true)
-    return response
+    return result
   }
 }
 
@@ -83,7 +84,7 @@ export const hasLeader = () => noteStale(false)
 
 // The value at `path`; without a leader the newest that this master has.
 export async function get(path, query, { signal } = {}) {
-  return (await read(path, query, { signal })).json() // without a header: browsers reuse what the page preloads only so
+  return read(path, query, { signal, take: valueOf }) // without a header: browsers reuse what the page preloads only so
 }
 
 // Change something. `body` is sent as JSON, a text as it is. What makes a run makes no second one with the same `key`.
@@ -92,9 +93,10 @@ export async function send(method, path, body, query, { signal, type, key = rand
   if (method === 'POST' && /^\/(runs|scripts|lint|plan)(\/|$)|^\/schedules\/[^/]+\/run$/.test(path)) headers['Idempotency-Key'] = key
   if (body !== undefined) headers['Content-Type'] = type ?? (typeof body === 'string' ? 'application/yaml' : 'application/json')
   const text = body === undefined || typeof body === 'string' ? body : JSON.stringify(body)
-  const response = await ask(path, query, { method, headers, body: text, signal })
-  return response.status === 204 ? null : response.json()
+  return ask(path, query, { method, headers, body: text, signal, take: valueOf })
 }
+
+const valueOf = (response) => (response.status === 204 ? null : response.json())
 
 export const randomKey = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('')
 

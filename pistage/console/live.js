@@ -11,6 +11,7 @@ const name = `pistage.events.${project() ?? 'default'}`
 const channel = new BroadcastChannel(name)
 let lastId = null
 let source = null
+let isStarted = false
 
 export const live = {
   isConnected: false,
@@ -20,11 +21,15 @@ export const live = {
     return () => listeners.get(kind).delete(listener)
   },
   start,
+  // Have this tab read anew all that it shows.
+  reset: () => listeners.get('reset').forEach((listener) => listener({})),
 }
 
 channel.onmessage = ({ data }) => receive(data)
 
 function start() {
+  if (isStarted) return
+  isStarted = true
   if (navigator.locks) {
     // The tab that holds the lock has the stream and tells the others; when it is closed, the next one goes on.
     navigator.locks.request(name, () => new Promise(() => connect(true)))

@@ -5,7 +5,6 @@ import { dialog } from './dialog.js'
 import { keyList, onKey } from './keys.js'
 import { live } from './live.js'
 import { apart } from './marks.js'
-import { orReload } from './modules.js'
 import { navigation } from './navigation.js'
 import { openPalette } from './palette.js'
 import { notices } from './notices.js'
@@ -13,7 +12,7 @@ import { reads, send } from './api.js'
 import { go, here, onMove } from './router.js'
 import { settings } from './settings.js'
 import { clock } from './time.js'
-import { check, wake } from './session.js'
+import { catchUp, check, wake } from './session.js'
 
 const PAGES = {
   '': () => import('./pages/runs.js'),
@@ -62,6 +61,7 @@ const frame = {
   },
   fail(error) {
     if (error.name === 'AbortError') return
+    if (error.isLostRead) catchUp(frame).then(() => notices.withdraw(error))
     if (error.status !== 401) notices.fail(error)
     else if (here().path[0] !== 'login') go(`/login#${location.pathname}${location.search}${location.hash}`)
   },
@@ -105,7 +105,7 @@ const load = ({ path }) => (PAGES[path[0] ?? ''] ?? (() => import('./pages/missi
 async function move(place) {
   const turn = ++opening
   try {
-    const next = await orReload(load(place))
+    const next = await (globalThis.reloads?.guard(load(place)) ?? load(place))
     if (turn !== opening) return
     if (next !== module || !page?.move?.(place)) {
       page?.close?.()

@@ -24,6 +24,10 @@ export const notices = {
     changed()
   },
   forget() { error = null },
+  withdraw(problem) {
+    if (error === problem) error = null
+    changed()
+  },
   view: () => h('div', { class: 'notices' },
     h('p', { role: 'status', class: ['notice', !said && 'is-empty'] }, said),
     h('div', { role: 'alert' }, error && errorView(error, () => { error = null; changed() }))),

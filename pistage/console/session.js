@@ -1,8 +1,12 @@
 // Who is logged in. The browser holds a cookie that no script can read.
 
-import { get, send } from './api.js'
+import { get, pause, send } from './api.js'
 import { go, here } from './router.js'
 import { live } from './live.js'
+
+const AGAIN_MS = 1000
+
+let catchingUp = null
 
 export const session = { owner: null, needsLogin: true }
 
@@ -23,6 +27,23 @@ async function know() {
   const known = await get('/session')
   Object.assign(session, { owner: known.owner, needsLogin: known.needs_login })
   live.start()
+}
+
+// After a read that got no answer: wait until the master is back, and have the page read anew.
+export function catchUp(frame) {
+  catchingUp ??= untilKnown().then(live.reset, frame.fail).finally(() => { catchingUp = null })
+  return catchingUp
+}
+
+async function untilKnown() {
+  for (;;) {
+    await pause(AGAIN_MS)
+    try {
+      return await know()
+    } catch (error) {
+      if (error.status === 401) throw error
+    }
+  }
 }
 
 // Log in with the cluster's token, or with the code of a link, which is good once.

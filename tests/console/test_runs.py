@@ -1,7 +1,7 @@
 """The list of runs."""
 
 import pytest
-from playwright.async_api import Page, Route, expect
+from playwright.async_api import Page, expect
 
 from tests.console.conftest import Served
 
@@ -80,20 +80,3 @@ async def test_the_first_runs_are_asked_for_once_while_the_page_loads(cluster: S
     await page.goto("/runs")
     await expect(page.get_by_role("row").filter(has_text="Build#1")).to_be_visible()
     assert [path for path in asked if path.startswith("/api/v1/runs?")] == ["/api/v1/runs?limit=50"]
-
-
-@pytest.mark.parametrize("script", ["main.js", "others.js"])
-async def test_a_page_is_loaded_again_after_the_connection_of_a_script_broke(page: Page, script: str) -> None:
-    broken = []
-
-    async def break_once(route: Route) -> None:
-        if broken:
-            await route.continue_()
-        else:
-            broken.append(route.request.url)
-            await route.abort("connectionreset")
-
-    await page.route(f"**/{script}", break_once)
-    await page.goto("/masters")
-    await expect(page.get_by_role("heading", name="Masters")).to_be_visible()
-    assert broken

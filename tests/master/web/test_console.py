@@ -15,6 +15,10 @@ from tests.master.fakes import a_master
 CONSOLE = Path(pistage.__file__).parent / "console"
 
 
+def files_of(compressed_page: bytes) -> set[str]:
+    return set(re.findall(r'(?:href|src)="(/.+?)"', gzip.decompress(compressed_page).decode()))
+
+
 @pytest.fixture
 async def stranger(tmp_path: Path) -> AsyncIterator[aiohttp.ClientSession]:
     """Somebody without the token."""
@@ -52,16 +56,16 @@ async def test_a_mistyped_address_shows_the_page_to_people_and_an_error_to_progr
 
 async def test_files_are_compressed_and_sent_once(stranger: aiohttp.ClientSession) -> None:
     async with stranger.get("/", headers={"Accept-Encoding": "identity"}) as response:
-        (versioned,) = re.findall(r'src="(.+/modules\.js)"', await response.text())
-    script = as_sent("modules.js", (CONSOLE / "modules.js").read_bytes())
+        (versioned,) = set(re.findall(r'src="(.+/reloads\.js)"', await response.text()))
+    script = as_sent("reloads.js", (CONSOLE / "reloads.js").read_bytes())
     other = re.sub(r"\w{16}", "0" * 16, versioned)  # of a page that was opened before an upgrade
-    for path, caching in ((versioned, "immutable"), (other, "no-cache"), ("/console/modules.js", "no-cache")):
+    for path, caching in ((versioned, "immutable"), (other, "no-cache"), ("/console/reloads.js", "no-cache")):
         async with stranger.get(path) as response:
             assert (response.content_type, gzip.decompress(await response.read())) == ("text/javascript", script)
             assert caching in response.headers["Cache-Control"]
-    async with stranger.get("/console/modules.js", headers={"If-None-Match": response.headers["ETag"]}) as response:
+    async with stranger.get("/console/reloads.js", headers={"If-None-Match": response.headers["ETag"]}) as response:
         assert (response.status, await response.read()) == (304, b"")
-    foreign = other.replace("modules.js", "others.js")  # a page gets both its scripts from one version, or begins anew
+    foreign = other.replace("reloads.js", "others.js")  # a page gets both its scripts from one version, or begins anew
     for path in (foreign, "/console/none.js", "/console/%2e%2e/__init__.py", "/console/"):
         async with stranger.get(path) as response:
             assert response.status in {401, 404}
@@ -71,7 +75,7 @@ async def test_a_browser_gets_all_in_a_few_small_files(stranger: aiohttp.ClientS
     async with stranger.get("/start") as response:
         sent = [await response.read()]
         others = re.findall("<(/.+?)>; rel=modulepreload", response.headers["Link"])
-    for path in (*others, *re.findall(r'(?:href|src)="(/.+?)"', gzip.decompress(sent[0]).decode())):
+    for path in (*others, *files_of(sent[0])):
         async with stranger.get(path) as response:
             assert response.status == 200
             sent.append(await response.read())
@@ -83,7 +87,7 @@ async def test_the_list_of_runs_needs_a_quarter_of_it(stranger: aiohttp.ClientSe
     async with stranger.get("/runs") as response:
         assert response.headers["Link"].startswith("</api/v1/runs?")
         sent = [await response.read()]
-    for path in re.findall(r'(?:href|src)="(/.+?)"', gzip.decompress(sent[0]).decode()):
+    for path in files_of(sent[0]):
         async with stranger.get(path) as response:
             sent.append(await response.read())
     assert sum(map(len, sent)) < 25_000

@@ -86,7 +86,11 @@ async def browser() -> AsyncIterator[Browser]:
     path = browser_path()
     async with async_playwright() as playwright:
         # As root a browser has no sandbox of its own; it shows pages of these tests alone.
-        chromium = await playwright.chromium.launch(executable_path=path, args=["--no-sandbox", NAMES])
+        chromium = await playwright.chromium.launch(
+            executable_path=Path(__file__).with_name("steady_browser.py"),
+            args=["--no-sandbox", NAMES],
+            env=os.environ | {"PISTAGE_TEST_BROWSER": path},
+        )
         yield chromium
         await chromium.close()
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import aiohttp
 
-from benches import console_first, console_lists, console_log
+from benches import console_first, console_graph, console_lists, console_log
 from benches.groups import TOKEN
 from benches.load import ask, request
 from benches.logs_cluster import Cluster, CpuMeter, Text, a_cluster, gates
@@ -73,6 +73,8 @@ async def pages(directory: Path, options: Options) -> None:
         await _watched(cluster, f"one run prints {_LINES_PER_S:,} lines a second", _printing, options.pages)
         await _watched(cluster, f"one run changes {_CHANGES_PER_S} times a second", _changing, options.pages)
         await _watched(cluster, "they all follow that output, too", _printing, options.pages, follows=True)
+    async with a_cluster(directory / "tls", "host", text, has_tls=True) as cluster:
+        await _watched(cluster, "one run prints so, and all speak TLS", _printing, options.pages)
 
 
 async def _watched(cluster: Cluster, what: str, busy: Busy, count: int, *, follows: bool = False) -> None:
@@ -195,9 +197,14 @@ async def first(directory: Path, options: Options) -> None:
     await console_first.first(directory)
 
 
+async def graph(directory: Path, options: Options) -> None:
+    """A browser that draws thousands of tasks."""
+    await console_graph.graph(directory)
+
+
 async def lists(directory: Path, options: Options) -> None:
     """Lists of runs."""
     await console_lists.lists(directory)
 
 
-PARTS = {"first": first, "pages": pages, "lists": lists, "lines": lines, "log": log}
+PARTS = {"first": first, "pages": pages, "lists": lists, "lines": lines, "log": log, "graph": graph}

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import statistics
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from benches.browser import a_browser
 from benches.groups import TOKEN
 from benches.logs_cluster import Text, a_cluster
 
@@ -26,17 +25,13 @@ _LOOK = """new MutationObserver((_, observer) => {
 
 async def first(directory: Path) -> None:
     """The page of all runs, each time in a browser context of its own, by somebody who is logged in."""
-    from playwright.async_api import async_playwright  # noqa: PLC0415 (of all parts `first` and `log` alone need it)
-
     text = Text(directory.parent / "small", 1_000)
     text.make()
-    async with a_cluster(directory, "host", text) as cluster, async_playwright() as playwright:
+    async with a_cluster(directory, "host", text) as cluster, a_browser() as browser:
         for run_id in [await cluster.submit("true") for _ in range(_RUNS)]:
             await cluster.ended(run_id)
         with suppress(TimeoutError):  # on a machine with other work
             await cluster.calm()
-        path = shutil.which(os.environ.get("PISTAGE_TEST_BROWSER") or "chromium")
-        browser = await playwright.chromium.launch(executable_path=path, args=["--no-sandbox"])
         times = []
         for _ in range(_OPENED):
             context = await browser.new_context(base_url=cluster.url, viewport={"width": 1280, "height": 800})
@@ -47,7 +42,6 @@ async def first(directory: Path) -> None:
                 await page.goto("/runs")
             times.append([float(number) for number in (await said.value).text.split()[1:]])
             await context.close()
-        await browser.close()
     shown, painted, requests = zip(*times, strict=True)
     print(
         f"the list of runs stands in the page after {_spread(shown)} ms, and is painted after {_spread(painted)} ms"

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import random
-import shutil
 import statistics
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from benches.browser import a_browser
 from benches.groups import TOKEN
 from benches.logs_cluster import Cluster, Text, a_cluster
 
@@ -48,17 +47,13 @@ async def log(directory: Path, lines: int) -> None:
 
 
 async def _browse(cluster: Cluster, run_id: str, lines: int) -> None:
-    from playwright.async_api import async_playwright  # noqa: PLC0415 (of all parts this one alone needs it)
-
-    path = shutil.which(os.environ.get("PISTAGE_TEST_BROWSER") or "chromium")
     wanted = lines * 7_654_321 // 10_000_000
     looks: dict[str, Any] = {
         "base_url": cluster.url,
         "viewport": {"width": 1280, "height": 800},
         "extra_http_headers": {"Authorization": f"Bearer {TOKEN}"},
     }
-    async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=path, args=["--no-sandbox"])
+    async with a_browser() as browser:
         opened = []
         for _ in range(_OPENED):
             page = await (await browser.new_context(**looks)).new_page()
@@ -82,7 +77,6 @@ async def _browse(cluster: Cluster, run_id: str, lines: int) -> None:
         print(
             f"    a jump to any line takes {_spread(jumps)} ms, 95 of 100 under {last:.0f} (target < 250)", flush=True
         )
-        await browser.close()
 
 
 def _shown(page: Any) -> Any:

@@ -13,10 +13,13 @@ import sys
 from typing import Any
 from urllib.parse import urlsplit
 
+from pistage.client.trust import trusting
+
 _AT_ONCE = 50  # connections that are being made
 _TRIES = 40
 _ID = re.compile(rb"^id: (\d+)", re.MULTILINE)
 _TAIL_BYTES = 1 << 12
+_TLS = trusting(os.environ["PISTAGE_TLS_CA"]) if "PISTAGE_TLS_CA" in os.environ else None
 
 
 class Follower(asyncio.Protocol):
@@ -71,7 +74,7 @@ async def follow(url: str, path: str) -> Follower:
         head = f"GET {parts.path}?{parts.query} HTTP/1.1\r\nHost: {parts.netloc}\r\nAccept: text/event-stream\r\n"
         raw = f"{head}Authorization: Bearer {os.environ['PISTAGE_TOKEN']}\r\n\r\n".encode()
         loop = asyncio.get_running_loop()
-        _, follower = await loop.create_connection(lambda raw=raw: Follower(raw), parts.hostname, parts.port)
+        _, follower = await loop.create_connection(lambda raw=raw: Follower(raw), parts.hostname, parts.port, ssl=_TLS)
         if await follower.answered == 200:
             return follower
         follower.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import statistics
 import subprocess
 import sys
@@ -17,7 +16,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from benches.groups import TOKEN
 from benches.load import spread
 from benches.logs_cluster import FIRST_LINES, Cluster, CpuMeter, Gate, Options, Text, a_cluster, gates
 from benches.logs_floor import printing
@@ -121,7 +119,7 @@ async def following(
     path = path or f"/api/v1/runs/{run_id}/logs?follow=1"
     process = await asyncio.create_subprocess_exec(
         *("nice", "-n", "10", sys.executable, program, str(count), path, *(urls or cluster.masters.urls)),
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ | {"PISTAGE_TOKEN": TOKEN}, limit=1 << 24,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=cluster.masters.environ(), limit=1 << 24,
     )  # fmt: skip
     assert process.stdout is not None
     try:

@@ -1,7 +1,8 @@
 """`scripts/bench tls`: what TLS costs, beside the same cluster without it, in short rounds by turns.
 
-A master and an agent: one process prints, and `pistage logs -f` reads. Then no-op tasks, with agents that run nothing. The
-time of the processors is that of the master, and for output that of the agent and the reader, too.
+`container` is the cluster of `scripts/bench logs`: a container prints, three masters keep two copies, `pistage logs -f` reads.
+`output` has the least beside TLS: a plain process and one master. `tasks` are no-op tasks, with agents that run nothing. The
+time of the processors is that of the masters, and for output that of the agent, the engine and the reader, too.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from benches import fleet
-from benches.groups import Pistage, free_ports, running
+from benches.groups import NODES, Pistage, free_ports, running
 from benches.load import spread
 from benches.logs_cluster import Text, a_cluster, gates
 from benches.logs_floor import printing
@@ -24,7 +25,7 @@ from benches.logs_throughput import ours_at_once
 _LINES = 1_000_000
 _TASKS = 1_000
 _AGENTS = 20
-PARTS = ("output", "tasks")
+PARTS = ("container", "output", "tasks")
 T = TypeVar("T")
 _NAMES = {False: "plain", True: "TLS"}
 
@@ -44,19 +45,22 @@ def options_of(arguments: argparse.Namespace) -> Options:
 
 async def tls(directory: Path, options: Options) -> None:
     """All the parts, one after the other."""
+    if "container" in options.parts:
+        await _output(directory / "container", options.rounds, "docker", nodes=NODES)
     if "output" in options.parts:
-        await _output(directory, options.rounds)
+        await _output(directory / "output", options.rounds, "host", nodes=1)
     if "tasks" in options.parts:
         await _tasks(directory, options.rounds)
 
 
-async def _output(directory: Path, rounds: int) -> None:
+async def _output(directory: Path, rounds: int, runtime: str, *, nodes: int) -> None:
+    directory.mkdir()
     text = Text(directory / "text", _LINES)
     text.make()
     speed, cost = _Figures("MB/s"), _Figures("s of processors")
     async with (
-        a_cluster(directory / "plain", "host", text, nodes=1) as plain,
-        a_cluster(directory / "tls", "host", text, nodes=1, has_tls=True) as secure,
+        a_cluster(directory / "plain", runtime, text, nodes=nodes) as plain,
+        a_cluster(directory / "tls", runtime, text, nodes=nodes, has_tls=True) as secure,
     ):
         for number in range(rounds):
             await asyncio.gather(plain.calm(), secure.calm())  # before both, so that other work is the same for them
@@ -66,7 +70,7 @@ async def _output(directory: Path, rounds: int) -> None:
                 speed.add(rate, has_tls=has_tls)
                 cost.add(sum(sum(times) for name, times in cpu if name != "rest"), has_tls=has_tls)
                 print(f"    {_NAMES[has_tls]:<6} {rate:6.1f} MB/s; CPU s: {cpu}", flush=True)
-    print(f"  {text.length / 1e6:,.0f} MB to `pistage logs -f`")
+    print(f"  {text.length / 1e6:,.0f} MB to `pistage logs -f`, runtime {runtime}, masters: {nodes}")
     speed.show("speed (target ≥ 0.85)")
     cost.show("processors")
 

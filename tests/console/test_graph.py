@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -140,21 +141,20 @@ async def _is_readable(page: Page) -> None:
 
 async def test_of_five_thousand_tasks_only_some_are_elements_of_the_page(page: Page) -> None:
     await show_run(page, made_run([made_task("one")]))
-    drawn, took_ms = await page.evaluate(
-        """async (tasks) => {
+    drawn = await page.evaluate(
+        """async (text) => {
+      const tasks = JSON.parse(text)
       const { graphView } = await import('/console/graph/view.js')
       const element = document.createElement('div')
       document.querySelector('main').prepend(element)
       const graph = graphView({ choose() {} })
       graph.mount(element)
-      const begun = performance.now()
       graph.show(tasks, tasks[2500].name)
       await new Promise((done) => requestAnimationFrame(() => setTimeout(done)))
-      return [element.querySelectorAll('.cell').length, performance.now() - begun]
+      return element.querySelectorAll('.cell').length
     }""",
-        tangled(5000, 60, seed=1),
+        json.dumps(tangled(5000, 60, seed=1)),  # Playwright takes ten seconds to hand so many values over
     )
-    print(f"laid out and drawn in {took_ms:.0f} ms")  # a figure, no gate
     assert 0 < drawn < 1000
 
 

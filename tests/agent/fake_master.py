@@ -4,7 +4,7 @@ import asyncio
 import base64
 import hashlib
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
 from aiohttp import WSMsgType, web
@@ -26,7 +26,7 @@ class FakeMaster:
     """One master. Output is appended iff it continues what is there, as the real one does it."""
 
     cluster_id: str = field(default_factory=wire.new_id)
-    lease_s: float = 20.0
+    lease_s: float = 240.0
     events: list[AttemptEvent] = field(default_factory=list)
     store: FakeStore = field(default_factory=FakeStore)
     files: FakeFiles = field(default_factory=FakeFiles)
@@ -103,8 +103,11 @@ class FakeMaster:
             wire.HeldVerdict(attempt_id=held.attempt_id, is_kept=held.attempt_id not in self.unwanted)
             for held in hello.held
         )
+        # An agent hangs up after three heartbeats without an answer, and what this master sends then is lost. So they
+        # are rare unless a test is about leases: a busy machine holds the loop of both up for seconds.
+        heartbeat_s = max(0.5, self.lease_s / 12)
         welcome = wire.Welcome(
-            cluster_id=self.cluster_id, epoch=len(self.hellos), heartbeat_s=0.5, lease_s=self.lease_s,
+            cluster_id=self.cluster_id, epoch=len(self.hellos), heartbeat_s=heartbeat_s, lease_s=self.lease_s,
             codecs=self.codecs, verdicts=verdicts, live_runs=tuple(self.live_runs),
         )  # fmt: skip
         await socket.send_bytes(wire.pack_message(welcome))
@@ -146,11 +149,13 @@ class FakeMaster:
         await self.sockets[-1].send_bytes(wire.pack_message(message))
 
     async def until(self, claim: Callable[[], bool], timeout_s: float = WAIT_S) -> None:
-        """Wait until `claim` holds; it is looked at whenever something was heard."""
+        """Wait until `claim` holds; it is looked at whenever something was heard, and ten times a second."""
         async with asyncio.timeout(timeout_s):
             while not claim():
                 self._changed.clear()
-                await self._changed.wait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0.1):
+                        await self._changed.wait()
 
     async def assign(self, task: Task, **fields: object) -> wire.Assign:
         self._fence += 1

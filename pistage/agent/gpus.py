@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,13 +18,17 @@ KFD = "/dev/kfd"
 DESCRIBED = "nvidia.com/gpu="
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, unsafe_hash=True)
 class Gpu:
-    """A GPU. `id` is the name its vendor's tools use: UUID or index (nvidia), path of the render node (amd)."""
+    """A GPU. `id` is the name its vendor's tools use: UUID or index (nvidia), path of the render node (amd).
+
+    `engine_name` is what the engine calls it. It is set when the engine has been asked, and is no part of the identity.
+    """
 
     vendor: Vendor
     id: str
     index: int
+    engine_name: str = field(default="", compare=False)
 
 
 def found_below(root: Path = Path("/")) -> tuple[Gpu, ...]:
@@ -67,9 +71,9 @@ def with_cdi_name(gpu: Gpu, described: Collection[str]) -> Gpu:
     return next((replace(gpu, id=name) for name in _cdi_names(gpu) if name in described), gpu)
 
 
-def device_request(gpus: Sequence[Gpu], described: Collection[str]) -> dict[str, Any]:
-    """What gives a container these GPUs of NVIDIA, in an engine that knows the `described` devices by CDI."""
-    ids = [with_cdi_name(gpu, described).id for gpu in gpus]
+def device_request(gpus: Sequence[Gpu]) -> dict[str, Any]:
+    """What the engine is asked for to give a container these GPUs of NVIDIA."""
+    ids = [gpu.engine_name or gpu.id for gpu in gpus]
     driver = {"Driver": "cdi"} if ids[0].startswith(DESCRIBED) else {}
     return {**driver, "DeviceIDs": ids, "Capabilities": [["gpu"]]}
 

@@ -10,7 +10,7 @@ expect.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -81,7 +81,6 @@ class ContainerSpec:
     mounts: Sequence[VolumeMount] = ()
     resources: Resources = field(default_factory=Resources)
     gpus: Sequence[Gpu] = ()
-    described_gpus: Collection[str] = ()  # see `device_request`
     health: HealthCheck | None = None
     has_init: bool = False
     has_network: bool = True  # unless it joins others, the engine's own
@@ -127,7 +126,7 @@ class ContainerSpec:
             # The same figure for both: no swap beyond the limit.
             config["Memory"] = config["MemorySwap"] = self.resources.memory_bytes
         if cards := [gpu for gpu in self.gpus if gpu.vendor == "nvidia"]:
-            config["DeviceRequests"] = [device_request(cards, self.described_gpus)]
+            config["DeviceRequests"] = [device_request(cards)]
         if nodes := [gpu.id for gpu in self.gpus if gpu.vendor == "amd"]:
             config["Devices"] = [
                 {"PathOnHost": path, "PathInContainer": path, "CgroupPermissions": "rw"} for path in (KFD, *nodes)

@@ -168,7 +168,7 @@ async def test_gpus_are_requested_by_the_names_that_the_engine_uses(
     runtime.engine = Informed()  # type: ignore[assignment]
     found = await runtime.gpus()
     assert [gpu.id for gpu in found] == ["GPU-0c1d2e3f"]
-    body = ContainerSpec(image="x", gpus=found, described_gpus=runtime.described_gpus).render()
+    body = ContainerSpec(image="x", gpus=found).render()
     assert body["HostConfig"]["DeviceRequests"] == [{**request_, "Capabilities": [["gpu"]]}]
     refuse_unless_allowed(body)
     own = devices.AttemptGpus(GpuPool(found), "a", NoNotes())  # type: ignore[arg-type]

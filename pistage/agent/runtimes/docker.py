@@ -91,7 +91,9 @@ class DockerRuntime(DockerResources):
         # Without a runtime of that name the engine may still have NVIDIA's hook, which it does not report. It does
         # report CDI devices, and accepts them by name.
         if "nvidia" not in (info.get("Runtimes") or {}):
-            self.described_gpus = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
+            described = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
+            for gpu in found:
+                gpu.engine_name = gpus.with_cdi_name(gpu, described).id
         return found
 
     def executor(

@@ -281,7 +281,6 @@ class DockerExecutor:
             labels=self._labels | dict(spec.labels),
             resources=self._resources.limits_of(spec.resources),
             log_driver=self._resources.log_driver,
-            described_gpus=self._resources.described_gpus,
         )
         body = spec.render()
         policy.refuse_unless_allowed(body, vetted_binds=vetted)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -40,7 +40,6 @@ class DockerResources:
         self.log_driver = "local"
         self.loses_newlines = False
         self.has_init = True  # until the engine reports that it has no init to add
-        self.described_gpus: Collection[str] = ()  # by CDI names, where the engine has no runtime for them
         self.cores = 0  # of the engine's machine; 0 if it does not say
         self._agent_id = agent_id
         self._background: asyncio.TaskGroup | None = None

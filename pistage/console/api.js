@@ -57,7 +57,7 @@ async function ask(path, query, { take = (response) => response, ...options } = 
       return await take(response)
     } catch (error) {
       if (error.name === 'AbortError' || error instanceof Problem) throw error
-      if (tries === RETRIES_MS.length || !isRepeatable(options)) throw Object.assign(unreachable(), { isLostRead: !options.method })
+      if (tries === RETRIES_MS.length || !isRepeatable(options)) throw unreachable()
       await pause(RETRIES_MS[tries])
     }
   }

@@ -59,9 +59,13 @@ const frame = {
       return null
     }
   },
+  // As `fail`, for what is read anew after a `reset`: if no answer came, there is one as soon as the master is back.
+  miss(error) {
+    if (error.code === 'unreachable') catchUp(frame).then(() => notices.withdraw(error))
+    frame.fail(error)
+  },
   fail(error) {
     if (error.name === 'AbortError') return
-    if (error.isLostRead) catchUp(frame).then(() => notices.withdraw(error))
     if (error.status !== 401) notices.fail(error)
     else if (here().path[0] !== 'login') go(`/login#${location.pathname}${location.search}${location.hash}`)
   },

@@ -19,7 +19,7 @@ export async function wake(frame) {
     await know()
     if (isLogin) go(hash || '/runs', { replace: true })
   } catch (error) {
-    frame.fail(error)
+    frame.miss(error)
   }
 }
 

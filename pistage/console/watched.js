@@ -28,7 +28,7 @@ export function watched(frame, load, kinds, { everyMs = 0 } = {}) {
     } catch (error) {
       self.isGone = error.code === 'not_found'
       if (self.isGone) frame.draw()
-      else frame.fail(error)
+      else frame.miss(error)
     }
     if (mine !== request) return // another has begun, or the page is closed
     request = null

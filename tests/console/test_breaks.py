@@ -47,3 +47,18 @@ async def test_an_answer_that_breaks_off_is_asked_for_again(cluster: Served, pag
     await page.goto("/schedules/Nightly")
     await expect(page.get_by_role("region", name="Schedule")).to_contain_text("0 2 * * *")
     await expect(page.get_by_role("alert")).to_be_empty()
+
+
+async def test_what_a_run_left_is_shown_once_the_master_answers(cluster: Served, page: Page) -> None:
+    run = await cluster.ended("name: Build\nrun: echo >file\nartifacts: {out: file}\n")
+    await page.route("**/artifacts*", lambda route: route.abort("connectionreset"), times=4)  # all tries of one read
+    await page.goto(f"/runs/{run['id']}")
+    await expect(page.get_by_role("heading", name="Artifacts")).to_be_visible()
+    await expect(page.get_by_role("alert")).to_be_empty()
+
+
+async def test_a_search_without_an_answer_does_not_say_that_there_is_nothing(page: Page) -> None:
+    await page.route("**/api/v1/logs*", lambda route: route.abort("connectionreset"))
+    await page.goto("/search?grep=needle")
+    await expect(page.get_by_text("before the search stopped: there may be more")).to_be_visible()
+    await expect(page.get_by_role("alert")).to_contain_text("the master does not answer")

@@ -35,7 +35,7 @@ export function open(place, frame) {
       if (isFollowed && log?.state.seen.first === 0) log.toEnd()
       beginsAtEnd = isFollowed && !log
     } catch (error) {
-      if (error.code !== 'not_found') frame.fail(error) // else it stands where the lines would
+      if (error.code !== 'not_found') frame.miss(error) // else it stands where the lines would
     }
     isLoading = false
     frame.draw()

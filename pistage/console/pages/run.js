@@ -63,7 +63,7 @@ export function open(place, frame) {
     } catch (error) {
       isGone = error.code === 'not_found'
       if (isGone) frame.draw()
-      else frame.fail(error)
+      else frame.miss(error)
     }
     pause = Math.max(READ_MS, (Date.now() - readAt) * SHARE)
     isReading = false
@@ -81,7 +81,7 @@ export function open(place, frame) {
       why = tasks[0] ?? null
       frame.draw()
     } catch (error) {
-      frame.fail(error)
+      frame.miss(error)
     }
   }
 

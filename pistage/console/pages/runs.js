@@ -44,7 +44,7 @@ export function open(place, frame) {
       history = await historyOf([...new Set([...runs.values()].map((run) => run.name))], signal).finally(() => { isWhole = true })
       frame.draw()
     } catch (error) {
-      frame.fail(error)
+      frame.miss(error)
     }
   }
   const update = (run) => {

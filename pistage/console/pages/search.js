@@ -19,6 +19,7 @@ export function open(place, frame) {
   let next = null
   let searched = 0
   let isGoing = false
+  let isEnded = false // the last answer came to its end
   let request = new AbortController()
 
   // An answer ends after ten seconds and says where to go on; this goes on until there is a page of hits.
@@ -33,6 +34,7 @@ export function open(place, frame) {
     frame.draw()
     try {
       do {
+        isEnded = false
         for await (const one of lines('/logs', { ...options(), cursor: next, limit: wanted - hits.length }, { signal: mine.signal })) {
           if (mine.signal.aborted) return
           take(one)
@@ -45,7 +47,7 @@ export function open(place, frame) {
     frame.draw()
   }
   const take = (one) => {
-    if (one.kind === 'end') [next, searched] = [one.next, searched + one.runs]
+    if (one.kind === 'end') [next, searched, isEnded] = [one.next, searched + one.runs, true]
     else if (one.kind === 'refused') unread.push(one)
     else hits.push(one)
     frame.draw()
@@ -83,7 +85,7 @@ export function open(place, frame) {
         h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'case', value: '1', checked: query.get('case') === '1' }), 'upper and lower case differ'),
         h('button', { class: 'main' }, 'Search'),
         isGoing && h('button', { type: 'button', on: { click: () => { request.abort(); isGoing = false; frame.draw() } } }, 'Stop')),
-      query.get('grep') && h('p', { role: 'status', class: 'quiet' }, said(hits.length, searched, next, isGoing)),
+      query.get('grep') && h('p', { role: 'status', class: 'quiet' }, said(hits.length, searched, next, { isGoing, isEnded })),
       unread.map((one) => h('p', { class: 'reason' }, [nameOf(one), ' could not be searched: ', h('bdi', {}, one.text)])),
       h('ol', { class: 'hits' }, groups(hits).map((some) => group(some, marked()))),
       next && !isGoing && h('button', { on: { click: () => search(next) } }, 'Search on in older runs'),
@@ -91,9 +93,11 @@ export function open(place, frame) {
   }
 }
 
-function said(count, runs, next, isGoing) {
+function said(count, runs, next, { isGoing, isEnded }) {
   const found = `${count} ${count === 1 ? 'line' : 'lines'} in ${runs} ${runs === 1 ? 'run' : 'runs'}`
-  return isGoing ? `${found} so far …` : next ? `${found}; there are older ones` : `${found}: that is all`
+  if (isGoing) return `${found} so far …`
+  if (!isEnded) return `${found} before the search stopped: there may be more`
+  return next ? `${found}; there are older ones` : `${found}: that is all`
 }
 
 function groups(hits) {

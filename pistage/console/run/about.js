@@ -26,13 +26,17 @@ export function aboutOf(frame) {
   const reports = reportsOf(frame)
   const opened = new Set() // names of tasks whose plan is shown
 
-  const into = (request, take) => request.then((value) => { take(value); frame.draw() }).catch(frame.fail)
+  const miss = (error) => {
+    if (error.code === 'unreachable') of = left = null // all is fetched again when the run is
+    frame.miss(error)
+  }
+  const into = (request, take) => request.then((value) => { take(value); frame.draw() }).catch(miss)
 
   function load(run) {
     if (of !== run.id) {
       of = run.id
       plan = notices = null
-      isWanted = run.tasks.length <= SMALL
+      isWanted ||= run.tasks.length <= SMALL
       into(get('/retention'), ({ items }) => { retention = items })
       if (isWanted) fetchPlan(run)
     }
@@ -42,8 +46,8 @@ export function aboutOf(frame) {
     const ended = isOver(run.state) ? 'all' : run.tasks.length <= SMALL ? endedOf(run) : left
     if (ended === left) return
     left = ended
-    artifacts.load(run).catch(frame.fail)
-    reports.load(run).catch(frame.fail)
+    artifacts.load(run).catch(miss)
+    reports.load(run).catch(miss)
   }
   const fetchPlan = (run) => into(get(`/runs/${run.id}/plan`), (answer) => { plan = answer.plan })
   const open = (run) => ({ target }) => {

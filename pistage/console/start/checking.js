@@ -31,7 +31,7 @@ export function checking(frame, body) {
       self.plan = null
       if (error instanceof Problem && error.code === 'invalid') {
         self.faults = error.findings.length ? error.findings : [{ severity: 'error', message: error.message, hint: error.hint }]
-      } else frame.fail(error)
+      } else frame.miss(error)
     }
     frame.draw()
   }

@@ -9,17 +9,20 @@ from typing import Final
 from pistage.core.definition.keys import NOTE
 from pistage.core.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.core.values.documents import read_tree
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, UnreadableError, below, is_null, text_values
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, UnreadableError, is_null, text_values
 
 _KEY: Final = re.compile("auth_?config", re.IGNORECASE)
-_PLAIN: Final = re.compile(rf"(?<!{SECRET_GIVEN})password(?!['\"]?\s*:\s*['\"]?{KEPT_PASSWORD})", re.IGNORECASE)
+#: Keys of an `authConfig`, in which `_` means nothing. Only the first is used, but people paste all that Docker has.
+_SECRET_KEY: Final = re.compile(
+    "|".join(f"{'_*'.join(key)}_*" for key in ("password", "auth", "identitytoken", "registrytoken")), re.IGNORECASE
+)
+_PLAIN: Final = re.compile(
+    rf"(?<!{SECRET_GIVEN})(?:{_SECRET_KEY.pattern})\b(?!['\"]?\s*:\s*['\"]?{KEPT_PASSWORD})", re.IGNORECASE
+)
 _LINE_END: Final = re.compile(r"\r\n|\r|\n")
 #: A scalar in quotes as it is written in YAML and in JSON.
 _QUOTED: Final = re.compile(r'"(?:[^"\\]|\\.)*"' + r"|'(?:[^']|'')*'", re.DOTALL)
-#: The row of a key whose value is a block (`|` or `>`), and the rows of that block: deeper ones, and empty ones.
-_ROWS_OF_BLOCK: Final = re.compile(
-    r"(?P<indent> *)[^\r\n]*(?:(?:\r\n|\r|\n)(?:(?P=indent) [^\r\n]*|[ \t]*(?=[\r\n])))*"
-)
+_HEAD_OF_BLOCK: Final = re.compile(r"[|>][^\r\n]*")
 
 
 def has_passwords(text: str) -> bool:
@@ -40,17 +43,17 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
         return text
     if root is None:
         return text
-    changed = text
-    names: dict[int, str] = {}  # by the identity of their nodes
-    for node in sorted(_passwords_in(root), key=lambda node: (node.line, node.column), reverse=True):
-        start, end = _span_of(text, node)
-        names[id(node)] = name_of(node.text)
-        changed = f'{changed[:start]}"{names[id(node)]}"{changed[end:]}'
-    if not names:
+    passwords = sorted(_passwords_in(root), key=lambda node: (node.line, node.column))
+    if not passwords:
         return text
-    for scalar in below(root):
-        if isinstance(scalar, ScalarNode) and id(scalar) in names:
-            scalar.text = names[id(scalar)]
+    rows = [len(text) - len(text.removeprefix("\ufeff")), *(found.end() for found in _LINE_END.finditer(text))]
+    parts, end = [], 0
+    for node in passwords:
+        start = rows[node.line - 1] + node.column - 1
+        name = name_of(node.text)
+        parts += [text[end:start], f'"{name}"']
+        end, node.text = _end_of(node, text, start), name
+    changed = "".join([*parts, text[end:]])
     try:
         read = read_tree(changed).root
     except UnreadableError:
@@ -75,7 +78,7 @@ def _passwords_in(root: Node) -> list[ScalarNode]:
                 pending += [(name, one, is_inner, is_note) for name, one in node.entries.items()]
             case ListNode():
                 pending += [("", one, False, is_note) for one in node.items]
-            case ScalarNode() if is_login and key.lower() == "password":
+            case ScalarNode() if is_login and _SECRET_KEY.fullmatch(key.lstrip("_")):
                 if node.text and not is_null(node) and not node.text.startswith(KEPT_PASSWORD):
                     passwords[id(node)] = node
             case ScalarNode() if not is_note:
@@ -83,14 +86,13 @@ def _passwords_in(root: Node) -> list[ScalarNode]:
     return [node for node in passwords.values() if id(node) not in others]
 
 
-def _span_of(text: str, node: ScalarNode) -> tuple[int, int]:
-    """Where a scalar begins and ends in the text."""
-    row = len(text) - len(text.removeprefix("\ufeff"))
-    for _ in range(node.line - 1):
-        end = _LINE_END.search(text, row)
-        row = len(text) if end is None else end.end()
-    start = row + node.column - 1
-    if text[start : start + 1] in ("|", ">") and (block := _ROWS_OF_BLOCK.match(text, row)) is not None:
-        return start, block.end()
-    quoted = _QUOTED.match(text, start)
-    return start, start + len(node.text) if quoted is None else quoted.end()
+def _end_of(node: ScalarNode, text: str, start: int) -> int:
+    """Where the scalar ends that begins at `start`. Without quotes, its words stand in the text as they are."""
+    if quoted := _QUOTED.match(text, start):
+        return quoted.end()
+    end = head.end() if (head := _HEAD_OF_BLOCK.match(text, start)) else start
+    for word in node.text.split():
+        if (at := text.find(word, end)) < 0:
+            break
+        end = at + len(word)
+    return end

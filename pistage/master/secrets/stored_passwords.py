@@ -46,6 +46,7 @@ class StoredPasswords:
 
     async def serve(self) -> None:
         """Look again whenever a definition was stored with a password in it, until cancelled."""
+        self._given.has_passwords_left = True  # another leader may have stored some
         while True:
             try:
                 if self._given.has_passwords_left and await self._given.may_take_passwords():

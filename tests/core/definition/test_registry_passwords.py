@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from pistage.core.definition.registry_passwords import without_passwords
+from pistage.core.definition.registry_passwords import has_passwords, without_passwords
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import text_values
 
@@ -49,6 +49,8 @@ def test_any_password_in_json_is_taken_out(seed: int) -> None:
         "| # a comment\n\n      two\n        lines\n  \n\n",
         ">2-\n       a fold\n      ed",
         "1234",
+        "plain in\n      two rows",
+        "\n      |\n      a block below",
         "'two\n\n  lines'",
     ],
 )
@@ -69,6 +71,14 @@ def test_one_that_is_repeated_is_taken_out_once() -> None:
     made, passwords = hidden(f"{text}d:\n  authConfig:\n    <<: *c\n")
     assert passwords == ["secret"]
     assert "secret" not in made and 'password: &p "given:password:1"' in made
+
+
+@pytest.mark.parametrize("key", ["Password", "pass_word", "auth", "IdentityToken", "registry_token"])
+def test_whatever_lets_somebody_in_is_taken_out(key: str) -> None:
+    text = f"authConfig: {{username: u, {key}: secret}}\n"
+    made, passwords = hidden(text)
+    assert (made, passwords) == (text.replace("secret", '"given:password:1"'), ["secret"])
+    assert not has_passwords(made)
 
 
 def test_several_are_taken_out_of_one_line() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import json
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -11,11 +12,13 @@ from typing import Any
 import pytest
 
 from pistage import wire
+from pistage.background import running
 from pistage.core.commands import ForgetLog
 from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
+from pistage.master.secrets.stored_passwords import StoredPasswords
 from pistage.wire import Assign
 from tests.e2e.processes import until
 from tests.master.fakes import Api, a_master, an_agent
@@ -223,3 +226,19 @@ async def test_what_was_stored_in_clear_is_sealed_and_gone_from_the_log(tmp_path
         assert files_with(tmp_path / "m") == []
     async with a_master(tmp_path / "m", **key) as api:  # its log begins where it was cut
         assert (await api.call("GET", f"/api/v1/runs/{run['id']}"))[0] == 200
+
+
+async def test_a_master_that_leads_again_looks_for_what_another_has_stored(
+    tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def unchanged(text: str, project: str, owner: str) -> str:
+        return text
+
+    async with a_master(tmp_path / "m", **key) as api:
+        values = api.master.context.given_values
+        await until(lambda: not values.has_passwords_left)
+        monkeypatch.setattr(values, "take_passwords", unchanged)
+        await api.submit(pipeline())
+        async with running(StoredPasswords(api.master.context.replica, values).serve()):
+            await until(partial(given, api))
+        assert [value for _, value in await given(api)] == [VALUE]

@@ -120,6 +120,8 @@ class Renderer:
 
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Settings of a definition, a group or a step, rendered."""
+        if isinstance(node.entries.get("env"), ScalarNode):  # wrong, and the error would quote a secret in it
+            return self.map(node, scope, report, dict.fromkeys(LATE_SETTINGS, Special.LATE))
         return self.map(node, scope, report, _IN_SETTINGS)
 
     def scalar(

@@ -84,6 +84,13 @@ def test_it_cannot_be_where_everybody_could_read_it(where: str) -> None:
     assert "secret-value" in [one.code for one in lint(text, actions=None).findings]
 
 
+@pytest.mark.parametrize("key", ["env", "settings", "with"])
+@pytest.mark.parametrize("written", ["'A={{ .token }}'", "['A={{ .token }}']"])
+def test_an_error_about_its_place_does_not_quote_it(key: str, written: str) -> None:
+    findings = refused(f"{ASKS}run: x\n{key}: {written}\n", parameters={"token": "hunter2"})
+    assert "hunter2" not in str(findings)
+
+
 def test_a_stored_secret_can_be_a_parameter() -> None:
     stored = {"from_secret": "deploy-token"}
     step, values = given(ASKS + "env: {GH: '{{ .token }}'}\nrun: x\n", token=stored)

@@ -55,6 +55,12 @@ class FlowReader(ScalarReader):
             return node
         return ListNode(line=place.line, column=place.column, path=path, items=tuple(items))
 
+    def refuse_second_anchor(self, behind_first: int, path: Path) -> None:
+        """UnreadableError if another anchor follows in this row."""
+        at = skip_blanks(self.row, behind_first)
+        if self.row.startswith("&", at) and ANCHOR.match(self.row, at):
+            raise self.fault("a value has one anchor at most", "take this one out, or quote the text", path, at=at)
+
     def _item(self, path: Path, depth: int) -> Node:
         """Read an item of a list; `key: value` is a mapping without braces."""
         place = self.place(path)
@@ -120,6 +126,7 @@ class FlowReader(ScalarReader):
         if name[0].startswith("*"):
             return self.anchors.node(name["name"], place, depth)
         self._next_char()
+        self.refuse_second_anchor(self.at, path)
         node, _ = self._node(path, depth)
         self.anchors.add(name["name"], node)
         return node

@@ -200,6 +200,7 @@ class _Reader(FlowReader):
             if _KEY.match(self.row, skip_blanks(self.row, anchor.end())):
                 message = f"'{anchor[0].strip()}' would name the key behind it alone"
                 raise self.fault(message, "write the keys in the rows below it", path, at=at)
+            self.refuse_second_anchor(anchor.end(), path)
             self.at = anchor.end() - 1
             node = self._after_indicator(column, path, depth)
             self.anchors.add(anchor["name"], node)
@@ -216,6 +217,7 @@ class _Reader(FlowReader):
         row = self.row
         at = skip_blanks(row, self.at)
         if row.startswith("&", at) and (anchor := ANCHOR.match(row, at)):
+            self.refuse_second_anchor(anchor.end(), path)
             self.at = anchor.end()
             node = self._value(column, path, depth)
             self.anchors.add(anchor["name"], node)

@@ -86,7 +86,11 @@ def offered(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
     """The GPUs to offer: the first `wanted` of those found. If there are fewer, the rest are assumed to be NVIDIA's."""
     if wanted is None:
         return tuple(found)
-    unseen = (Gpu(vendor="nvidia", id=str(index), index=index) for index in range(len(found), wanted))
+    prefix = DESCRIBED if found and found[0].engine_name.startswith(DESCRIBED) else ""
+    unseen = (
+        Gpu(vendor="nvidia", id=str(index), index=index, engine_name=f"{prefix}{index}")
+        for index in range(len(found), wanted)
+    )
     return (*found[:wanted], *unseen)
 
 

@@ -175,6 +175,12 @@ async def test_gpus_are_requested_by_the_names_that_the_engine_uses(
     assert own.container_environment({}, found) == {"NVIDIA_VISIBLE_DEVICES": "GPU-0c1d2e3f"}
 
 
+def test_gpus_that_were_not_found_are_requested_as_those_that_were() -> None:
+    found = Gpu(vendor="nvidia", id="GPU-0c1d2e3f", index=0, engine_name="nvidia.com/gpu=0")
+    (request,) = ContainerSpec(image="x", gpus=offered([found], 2)).render()["HostConfig"]["DeviceRequests"]
+    assert request["DeviceIDs"] == ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]
+
+
 def wants_gpus(base: Task, count: int = 1) -> Task:
     contexts = tuple(replace(context, resources=Resources(gpus=count)) for context in base.contexts)
     return replace(base, contexts=contexts, resources=Resources(gpus=count))

@@ -91,6 +91,8 @@ async def test_an_engine_that_does_not_come_back(
 async def test_while_the_engine_is_away_the_agent_takes_no_work(
     master: FakeMaster, start_agent: StartAgent, own_engine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    master.lease_s = 24.0  # the agent looks at its engine with each heartbeat
+    monkeypatch.setattr(docker_main_process, "ENGINE_RETURN_S", 300.0)
     agent = await start_agent("docker", engine=f"unix://{own_engine}/docker.sock")
     assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
     with monkeypatch.context() as patched:

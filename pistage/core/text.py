@@ -64,7 +64,7 @@ def decode_source(data: bytes) -> str:
         declared = re.match(_DECLARED, data)
         try:
             text = data.decode(declared["name"].decode() if declared else "")
-        except (LookupError, UnicodeDecodeError):
+        except (LookupError, UnicodeError):
             text = ""
         if declared is None or not text:
             raise
@@ -99,12 +99,18 @@ def describe_character(char: str) -> str:
     return f"{name} (U+{ord(char):04X})"
 
 
-def _decoded(data: bytes) -> str:
+def encoding_of(data: bytes) -> tuple[bytes, str]:
+    """The byte-order mark and the encoding of a text that begins so; NoTextError for UTF-32."""
     mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
     if mark and not encoding:
         raise NoTextError("is UTF-32, not UTF-8", _SAVE)
     if not mark and b"\0" in data:
         encoding = _unmarked(data)
+    return mark, encoding
+
+
+def _decoded(data: bytes) -> str:
+    mark, encoding = encoding_of(data)
     try:
         return data[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
@@ -123,6 +129,6 @@ def _unmarked(data: bytes) -> str:
     start = data[:4096]
     for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
         zeros, others = start[first::2].count(0), start[1 - first :: 2].count(0)
-        if not others and zeros > 1 and 4 * zeros > len(start):
+        if 8 * others < zeros and zeros > 1 and 4 * zeros > len(start):  # 一 and 😀 have a zero in the other place
             return encoding
     return "utf-8"

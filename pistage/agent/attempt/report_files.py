@@ -16,6 +16,7 @@ from pistage.core.commands import StepStarted
 from pistage.core.file_selection import Selection
 from pistage.core.model import Result, State
 from pistage.core.reports import CoverageReport, JUnitResults, ReportError, summary_of
+from pistage.core.reports.cleaning import ReportCleaner
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _PIECE_BYTES: Final = 1 << 20
@@ -50,6 +51,8 @@ class ReportFiles:
             async with asyncio.timeout(_WITHIN_S):
                 tree = await self._executor.workspace()
                 notes += await _read(tree, self._asked.junit, tests, masks)
+                if self._asked.junit and not (tests.count or notes):
+                    notes.append("the reports of tests have no <testcase>: only JUnit XML is read")
                 notes += await _read(tree, self._asked.coverage, coverage, masks)
         except TimeoutError:
             notes.append(f"reports were not read to their end within {_WITHIN_S:g} s")
@@ -76,10 +79,11 @@ async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports, mask
     contents = tree.read(kept, [length for file in kept for length in _lengths(file.size)])
     try:
         for file in kept:
-            reader, masker, problem = reports.reader(), Masker(masks), ""
+            reader, cleaner, masker, problem = reports.reader(), ReportCleaner(), Masker(masks), ""
             for _ in _lengths(file.size):
                 data = bytes(await anext(contents))
                 if not problem:
+                    data = await asyncio.to_thread(cleaner.feed, data)
                     problem = await asyncio.to_thread(_fed, reader, masker.feed(data) if masks else data)
             problem = problem or await asyncio.to_thread(_closed, reader, masker.finish() if masks else b"")
             notes += [f"the report {shown(file.path)} {problem}"] if problem else []

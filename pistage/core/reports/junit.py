@@ -167,9 +167,9 @@ def _title(about: Mapping[str, str]) -> str:
 
 
 def _seconds(text: str) -> float:
-    """`0.25`, also `1,234.5` as Maven writes it; 0 for anything else."""
+    """`0.25`, also `1,234.5` as Maven writes it, and `0,25` of other countries; 0 for anything else."""
     try:
-        seconds = float(text.replace(",", ""))
+        seconds = float(text.replace(",", "" if "." in text else "."))
     except ValueError:
         return 0.0
     return seconds if isfinite(seconds) and 0 < seconds < _TIME_MAX_S else 0.0

@@ -140,6 +140,16 @@ async def test_reports_are_read_after_a_failure_too_and_have_no_secrets(master: 
     assert (end.result.state, end.notes[0]) == (State.SUCCEEDED, "a task: there is no report at out/*.xml")
 
 
+async def test_reports_of_windows_tools_have_no_secrets_and_other_formats_are_named(master: FakeMaster) -> None:
+    reports = ReportPaths(junit=("a.xml",))
+    report = '<testcase name="a"><failure message="no s3cret&amp;token"/></testcase>'.encode("utf-16")
+    octal = "".join(f"\\{byte:03o}" for byte in report)
+    end = await master.run(keeping(f"printf '{octal}' >a.xml", reports=reports), masks=("s3cret&token",))
+    assert json.loads(end.reports)["failures"][0]["message"] == "no ***"
+    end = await master.run(keeping("echo '<test-run/>' >a.xml", reports=reports))
+    assert end.notes == ("a task: the reports of tests have no <testcase>: only JUnit XML is read",)
+
+
 def caches(master: FakeMaster) -> list[CacheStored]:
     return [event for event in master.events if isinstance(event, CacheStored)]
 

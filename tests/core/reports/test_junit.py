@@ -162,3 +162,11 @@ def test_damaged_reports_are_read_or_refused(seed: int) -> None:
         read(bytes(data[: rng.randrange(len(data))]))
     except ReportError as error:
         assert str(error)
+
+
+def test_a_time_may_have_a_decimal_comma() -> None:
+    results = JUnitResults()
+    reader = results.reader()
+    reader.feed(b'<testcase name="a" time="0,250"/>')
+    reader.close()
+    assert results.time_s == 0.25

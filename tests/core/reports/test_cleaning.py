@@ -1,0 +1,42 @@
+"""A report is the same text, however its tool wrote it."""
+
+from random import Random
+
+import pytest
+
+from pistage.core.reports.cleaning import ReportCleaner
+
+BODY = '<testcase name="größe"><failure message="pässword"/></testcase>'
+
+
+@pytest.mark.parametrize(
+    ("declared", "encoding"),
+    [
+        ("UTF-8", "utf-8-sig"),
+        ("UTF-16", "utf-16"),
+        ("UTF-16", "utf-16-be"),
+        ("UTF-32", "utf-32"),
+        ("utf-16", "utf-8"),
+        ("windows-1252", "cp1252"),
+        ("hex", "utf-8"),
+        ("idna", "utf-8"),
+    ],
+)
+def test_any_encoding_gives_the_same_wherever_it_is_cut(declared: str, encoding: str) -> None:
+    head = f'\n<?xml version="1.0" encoding="{declared}"?>'
+    data = (head + BODY).encode(encoding)
+    for cut in range(len(head.encode(encoding)), len(data)):
+        cleaner = ReportCleaner()
+        assert (cleaner.feed(data[:cut]) + cleaner.feed(data[cut:])).decode() == f"\n{BODY}"
+
+
+def test_colours_are_left_out() -> None:
+    assert ReportCleaner().feed(b"<a>\x1b[1;31mred\x1b[0m\x07\t\n</a>") == b"<a>red\t\n</a>"
+
+
+def test_any_bytes_become_text_without_control_characters() -> None:
+    random = Random(1)
+    for start in (b"", b"\xff\xfe", b"\xff\xfe\0\0", b'<?xml encoding="shift_jis"?>', b'<?xml encoding="utf-7"?>') * 40:
+        cleaner = ReportCleaner()
+        text = b"".join(cleaner.feed(start + random.randbytes(random.randrange(50))) for _ in range(3)).decode()
+        assert all(char >= " " or char in "\t\r\n" for char in text)

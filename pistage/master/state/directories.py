@@ -45,7 +45,11 @@ def refuse_unless_space(settings: MasterConfig) -> None:
 
 def disk_full() -> PistageError:
     """The refusal of a change that the master's disk has no space for."""
-    return PistageError(Code.STORAGE, "the master's disk is full", hint="free some space on it; nothing was changed")
+    return PistageError(
+        Code.STORAGE,
+        "the master's disk is full",
+        hint="free some space on it; a change that was under way may take effect then",
+    )
 
 
 def sync_directory(directory: Path) -> None:

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from pistage.core.text import NoTextError, decode_source, decode_text, strip_invisible
+from pistage.core.text import NoTextError, decode_source, decode_text, describe_character, strip_invisible
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from pistage.core.values.nodes import MapNode
+
+#: Findings that quote a value which begins with a sign of YAML. In these files it is most likely a password.
+_UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})
+_NEEDS_QUOTES: Final = (
+    "this value begins with a sign that means something to YAML",
+    "put it in quotes if it is a text",
+)
 
 
 def read_text(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND) -> str:
@@ -55,11 +62,13 @@ def read_mapping(
         tree = read_tree(read_text(file, what=what, code=code))
     except UnreadableError as error:
         where = f"{display_name(file, what)}:{error.at.line}:{error.at.column}"
-        raise PistageError(code, f"{where}: {error.message}", hint=error.hint) from None
+        message, hint = _NEEDS_QUOTES if error.code in _UNQUOTED else (error.message, error.hint)
+        raise PistageError(code, f"{where}: {message}", hint=hint) from None
     for remark in tree.remarks:
         if warn is not None:
             where = f"{display_name(file, what)}:{remark.place.line}:{remark.place.column}"
-            warn(f"{where}: {remark.message} ({remark.hint})")
+            message, hint = _NEEDS_QUOTES if remark.code in _UNQUOTED else (remark.message, remark.hint)
+            warn(f"{where}: {message} ({hint})")
     node = tree.root
     if node is None or isinstance(node, MapNode):
         return node
@@ -74,6 +83,24 @@ def read_secret(file: str | Path, *, what: str = "") -> str:
     if not text:
         raise PistageError(Code.USAGE, f"{display_name(file, what)} is empty", hint="write it into the file")
     return text
+
+
+def checked_token(token: str, what: str = "the token") -> str:
+    """The token, if a header can hold it; else PistageError `usage`."""
+    if "\n" in token:
+        raise PistageError(Code.USAGE, f"{what} has more than one line", hint="keep the one that is the token")
+    if control := next((char for char in token if (char < " " and char != "\t") or char == "\x7f"), ""):
+        raise PistageError(
+            Code.USAGE,
+            f"{what} has {describe_character(control)} in it",
+            hint="write it anew, without colours of a terminal",
+        )
+    return token
+
+
+def read_token_file(file: str | Path, *, what: str = "the token file") -> str:
+    """The token in a file; PistageError as from `read_secret` and `checked_token`."""
+    return checked_token(read_secret(file, what=what), display_name(file, what))
 
 
 def display_name(file: str | Path, what: str = "") -> str:

@@ -4,7 +4,16 @@ from pathlib import Path
 
 import pytest
 
-from pistage.config import AgentConfig, ClientConfig, MasterConfig, is_loopback, load, read_token, split_address
+from pistage.config import (
+    AgentConfig,
+    ClientConfig,
+    MasterConfig,
+    is_loopback,
+    load,
+    read_authority,
+    read_token,
+    split_address,
+)
 from pistage.core.languages import DEFAULTS, Language
 from pistage.errors import PistageError
 from pistage.master.api.scripts import languages_of
@@ -170,3 +179,19 @@ def test_only_addresses_of_this_machine_are_loopback() -> None:
 def test_an_empty_token_is_refused(token: str) -> None:
     with pytest.raises(PistageError, match="the token is empty"):
         read_token(MasterConfig(token=token))
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("{token:hunter2}", "a blank is missing behind 'token:'"),
+        ("token: [hunter2]", "expected one text"),
+        ("tls_ca: missing.pem", "No such file"),
+        ("tls_ca: ~no-such-user/ca", "tls_ca: "),
+    ],
+)
+def test_a_slip_in_the_settings_of_commands_is_named_without_the_token(tmp_path: Path, text: str, cause: str) -> None:
+    (tmp_path / "client.yaml").write_text(text)
+    with pytest.raises(PistageError, match=cause) as caught:
+        read_authority(load(ClientConfig, environ={}, file=tmp_path / "client.yaml").settings)
+    assert "hunter2" not in str(caught.value)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pistage.errors import Code, PistageError
-from pistage.files import read_mapping, read_secret, read_text
+from pistage.files import read_mapping, read_secret, read_text, read_token_file
 
 
 def test_an_error_about_a_binary_file_has_its_name_but_not_its_content(tmp_path: Path) -> None:
@@ -39,3 +39,33 @@ def test_probable_mistakes_in_a_mapping_are_reported(tmp_path: Path) -> None:
     assert read_mapping(tmp_path / "p.yaml", what="--with-file", warn=told.append) is not None
     assert len(told) == 1
     assert "p.yaml:2:4: " in told[0]
+
+
+@pytest.mark.parametrize("sign", "*!&")
+def test_a_password_that_needs_quotes_is_refused_and_not_shown(tmp_path: Path, sign: str) -> None:
+    (tmp_path / "p.yaml").write_text(f"token: {sign}hunter2\nother: 1\n")
+    with pytest.raises(PistageError, match=r"p\.yaml:1:.*put it in quotes") as caught:
+        read_mapping(tmp_path / "p.yaml")
+    assert "hunter2" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("rest", "cause"), [("\x1b[0m", "U\\+001B"), ("\x1a", "U\\+001A"), ("\n# old", "than one line")]
+)
+def test_a_token_that_no_header_can_hold_is_refused_and_not_shown(tmp_path: Path, rest: str, cause: str) -> None:
+    (tmp_path / "token").write_text(f"hunter2{rest}\n")
+    with pytest.raises(PistageError, match=cause) as caught:
+        read_token_file(tmp_path / "token")
+    assert "hunter2" not in str(caught.value)
+
+
+def test_an_empty_code_block_is_an_empty_file(tmp_path: Path) -> None:
+    (tmp_path / "p.yaml").write_text("```yaml\n```\n")
+    assert read_mapping(tmp_path / "p.yaml") is None
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_utf_16_without_a_mark_may_have_any_character(tmp_path: Path, encoding: str) -> None:
+    text = "name: 一 🚀 😀\nrun: echo hello, world\n"
+    (tmp_path / "p.yaml").write_text(text, encoding=encoding)
+    assert read_text(tmp_path / "p.yaml") == text

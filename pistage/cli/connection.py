@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pistage.cli.local.home import POLL_S, Home
@@ -18,6 +17,7 @@ from pistage.client.sockets import SocketNetwork
 from pistage.config import read_authority, read_token
 from pistage.config.opened import open_paths as open_to_agent
 from pistage.errors import Code, PistageError
+from pistage.files import read_token_file
 
 if TYPE_CHECKING:
     from pistage.cli.local.home import Endpoint
@@ -204,7 +204,4 @@ def _watched_owner(home: Home, endpoint: Endpoint, guest: ExitStack, connection:
 
 
 def _read(file: str) -> str | None:
-    try:
-        return Path(file).read_text(encoding="utf-8").strip()
-    except OSError:
-        return None
+    return read_token_file(file) if os.access(file, os.R_OK) else None

@@ -49,6 +49,8 @@ class ClientConfig:
         tls_ca: str = "",
         data_dir: str | Path | None = None,
     ) -> None:
+        if isinstance(token, list | dict) or isinstance(tls_ca, list | dict):
+            raise ValueError("expected one text; put it in quotes")
         self.server = _texts(server)
         self.token = token
         self.token_file = None if token_file is None else expand_home(Path(token_file))

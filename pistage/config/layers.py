@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from pistage.config.texts import expand_home
 from pistage.core.text import strip_invisible
 from pistage.errors import Code, PistageError, closest_match
-from pistage.files import read_secret
+from pistage.files import checked_token, read_secret, read_token_file
 
 if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
@@ -60,24 +60,23 @@ def load(
 
 def read_token(settings: MasterConfig | AgentConfig | ClientConfig) -> str | None:
     """The token from `token` or `token_file`; None if neither is set."""
-    if settings.token is not None:
-        token = strip_invisible(settings.token)
-        if not token:  # anybody could present an empty token
-            raise PistageError(Code.USAGE, "the token is empty", hint="set token_file, or leave token out")
-    elif settings.token_file is None:
-        return None
-    else:
-        token = read_secret(settings.token_file, what="the token file")
-    if "\n" in token:
-        raise PistageError(Code.USAGE, "the token has more than one line", hint="keep the one that is the token")
-    return token
+    if settings.token is None:
+        return None if settings.token_file is None else read_token_file(settings.token_file)
+    token = strip_invisible(settings.token)
+    if not token:  # anybody could present an empty token
+        raise PistageError(Code.USAGE, "the token is empty", hint="set token_file, or leave token out")
+    return checked_token(token)
 
 
 def read_authority(settings: AgentConfig | ClientConfig) -> str:
     """The certificates in `tls_ca`, or in the file that it names; "" if it is not set."""
     told = settings.tls_ca.strip()
-    is_file = told.startswith(("/", "~", ".")) or Path(told).is_file() if len(told) < _PATH_CHARS_MAX else False
-    return read_secret(expand_home(Path(told)), what="tls_ca") if told and is_file else told
+    if len(told) >= _PATH_CHARS_MAX or not (told.startswith(("/", "~")) or "." in told or Path(told).is_file()):
+        return told
+    try:
+        return read_secret(expand_home(Path(told)), what="tls_ca")
+    except ValueError as error:
+        raise PistageError(Code.USAGE, f"tls_ca: {error}", hint="write the whole path of the file") from None
 
 
 def _variable(key: str) -> str:
@@ -99,6 +98,9 @@ def _read_file(file: Path, known: Mapping[str, Any]) -> dict[str, object]:
     if node is None:
         return {}
     for key in node.keys:
+        name, colon, _ = key.partition(":")
+        if colon:  # what follows may be a token
+            raise PistageError(Code.USAGE, f"a blank is missing behind '{name}:' in {file}", hint="write 'name: value'")
         if key not in known:
             near = closest_match(key, known)
             hint = f"did you mean {near}?" if near else f"the keys are {', '.join(known)}"

@@ -9,6 +9,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Final
 
+from pistage.core.text import strip_invisible
 from pistage.errors import Code, PistageError
 
 #: Where an invitation is accepted.
@@ -48,7 +49,7 @@ def proof_of(digest: str, invitation: str) -> str:
 
 def invitation_in(line: str) -> Invitation:
     """The invitation in a line. PistageError `usage` for anything else."""
-    text = "".join(line.split()).removeprefix(_PREFIX)
+    text = strip_invisible("".join(line.split())).strip("'\"").removeprefix(_PREFIX)
     try:
         match json.loads(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))):
             case [[str(), *_] as masters, str(authority), str(secret)] if all(isinstance(one, str) for one in masters):

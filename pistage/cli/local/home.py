@@ -15,6 +15,7 @@ from pistage.client.blocking import pause
 from pistage.config.opened import close_paths
 from pistage.core.record import Record
 from pistage.errors import Code, PistageError
+from pistage.files import read_token_file
 
 POLL_S: Final = 0.05
 _START_S: Final = 15.0
@@ -102,7 +103,7 @@ class Home:
         Only the user can read the file.
         """
         if given is None and self.token_file.exists():
-            return self.token_file.read_text(encoding="utf-8").strip()
+            return read_token_file(self.token_file)
         import secrets
 
         token = given or secrets.token_urlsafe(32)

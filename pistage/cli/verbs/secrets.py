@@ -12,6 +12,7 @@ from pistage.cli.process import signals
 from pistage.cli.screen import stdio
 from pistage.client import all_items
 from pistage.core import limits
+from pistage.core.text import strip_invisible
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
 
@@ -110,6 +111,8 @@ def set_secret(
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
         stdio.say(f"note: it is shorter than {least} characters, so it is not masked in output", fg="yellow")
+    if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
+        stdio.say("note: it has blanks or empty lines around it, which steps get, too", fg="yellow")
 
 
 def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:

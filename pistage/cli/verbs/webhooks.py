@@ -14,7 +14,7 @@ from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import all_items
 from pistage.errors import Code, PistageError
-from pistage.files import read_text
+from pistage.files import read_secret
 
 if TYPE_CHECKING:
     from pistage.cli.connection import Connection
@@ -115,7 +115,7 @@ def add_webhook(
         body["untrusted"] = "all" in untrusted or _wanted("--untrusted", untrusted)
     body |= {} if window_s is None else {"window_s": window_s}
     if secret_file is not None:
-        body["secret"] = read_text(secret_file).removesuffix("\n")
+        body["secret"] = read_secret(secret_file)
 
     async def put() -> tuple[Webhook, str | None]:
         async with connect(config) as connection:

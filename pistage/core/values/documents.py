@@ -12,7 +12,7 @@ from pistage.core.values.yaml.reader import YamlText, read_yaml
 
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f\x80-\x84\x86-\x9f\ud800-\udfff\ufffe\uffff]")
 
-_FENCE: Final = re.compile(r"\s*```[\w-]*[ \t]*\n(.*\n)?```\s*", re.DOTALL)
+_FENCE: Final = re.compile(r"\s*```[\w-]*[ \t]*\n((?:.*\n)?)```\s*", re.DOTALL)
 
 
 def read_tree(text: str) -> YamlText:

@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 from aiohttp import web
 
 from pistage.core import limits
-from pistage.core.text import NoTextError, decode_text
+from pistage.core.text import NoTextError, decode_text, encoding_of
 from pistage.core.triggers.webhooks import not_an_object
 from pistage.errors import Code, PistageError
 
@@ -92,16 +92,16 @@ class Delivery:
 
         A large payload is not parsed here, but only where its values are read.
         """
-        text = self.body
-        if self.content_type == FORM and not text.startswith(b"{"):  # `curl -d` sends JSON with this content type
-            text = _form_payload(text)
-        if len(text) <= limits.WEBHOOK_SMALL_BYTES_MAX:
-            try:
+        try:
+            text = self.body if encoding_of(self.body) == (b"", "utf-8") else decode_text(self.body).encode()
+            if self.content_type == FORM and not text.lstrip().startswith(b"{"):  # `curl -d` sends JSON as a form
+                text = _form_payload(text)
+            if len(text) <= limits.WEBHOOK_SMALL_BYTES_MAX:
                 decoded = decode_text(text)
                 json.loads(decoded, parse_constant=_refuse_constant)
-            except (NoTextError, ValueError, RecursionError):
-                raise not_an_object() from None
-            text = decoded.encode("utf-8", "surrogatepass")
+                text = decoded.encode("utf-8", "surrogatepass")
+        except (NoTextError, ValueError, RecursionError):
+            raise not_an_object() from None
         if not text.lstrip().startswith(b"{"):
             raise not_an_object()
         return text

@@ -15,7 +15,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from pistage.core.text import strip_invisible
+from pistage.core.text import NoTextError, decode_text, strip_invisible
 from pistage.errors import Code, PistageError
 
 _KEY_BYTES: Final = 32
@@ -91,7 +91,9 @@ def _new_line() -> str:
 def _lines_of(path: Path) -> list[str]:
     try:
         with path.open("rb") as file:
-            text = file.read(_FILE_BYTES_MAX).decode("ascii", "replace")
+            text = decode_text(file.read(_FILE_BYTES_MAX))
+    except NoTextError:
+        raise _unusable(path, f"has no key: it is no text; expected {_KEY_BYTES} bytes in base64") from None
     except OSError as error:
         hint = "`pistage cluster key FILE` writes one; every master needs the same"
         raise PistageError(Code.USAGE, f"cannot read the cluster key {path}: {error.strerror}", hint=hint) from None

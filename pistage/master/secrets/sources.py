@@ -114,6 +114,8 @@ def _field_in(fields: Mapping[str, Any], place: str) -> str:
 
 def _file_in(directory: Path, name: str) -> str:
     """The text of a file below the directory. A single line loses its newline."""
+    if "\0" in name:
+        raise PistageError(Code.INVALID, "no name of a file has the character U+0000")
     file = (directory / name).resolve()
     if not file.is_relative_to(directory.resolve()):
         raise PistageError(Code.FORBIDDEN, f"file:{name} is outside of secret_files")

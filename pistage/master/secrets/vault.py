@@ -14,7 +14,7 @@ from yarl import URL
 
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
-from pistage.files import read_secret
+from pistage.files import read_secret, read_token_file
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=10.0)
 
@@ -92,14 +92,21 @@ class VaultReader:
     def _headers(self) -> dict[str, str]:
         """The token is read at each request, so that whoever renews it needs to write the file alone."""
         file = self._settings.vault_token_file
-        token = {} if file is None else {"X-Vault-Token": read_secret(file, what="the token for Vault")}
+        token = {} if file is None else {"X-Vault-Token": read_token_file(file, what="the token for Vault")}
         return {"X-Vault-Request": "true"} | token
 
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         """Reading the authorities that the system trusts takes some ten milliseconds."""
         file = self._settings.vault_ca
-        return ssl.create_default_context(cafile=None if file is None else str(file))
+        if file is None:
+            return ssl.create_default_context()
+        try:  # bundles have comments in all languages
+            return ssl.create_default_context(
+                cadata=read_secret(file, what="vault_ca").encode("ascii", "replace").decode()
+            )
+        except ssl.SSLError:
+            raise PistageError(Code.USAGE, f"vault_ca {file} has no certificate", hint="it must be in PEM") from None
 
 
 def _json_object(raw: bytes) -> dict[str, Any]:

@@ -53,3 +53,11 @@ def test_a_wrong_file_is_refused_without_showing_it(tmp_path: Path, text: str) -
 def test_a_missing_file_says_how_to_write_one(tmp_path: Path) -> None:
     with pytest.raises(PistageError, match="pistage cluster key"):
         read_cluster_keys(tmp_path / "none")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+def test_a_key_that_was_saved_on_windows_is_the_same(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "key"
+    made = make_key_file(file)
+    file.write_text(file.read_text(), encoding=encoding, newline="\r\n")
+    assert [key.fingerprint for key in read_cluster_keys(file)] == [made.fingerprint]

@@ -18,6 +18,7 @@ from pistage.core.values.nodes import (
     ScalarNode,
     SourcePosition,
     UnreadableError,
+    is_null,
     shortened,
 )
 
@@ -34,7 +35,9 @@ class Anchors:
         self._chars = 0
 
     def add(self, name: str, node: Node) -> None:
-        """Give a node a name, in place of another that had it."""
+        """Give a node a name, in place of another that had it. UnreadableError if nothing is written there."""
+        if isinstance(node, ScalarNode) and is_null(node) and not node.text:  # as by a password that begins with &
+            raise UnreadableError("anchor", "this anchor ('&') has no value", "put it in quotes if it is a text", node)
         self._nodes[name] = node
 
     def node(self, name: str, place: SourcePosition, depth: int) -> Node:

@@ -46,7 +46,7 @@ export function watched(frame, load, kinds, { everyMs = 0 } = {}) {
     live.on('changed', ({ kind }) => { if (kinds.includes(kind)) soon() }),
     live.on('removed', ({ kind }) => { if (kinds.includes(kind)) soon() }),
     live.on('run', () => { if (kinds.includes('run')) soon() }),
-    live.on('reset', soon),
+    live.on('reset', () => { pause = PAUSE_MS; soon() }), // a read that got no answer took long, too
   ]
   function close() {
     request?.abort()

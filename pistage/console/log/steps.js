@@ -19,7 +19,7 @@ export function failuresOf(run) {
 
 export function stepList(run, shown, keep) {
   const entry = (selection, state, text, isHere, props) => h('li', props,
-    link(address(['runs', run.id, 'log'], { ...keep, ...selection }), [stateIcon(state), h('bdi', {}, text), h('span', { class: 'unseen' }, wordOf(state))], {
+    link(address(['runs', run.id, 'log'], { ...keep, ...selection }), [stateIcon(state), h('bdi', { title: text }, text), h('span', { class: 'unseen' }, wordOf(state))], {
       'aria-current': isHere ? 'true' : null,
     }))
   const hasAll = run.tasks.length <= STEPS_OF

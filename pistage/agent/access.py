@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import ssl
 from dataclasses import dataclass, field
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import aiohttp
 
+from pistage.client.transport import untrusted
 from pistage.client.trust import trusting
 from pistage.config import AgentConfig, read_authority
+
+_JOIN: Final = "start it with --join and a new line of `pistage agent token`"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,3 +32,21 @@ class MasterAccess:
         """A new session for requests with these credentials, which the caller closes."""
         headers = {"Authorization": f"Bearer {self.token}"} if self.token else {}
         return aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=self.tls or True), **options)
+
+    def explain(self, error: Exception) -> str:
+        """Why a master did not take a connection, and what to do if that is known."""
+        match error:
+            case aiohttp.WSServerHandshakeError(status=401):
+                how = "the token is not accepted" if self.token else "it asks for a token and none is configured"
+                return f"{how}: set token_file to the cluster's token; if this agent has joined by a line, {_JOIN}"
+            case aiohttp.WSServerHandshakeError(status=403):
+                return f"it does not let this agent in: it was revoked, or its token is not for agents; {_JOIN}"
+            case aiohttp.WSServerHandshakeError(status=status):
+                return f"it answered {status}"
+            case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
+                refusal = untrusted(error.host, cause.verify_message)
+                return f"{refusal}; {refusal.hint}"
+            case TimeoutError():
+                return "it did not answer in time"
+            case _:
+                return str(error) or type(error).__name__

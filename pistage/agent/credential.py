@@ -93,7 +93,7 @@ async def _accept(invitation: Invitation, agent_id: str, secret: str, former: st
                     raise refusal
                 reason = refusal.message
             except (aiohttp.ClientError, TimeoutError) as error:
-                reason = str(error) or type(error).__name__
+                reason = access.explain(error)
             log.warning("%s does not let this agent in yet: %s", master, reason)
             turn += 1
             await asyncio.sleep(_AGAIN_S)

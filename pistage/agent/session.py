@@ -128,7 +128,7 @@ class MasterSession:
             except _LINK_ERRORS as error:
                 hint = None
                 is_denied = isinstance(error, aiohttp.WSServerHandshakeError) and error.status in {401, 403}
-                self._warn_once(f"no session with {master}: {_reason(error, self._access.token)}")
+                self._warn_once(f"no session with {master}: {self._access.explain(error)}")
             finally:
                 was_connected, self.is_connected = self.is_connected, False
             if hint is None:
@@ -273,18 +273,3 @@ async def _ending(job: Awaitable[URL | None]) -> URL | Exception | None:
         return await job
     except _LINK_ERRORS as error:
         return error
-
-
-def _reason(error: Exception, token: str | None) -> str:
-    match error:
-        case aiohttp.WSServerHandshakeError(status=401):
-            how = "the token is not accepted" if token else "it asks for a token and none is configured"
-            return f"{how}: set token_file to the cluster's token"
-        case aiohttp.WSServerHandshakeError(status=403):
-            return "it does not let this agent in: it was revoked, or its token is not for agents"
-        case aiohttp.WSServerHandshakeError(status=status):
-            return f"it answered {status}"
-        case TimeoutError():
-            return "it did not answer in time"
-        case _:
-            return str(error) or type(error).__name__

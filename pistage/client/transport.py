@@ -46,7 +46,10 @@ class BrokenError(ConnectionError):
 
 def untrusted(host: str, reason: str) -> BrokenError:
     """The error for a master whose certificate is not accepted."""
-    hint = "set tls_ca to what `pistage cluster authority` prints on a master"
+    if "expired" in reason or "not yet valid" in reason:
+        hint = "compare the clocks here and there; then start the master again, or renew its tls_cert"
+    else:
+        hint = "if it is the right cluster, set tls_ca to what `pistage cluster authority KEY_FILE` prints on a master"
     return BrokenError(f"the certificate of {host} is not trusted: {reason}", hint)
 
 

@@ -114,7 +114,11 @@ def require_token(
                 if agents is None or (agent_id := await agents.find(shown.strip())) is None:
                     raise _unauthenticated(request, logins.cookie if logins else "")
                 if not request.path.startswith(_AGENT_PATHS):
-                    raise PistageError(Code.FORBIDDEN, "this credential is an agent's, and only for its own routes")
+                    raise PistageError(
+                        Code.FORBIDDEN,
+                        "this credential is an agent's, and only for its own routes",
+                        hint="commands and masters need the cluster's token: set token_file",
+                    )
                 request[AGENT] = agent_id
                 return await handler(request)
             if request.path.startswith(PEER_PATHS) is not hmac.compare_digest(digest, masters):

@@ -1,0 +1,29 @@
+"""An agent that does not trust a master says what to do."""
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from pistage.agent.access import MasterAccess
+from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.web.server import PortTls, listening
+from tests.master.tls.test_authority import certificates
+
+
+@pytest.mark.parametrize(
+    ("trusted", "age_days", "advice"),
+    [("other", 0, "set tls_ca"), ("own", 60, "has expired; compare the clocks"), ("own", -60, "compare the clocks")],
+)
+async def test_a_refused_certificate_is_explained(tmp_path: Path, trusted: str, age_days: int, advice: str) -> None:
+    make_key_file(tmp_path / "own")
+    make_key_file(tmp_path / "other")
+    own = certificates(tmp_path / "own")
+    own.renew(datetime.now(UTC) - timedelta(days=age_days))
+    access = MasterAccess(tls=certificates(tmp_path / trusted).to_masters)
+    tls = PortTls(context=own.server, takes_plain=False)
+    async with listening([], (), "127.0.0.1", 0, tls) as port, access.http() as http:
+        with pytest.raises(aiohttp.ClientError) as caught:
+            await http.get(f"https://127.0.0.1:{port}")
+    assert advice in access.explain(caught.value)

@@ -146,6 +146,9 @@ class MasterConfig(_Section):
         description="file with the cluster key, which seals secrets; `pistage cluster key FILE` writes one; the same on"
         " every master, and on no agent",
     )
+    lost_cluster_keys: Strings = Field(
+        (), description="fingerprints of cluster keys that are lost: the master starts without what they sealed"
+    )
     secret_files: FilePath | None = Field(
         None,
         description="directory with files that secrets may be taken from, by `pistage secret set --from file:NAME`",

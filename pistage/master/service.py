@@ -58,6 +58,7 @@ from pistage.master.secrets.stored_passwords import StoredPasswords
 from pistage.master.state.directories import locked, refuse_unless_space
 from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
+from pistage.master.tls import last_keys
 from pistage.master.triggers.after_runs import AfterRunsTrigger
 from pistage.master.triggers.cron import CronTrigger
 from pistage.master.triggers.inbox import Inbox
@@ -136,13 +137,14 @@ class Master:
         settings, token = self._settings, self._token
         stack.enter_context(locked(settings.data_dir))
         port_tls = to_masters = None
+        keys = tuple(key.fingerprint for key in self._cluster_keys)
         if (certificates := self._certificates) is not None:
+            last_keys.refuse_other_keys(settings, keys)
             port_tls = PortTls(context=certificates.server, takes_plain=settings.tls == "migrate")
             to_masters = certificates.to_masters
             await stack.enter_async_context(running(certificates.serve()))
         durable_log = await bootstrap.open_log(bootstrap.founder_of(settings, token, port_tls, to_masters))
         incarnation = wire.new_id()
-        keys = tuple(key.fingerprint for key in self._cluster_keys)
         peers = Peers(
             lambda: hello_of(durable_log.identity, self.url, incarnation=incarnation, cluster_keys=keys),
             token,
@@ -154,6 +156,8 @@ class Master:
         peers.on_duplicate(lambda url: replica.stop(duplicate_id_error(url)))
         context = self.context = self._context(stack, replica, peers)
         await context.secrets.refuse_foreign_key()
+        if certificates is not None:
+            last_keys.remember_keys(settings, keys)
         await stack.enter_async_context(
             running(
                 context.clock.serve(), context.output_store.serve(), context.members.serve(), context.logins.serve()
@@ -195,6 +199,10 @@ class Master:
             entries_kept=settings.log_entries_kept,
         )
 
+    def _secret_store(self, replica: Replica, peers: Peers) -> SecretStore:
+        others_have = partial(_others_have, replica, peers)
+        return SecretStore(replica, self._cluster_keys, others_have, lost=self._settings.lost_cluster_keys)
+
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
         settings, logs = self._settings, self._settings.data_dir / "logs"
         stack.callback((output_store := OutputStore(logs, _output_limits(settings))).close)
@@ -214,7 +222,7 @@ class Master:
         peers.on_clock(clock.update)
         files = FileStorage(settings, replica, peers, clock.earliest_ms)
         stack.callback(files.close)
-        secrets = SecretStore(replica, self._cluster_keys, partial(_others_have, replica, peers))
+        secrets = self._secret_store(replica, peers)
         credentials, given_values = Credentials(replica, secrets), GivenValues(replica, secrets)
         planner = _planner(settings, replica, given_values)
         refuse_full_disk = partial(refuse_unless_space, settings)

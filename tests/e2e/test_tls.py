@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pistage.client import Client
-from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.secrets.cluster_key import make_key_file, read_cluster_keys
 from pistage.master.tls.certificates import read_authorities
 from tests.e2e.masters import Masters
 from tests.e2e.processes import TOKEN, until
@@ -150,11 +150,50 @@ async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters,
         masters.environ = clean | {"PISTAGE_SERVER": masters.secure_urls[0], "PISTAGE_TLS_CA": masters.authority}
         masters.environ["PISTAGE_TOKEN"] = credential
         code, _, said = await masters.cli("ps")
-        assert code != 0 and b"this credential is an agent's" in said
+        assert code != 0 and b"this credential is an agent's" in said and b"cluster's token" in said
 
         masters.environ = known | {"PISTAGE_TOKEN": token}
         assert (await masters.cli("agent", "revoke", (await client.fetch_agents())["items"][0]["name"]))[0] == 0
         await until(lambda: "it was revoked" in masters.log_of("one"))
+        assert "a new line of `pistage agent token`" in masters.log_of("one")
+
+
+async def test_a_cluster_goes_on_with_a_new_key_after_its_own_is_lost(masters: SecureMasters) -> None:
+    masters.urls, masters.secure_urls = {"m1": masters.urls["m1"]}, masters.secure_urls[:1]
+    needs_secret = 'name: Use\nretry: 0\nsecrets: {TOKEN: token}\nrun: test "$TOKEN" = the-second\n'
+
+    async def outcome(definition: str) -> dict:
+        run = await client.submit_run({"definition": definition})
+        return await until(lambda: _ended(client, run["id"]))
+
+    masters.serve_with("m1", "on")
+    async with masters.client() as client:
+        await client.put_secret("token", {"value": "the-first"})
+        given = {"definition": f"{DOCUMENT}inputs: {{word: {{secret: true}}}}\n", "with": {"word": "unlisted"}}
+        earlier = await client.submit_run(given)
+    masters.kill("m1")
+    lost = read_cluster_keys(masters.key)[0].fingerprint
+    masters.key.unlink()
+    make_key_file(masters.key)
+    masters.serve_with("m1", "on")
+    assert masters.running["m1"].wait(300) == 2
+    assert f"add {lost} to lost_cluster_keys" in masters.log_of("m1")
+
+    masters.environ["PISTAGE_LOST_CLUSTER_KEYS"] = lost
+    masters.serve_with("m1", "on")
+    masters.start_secure_agent("agent")
+    await until(lambda: "set tls_ca to what `pistage cluster authority" in masters.log_of("agent"))
+    masters.kill("agent")
+    masters.authority = read_authorities(masters.key)
+    masters.start_secure_agent("agent")
+    async with masters.client() as client:
+        assert (await outcome(DOCUMENT))["state"] == "succeeded"
+        assert "a secret value of this run was lost" in (await until(lambda: _ended(client, earlier["id"])))["reason"]
+        assert f"'token' was lost with the cluster key {lost}" in (await outcome(needs_secret))["reason"]
+        await client.put_secret("token", {"value": "the-second"})
+        masters.environ |= {"PISTAGE_SERVER": masters.secure_urls[0], "PISTAGE_TLS_CA": masters.authority}
+        assert (await masters.cli("secret", "rotate-key"))[0] == 0
+        assert (await outcome(needs_secret))["state"] == "succeeded"
 
 
 async def _agents(client: Client) -> set[str]:

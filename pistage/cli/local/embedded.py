@@ -75,6 +75,7 @@ async def cluster(
     settings = MasterConfig(
         data_dir=home.master_dir, listen=listen, lease=_LEASE_S, notice_allow=told.notice_allow,
         default_image=told.default_image or DEFAULT_IMAGE, cluster_key_file=_cluster_key_file(home),
+        lost_cluster_keys=told.lost_cluster_keys,
     )  # fmt: skip
     async with Master(settings, token=known) as master:
         endpoint = Endpoint(
@@ -112,7 +113,7 @@ def dev_address(given: str | None) -> str:
 
 def _settings_in(environ: Mapping[str, str]) -> MasterConfig:
     """Settings from the environment that `dev` and `run` have no flags for."""
-    keys = ("PISTAGE_NOTICE_ALLOW", "PISTAGE_DEFAULT_IMAGE")
+    keys = ("PISTAGE_NOTICE_ALLOW", "PISTAGE_DEFAULT_IMAGE", "PISTAGE_LOST_CLUSTER_KEYS")
     return load(MasterConfig, environ={key: environ[key] for key in keys if key in environ}).settings
 
 

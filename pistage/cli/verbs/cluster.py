@@ -255,7 +255,7 @@ def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> N
     from pistage.master.secrets.needed_keys import needed_keys, try_keys
 
     if settings.cluster_key_file is not None and not is_lost:
-        try_keys(state, read_cluster_keys(settings.cluster_key_file))
+        try_keys(state, read_cluster_keys(settings.cluster_key_file), lost=settings.lost_cluster_keys)
     elif needed := needed_keys(state):
         if not is_lost:
             raise PistageError(
@@ -263,7 +263,10 @@ def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> N
                 f"the secrets in it open with the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
                 hint="name the file with that key; if it is lost, add --without-key",
             )
-        stdio.say("its secrets are lost: start the master without cluster_key_file, and remove them", fg="yellow")
+        stdio.say(
+            f"its secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",
+            fg="yellow",
+        )
 
 
 @cluster_verb.command("recover")

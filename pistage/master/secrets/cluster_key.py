@@ -12,6 +12,7 @@ import hashlib
 import hmac
 import os
 import secrets
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -82,6 +83,15 @@ def replace_key(path: Path) -> ClusterKey:
         )
     _write(path, [_new_line(), *_lines_of(path)])
     return read_cluster_keys(path)[0]
+
+
+def wrong_key(what_needs_it: str, needed: str, present: Iterable[str]) -> PistageError:
+    """The error of a master that has other cluster keys than the `needed` one; all are fingerprints."""
+    return PistageError(
+        Code.USAGE,
+        f"{what_needs_it} the cluster key {needed}, and cluster_key_file has {' and '.join(present) or 'none'}",
+        hint=f"name the file with that key; if it is lost, add {needed} to lost_cluster_keys (docs/security.md)",
+    )
 
 
 def _new_line() -> str:

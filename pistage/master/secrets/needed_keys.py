@@ -16,11 +16,12 @@ def needed_keys(state: Path) -> tuple[str, ...]:
     return tuple(sorted({wrapped_by for _, _, wrapped_by in _data_keys(state)}))
 
 
-def try_keys(state: Path, keys: Sequence[ClusterKey]) -> None:
-    """PistageError `usage` if these cluster keys do not open the secrets in it."""
+def try_keys(state: Path, keys: Sequence[ClusterKey], *, lost: Sequence[str] = ()) -> None:
+    """PistageError `usage` if these cluster keys do not open the secrets in it, but for those of `lost` keys."""
     known = {key.fingerprint: key for key in keys}
     for key_id, wrapped, wrapped_by in _data_keys(state):
-        open_data_key(known, key_id, wrapped, wrapped_by)
+        if wrapped_by not in lost:
+            open_data_key(known, key_id, wrapped, wrapped_by)
 
 
 def _data_keys(state: Path) -> list[tuple[str, str, str]]:

@@ -19,10 +19,10 @@ from typing import Final
 from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import ForgetGiven, KeepGiven, PutSecret, SealAnew, versions
-from pistage.core.secrets import DataKey, SealedSecret, SecretRule
+from pistage.core.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
-from pistage.master.secrets.cluster_key import ClusterKey
+from pistage.master.secrets.cluster_key import ClusterKey, wrong_key
 from pistage.master.secrets.sealing import KEY_BYTES, seal, unseal
 from pistage.master.state.database import Snapshot
 
@@ -38,7 +38,9 @@ WHERE project = ? AND name IN (SELECT value FROM json_each(?))
 """
 _NO_RULE: Final = codec.to_json(SecretRule, SecretRule())
 _SEALED_BY_OTHERS: Final = """
-SELECT project, name, version, data_key, sealed FROM secret WHERE data_key <> ? ORDER BY project, name LIMIT ?
+SELECT project, name, version, data_key, sealed FROM secret
+WHERE data_key IN (SELECT id FROM data_key WHERE id <> ? AND wrapped_by NOT IN (SELECT value FROM json_each(?)))
+ORDER BY project, name LIMIT ?
 """
 
 #: Seals a value; also gives the data key, if it is a new one.
@@ -54,16 +56,22 @@ class StoredSecret:
 
 
 class SecretStore:
-    """The secrets of the cluster. `keys` are the cluster keys of this master, the current one first."""
+    """The secrets of the cluster. `keys` are the cluster keys of this master, the current one first.
+
+    What only the `lost` ones open, which are fingerprints, stays as it is until it is set again or removed.
+    """
 
     def __init__(
         self,
         replica: Replica,
         keys: Sequence[ClusterKey],
         others_have: Callable[[str], bool] = lambda fingerprint: True,
+        *,
+        lost: Iterable[str] = (),
     ) -> None:
         self._replica = replica
         self._keys = {key.fingerprint: key for key in keys}
+        self._lost = sorted(set(lost) - self._keys.keys())
         self._others_have = others_have  # whether every other master is known to have the key with this fingerprint
         self._opened: dict[str, bytes] = {}  # data keys by id
         self._changing = asyncio.Lock()  # so that a value is sealed with the newest key, for the next version
@@ -84,7 +92,8 @@ class SecretStore:
         if self._keys:
             async with self._replica.reader.single() as snapshot:
                 for row in await snapshot.rows(_KEYS):
-                    self._open_key(row)
+                    if row["wrapped_by"] not in self._lost:
+                        self._open_key(row)
 
     async def put(
         self, project: str, name: str, value: bytes | None, rule: Callable[[SecretRule], SecretRule], owner: str
@@ -172,7 +181,9 @@ class SecretStore:
     async def _sealed_anew(self, key_id: str) -> tuple[SealedSecret, ...]:
         """The next secrets that another data key seals, sealed with this one."""
         async with self._replica.reader.snapshot() as snapshot:
-            rows = await snapshot.rows(_SEALED_BY_OTHERS, (key_id, limits.SECRETS_SEALED_AT_ONCE))
+            rows = await snapshot.rows(
+                _SEALED_BY_OTHERS, (key_id, json.dumps(self._lost), limits.SECRETS_SEALED_AT_ONCE)
+            )
             return tuple(
                 [
                     self._sealed(
@@ -229,8 +240,8 @@ class SecretStore:
         return DataKey(id=key_id, wrapped=wrapped, wrapped_by=wrapping.fingerprint)
 
     def _newest_key(self, newest: Row | None) -> tuple[str, DataKey | None]:
-        """The id of the data key that seals, opened; and the key itself if there was none."""
-        if newest is None:
+        """The id of the data key that seals, opened; and the key itself if it is a new one."""
+        if newest is None or newest["wrapped_by"] in self._lost:
             made = self._made_key()
             return made.id, made
         self._open_key(newest)
@@ -250,17 +261,22 @@ class SecretStore:
         if not self._keys:
             raise self.missing_key()
         if row["data_key"] not in self._opened:
-            self._open_key((await snapshot.rows(_KEY, (row["data_key"],)))[0])
+            (key,) = await snapshot.rows(_KEY, (row["data_key"],))
+            if key["wrapped_by"] in self._lost:
+                raise _lost_secret(name, key["wrapped_by"])
+            self._open_key(key)
         return unseal(self._opened[row["data_key"]], row["sealed"], project, name, row["version"])
 
 
 def open_data_key(keys: dict[str, ClusterKey], key_id: str, wrapped: str, wrapped_by: str) -> bytes:
     """A data key, opened by one of the cluster keys. PistageError `usage` names the fingerprint that is needed."""
     if wrapped_by not in keys:
-        raise PistageError(
-            Code.USAGE,
-            f"the secrets of this cluster open with the cluster key {wrapped_by}, and cluster_key_file has"
-            f" {' and '.join(keys) or 'none'}",
-            hint="name the file with that key; if it is lost, docs/security.md says how to go on",
-        )
+        raise wrong_key("the secrets of this cluster open with", wrapped_by, keys)
     return unseal(keys[wrapped_by].derive(_WRAPS), wrapped, "data key", key_id)
+
+
+def _lost_secret(name: str, fingerprint: str) -> PistageError:
+    is_given = name.startswith(SECRET_GIVEN)  # such a name follows from the value, and is not shown
+    what = "a secret value of this run" if is_given else f"the secret {name!r}"
+    hint = "submit it again, with that value" if is_given else "set it again"
+    return PistageError(Code.CONFLICT, f"{what} was lost with the cluster key {fingerprint}", hint=hint)

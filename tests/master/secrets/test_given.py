@@ -242,3 +242,21 @@ async def test_a_master_that_leads_again_looks_for_what_another_has_stored(
         async with running(StoredPasswords(api.master.context.replica, values).serve()):
             await until(partial(given, api))
         assert [value for _, value in await given(api)] == [VALUE]
+
+
+async def test_what_a_lost_key_sealed_is_set_again_or_opens_when_it_turns_up(tmp_path: Path) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    settings = {"cluster_key_file": new, "lost_cluster_keys": make_key_file(old).fingerprint}
+    make_key_file(new)
+    webhook = {"definition": "name: A\nrun: x\n", "secret": "s" * 32}
+    delivery: dict[str, Any] = {"data": b"{}", "headers": {"X-Gitlab-Token": "s" * 32}}
+    async with a_master(tmp_path / "m", cluster_key_file=old) as api:
+        await api.submit(pipeline())
+        await api.call("PUT", "/api/v1/webhooks/push", json=webhook)
+    async with a_master(tmp_path / "m", **settings) as api:
+        assert (await api.call("POST", "/hooks/push", **delivery))[0] == 503
+        await api.call("PUT", "/api/v1/webhooks/push", json=webhook)
+        assert (await api.call("POST", "/hooks/push", **delivery))[0] == 201
+    new.write_text(new.read_text() + old.read_text())
+    async with a_master(tmp_path / "m", **settings) as api:
+        assert [value for _, value in await given(api)] == [VALUE]

@@ -58,7 +58,6 @@ from pistage.master.secrets.stored_passwords import StoredPasswords
 from pistage.master.state.directories import locked, refuse_unless_space
 from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
-from pistage.master.tls import last_keys
 from pistage.master.triggers.after_runs import AfterRunsTrigger
 from pistage.master.triggers.cron import CronTrigger
 from pistage.master.triggers.inbox import Inbox
@@ -137,14 +136,14 @@ class Master:
         settings, token = self._settings, self._token
         stack.enter_context(locked(settings.data_dir))
         port_tls = to_masters = None
-        keys = tuple(key.fingerprint for key in self._cluster_keys)
         if (certificates := self._certificates) is not None:
-            last_keys.refuse_other_keys(settings, keys)
+            certificates.last_keys.refuse_others()
             port_tls = PortTls(context=certificates.server, takes_plain=settings.tls == "migrate")
             to_masters = certificates.to_masters
             await stack.enter_async_context(running(certificates.serve()))
         durable_log = await bootstrap.open_log(bootstrap.founder_of(settings, token, port_tls, to_masters))
         incarnation = wire.new_id()
+        keys = tuple(key.fingerprint for key in self._cluster_keys)
         peers = Peers(
             lambda: hello_of(durable_log.identity, self.url, incarnation=incarnation, cluster_keys=keys),
             token,
@@ -157,7 +156,7 @@ class Master:
         context = self.context = self._context(stack, replica, peers)
         await context.secrets.refuse_foreign_key()
         if certificates is not None:
-            last_keys.remember_keys(settings, keys)
+            certificates.last_keys.remember()
         await stack.enter_async_context(
             running(
                 context.clock.serve(), context.output_store.serve(), context.members.serve(), context.logins.serve()

@@ -19,6 +19,7 @@ from pistage.config import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import read_cluster_keys
 from pistage.master.tls.authority import VALID, ClusterAuthority
+from pistage.master.tls.last_keys import LastKeys
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +40,9 @@ class MasterCertificates:
                 Code.USAGE, f"tls is {settings.tls}, and the masters' certificates are made of the cluster key",
                 hint="`pistage cluster key FILE` writes one; set cluster_key_file on every master",
             )  # fmt: skip
-        self._authorities = [ClusterAuthority(key) for key in read_cluster_keys(settings.cluster_key_file)]
+        keys = read_cluster_keys(settings.cluster_key_file)
+        self.last_keys = LastKeys(settings, [key.fingerprint for key in keys])
+        self._authorities = [ClusterAuthority(key) for key in keys]
         self._hosts = _hosts_of(url)
         self._files = _files_for_browsers(settings)
         self._changed_at: Sequence[int] = ()

@@ -4,30 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
 
 from pistage.config import MasterConfig
 from pistage.master.secrets.cluster_key import wrong_key
 
-_FILE: Final = "key-fingerprints"
 
+class LastKeys:
+    """Compares the `fingerprints` of a master's keys with those in its directory, which the caller has locked."""
 
-def refuse_other_keys(settings: MasterConfig, fingerprints: Sequence[str]) -> None:
-    """PistageError `usage` if none of the last keys is among these, and none is said to be lost."""
-    last = _load(settings)
-    if last and set(last).isdisjoint([*fingerprints, *settings.lost_cluster_keys]):
-        raise wrong_key("the certificates of this cluster are made of", last[0], fingerprints)
+    def __init__(self, settings: MasterConfig, fingerprints: Sequence[str]) -> None:
+        self._file = settings.data_dir / "key-fingerprints"
+        self._present, self._lost = list(fingerprints), settings.lost_cluster_keys
 
+    def refuse_others(self) -> None:
+        """PistageError `usage` if none of the last keys is present, and none is said to be lost."""
+        last = self._load()
+        if last and set(last).isdisjoint([*self._present, *self._lost]):
+            raise wrong_key("the certificates of this cluster are made of", last[0], self._present)
 
-def remember_keys(settings: MasterConfig, fingerprints: Sequence[str]) -> None:
-    """Write down the keys of a master that has started."""
-    if _load(settings) != list(fingerprints):
-        with suppress(OSError):  # a master starts on a full disk, too
-            (settings.data_dir / _FILE).write_text(" ".join(fingerprints) + "\n", encoding="ascii")
+    def remember(self) -> None:
+        """Write down the present keys, once the master has accepted them."""
+        if self._load() != self._present:
+            with suppress(OSError):  # a master starts on a full disk, too
+                self._file.write_text(" ".join(self._present) + "\n", encoding="ascii")
 
-
-def _load(settings: MasterConfig) -> list[str]:
-    try:
-        return (settings.data_dir / _FILE).read_text(encoding="ascii").split()
-    except (OSError, ValueError):
-        return []
+    def _load(self) -> list[str]:
+        try:
+            return self._file.read_text(encoding="ascii").split()
+        except (OSError, ValueError):
+            return []

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from pistage.core.values.nodes import MapNode
 
+_MAPPING_BYTES_MAX: Final = 8 << 20  # as much as a request may have
 #: Findings that quote a value which begins with a sign of YAML. In these files it is most likely a password.
 _UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})
 _NEEDS_QUOTES: Final = (
@@ -58,8 +59,12 @@ def read_mapping(
     from pistage.core.values.documents import read_tree
     from pistage.core.values.nodes import MapNode, UnreadableError
 
+    data = read_bytes(file, what=what, code=code, bytes_max=_MAPPING_BYTES_MAX + 1)
+    if len(data) > _MAPPING_BYTES_MAX:
+        message = f"{display_name(file, what)} has more than {_MAPPING_BYTES_MAX >> 20} MiB"
+        raise PistageError(code, message, hint="is it the right file? Steps get large data as files")
     try:
-        tree = read_tree(read_text(file, what=what, code=code))
+        tree = read_tree(decoded(data, file, what=what))
     except UnreadableError as error:
         where = f"{display_name(file, what)}:{error.at.line}:{error.at.column}"
         message, hint = _NEEDS_QUOTES if error.code in _UNQUOTED else (error.message, error.hint)

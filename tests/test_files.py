@@ -69,3 +69,8 @@ def test_utf_16_without_a_mark_may_have_any_character(tmp_path: Path, encoding: 
     text = "name: 一 🚀 😀\nrun: echo hello, world\n"
     (tmp_path / "p.yaml").write_text(text, encoding=encoding)
     assert read_text(tmp_path / "p.yaml") == text
+
+
+def test_a_mapping_without_an_end_is_refused() -> None:
+    with pytest.raises(PistageError, match="more than 8 MiB"):
+        read_mapping("/dev/zero")

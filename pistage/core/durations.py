@@ -7,6 +7,7 @@ from typing import Final
 
 _NUMBER: Final = re.compile(r"\d{1,15}(?:\.\d{1,9})?")
 _PART: Final = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)(ms|s|m|h|d)")
+_CHARS_MAX: Final = 1_000  # each unit once, with all its digits, takes 86
 _UNITS_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 #: The syntax of durations as a regular expression, for the JSON Schema of documents.
 DURATION: Final = rf"(?:{_PART.pattern})+|{_NUMBER.pattern}"
@@ -16,7 +17,7 @@ def seconds_of(text: str) -> float | None:
     """`90s`, `10m`, `1h30m`, `500ms`, `1d` or a number of seconds; None if it is none of these."""
     if _NUMBER.fullmatch(text):
         return float(text)
-    parts = _PART.findall(text)
+    parts = _PART.findall(text) if len(text) <= _CHARS_MAX else []
     if not parts or "".join(number + unit for number, unit in parts) != text:
         return None
     return round(sum(float(number) * _UNITS_S[unit] for number, unit in parts), 6)

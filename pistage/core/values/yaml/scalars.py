@@ -67,13 +67,12 @@ class ScalarReader(RowReader):
         parts = [text]
         while self.indent > parent and not self.has_comment:
             row = self.row
-            at = skip_blanks(row, self.at)
-            end = match_end(_PLAIN, row, at)
+            end = match_end(_PLAIN, row, skip_blanks(row, self.at)) if ":" in row or "#" in row else len(row)
             if end < len(row) and row[end] == ":":
                 if len(parts) > 1:
                     raise self.colon(path, end)
                 break  # a key that is indented too far, which the caller reports
-            parts += ("\n" * (self.n - self.before - 1) or " ", row[at:end].rstrip(" \t"))
+            parts += ("\n" * (self.n - self.before - 1) or " ", row[:end].strip(" \t"))
             self.next_row()
             if end < len(row):
                 break

@@ -10,6 +10,7 @@ import pytest
 # Hundreds of processes start from the same sources, and half of their start is compiling those if nobody may keep it.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+pytest.register_assert_rewrite("tests.agent.fake_master")
 
 
 @pytest.fixture

@@ -131,7 +131,8 @@ class FakeMaster:
             case wire.OutputFrame() | wire.OutputGap():
                 answer = self._append(message)
         if answer:
-            await socket.send_bytes(wire.pack_message(answer))
+            with suppress(ConnectionResetError):  # the agent was killed, or has hung up
+                await socket.send_bytes(wire.pack_message(answer))
 
     def _append(self, frame: wire.OutputFrame | wire.OutputGap) -> wire.ToAgent:
         if self.log_refusal:

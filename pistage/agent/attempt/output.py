@@ -37,6 +37,11 @@ class StepOutput:
     def keys(self) -> Iterable[StreamKey]:
         return [stream.key for stream in self._streams.values()]
 
+    @property
+    def is_behind_master(self) -> bool:
+        """Whether an earlier agent process read more than this one; known after `kept`."""
+        return any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
+
     def begin_part(self) -> None:
         """Begin the output of the next command."""
         for stream in self._streams.values():

@@ -146,6 +146,7 @@ class StepRunner:
     async def _outcome(self, step: Step, output: StepOutput, cases: Cases) -> Result:
         """The step's result, once the master holds all output that it will hold."""
         result: Result | None = None
+        is_cut_off = False
         try:
             result = await self._tries(step, output, cases)
         except StoppedError as interruption:
@@ -154,9 +155,7 @@ class StepRunner:
             result = results.failed(failure.failure, failure.reason, failure.exit_code)
             if failure.failure is FailureClass.LOST:
                 self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=failure.reason))
-            if failure.is_cut_off:
-                with suppress(OutputRefusedError):  # `kept` meets it as well
-                    await output.note_cut_off()
+            is_cut_off = failure.is_cut_off
         except OutputRefusedError:
             pass  # `kept` meets the same refusal and reports it
         finally:
@@ -164,6 +163,9 @@ class StepRunner:
             self._has_ended.set()
         try:
             await output.kept()
+            if is_cut_off or output.is_behind_master:
+                await output.note_cut_off()
+                await output.kept()
         except OutputRefusedError as refusal:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its output could not be kept: {refusal}")

@@ -19,7 +19,7 @@ from typing import Any
 from aiodocker.stream import Stream
 
 from pistage.agent import policy
-from pistage.agent.runtimes import docker_secrets, supervisor
+from pistage.agent.runtimes import docker_secrets, docker_spool, supervisor
 from pistage.agent.runtimes.attached import close
 from pistage.agent.runtimes.base import (
     STDERR,
@@ -32,7 +32,7 @@ from pistage.agent.runtimes.base import (
     StepCommand,
     script_argv,
 )
-from pistage.agent.runtimes.docker_main_process import wait_for_engine
+from pistage.agent.runtimes.docker_main_process import KILLED, wait_for_engine
 from pistage.agent.runtimes.engine import Engine
 from pistage.agent.runtimes.engine_errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.shortages import retry_during_shortage
@@ -42,7 +42,9 @@ from pistage.core.plan import FailureClass
 _POLL_S = 0.5
 _NO_SPOOL = 125  # exit code of the wrapper if it could not begin
 _NOTHING_RUNS = 3
+_HAS_ENDED = 1
 _IS_RUNNING = 0
+_ENDED = "its container ended while it ran"
 
 
 class DirectoryOwner(StrEnum):
@@ -50,6 +52,10 @@ class DirectoryOwner(StrEnum):
 
     ROOT = ""
     SEVERAL = "*"
+
+
+class _ContainerEndedError(ExecutionError):
+    """The container of an earlier agent process has stopped or is gone."""
 
 
 class SharedContainer:
@@ -83,14 +89,10 @@ class SharedContainer:
 
     async def start(self, command: StepCommand) -> Running:
         """Start a command in the container, or find it again."""
-        await self.opened()
         note = f"exec:{command.key}"
-        nonce = self._notebook.read(note)
-        if nonce is not None:
-            relaunch = partial(self._launch, command, nonce)
-            return ExecProcess(
-                self._engine, self._container, command.key, nonce, user=self._user(command), relaunch=relaunch
-            )  # fmt: skip
+        if (nonce := self._notebook.read(note)) is not None:
+            return await self._found(command, nonce)
+        await self.opened()
         if command.secret_files:
             await docker_secrets.write_files(self._engine, self._container, command, self._user(command))
         nonce = os.urandom(12).hex()
@@ -112,6 +114,14 @@ class SharedContainer:
         """Remove the secrets that the command had as files."""
         if self._container:
             await docker_secrets.remove_files(self._engine, self._container, command, self._user(command))
+
+    async def _found(self, command: StepCommand, nonce: str) -> Running:
+        try:
+            container = await self.opened()
+        except _ContainerEndedError:
+            container = self._name  # it may still hold what the command printed
+        relaunch = partial(self._launch, command, nonce)
+        return ExecProcess(self._engine, container, command.key, nonce, user=self._user(command), relaunch=relaunch)
 
     async def _open(self) -> None:
         image = await self._image()
@@ -153,7 +163,7 @@ class SharedContainer:
         if known and status == "created" and not (has_run and fresh):
             await self._begin(known["Id"])
             return str(known["Id"])
-        raise ExecutionError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
+        raise _ContainerEndedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
 
     async def _launch(self, command: StepCommand, nonce: str) -> Stream:
         if command.archive:
@@ -220,20 +230,37 @@ class ExecProcess:
         self._is_drained = False
         self._relaunch = relaunch
         self._stream = stream
+        self._is_inherited = stream is None
         self._scanners = {number: TrailerScanner(nonce) for number in (STDOUT, STDERR)}
 
     async def ended(self, sink: Sink) -> Exit:
         """See `Running`."""
         while True:
             try:
-                if self._stream is not None:
-                    await self._listen(sink)
-                code = self._code()
-                return self._exit(code) if code is not None else await self._read_spool(sink)
+                return await self._read(sink)
             except EngineGoneError as gone:
                 await wait_for_engine(self._engine, gone)
             except EngineError as error:
-                raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
+                reason = f"its container is gone: {error.message}"
+                raise ExecutionError(FailureClass.LOST, reason, is_cut_off=self._is_inherited) from None
+
+    async def _read(self, sink: Sink) -> Exit:
+        if self._stream is not None:
+            await self._listen(sink)
+        if (code := self._code()) is not None:
+            return self._exit(code)
+        try:
+            return await self._read_spool(sink)
+        except EngineError:
+            if (ended := await self._read_stopped(sink)) is not None:
+                return ended
+            raise ExecutionError(FailureClass.LOST, _ENDED) from None
+
+    async def _read_stopped(self, sink: Sink) -> Exit | None:
+        """Read the spool files without an exec; returns how the command ended, if it did before its container."""
+        self._scanners = await docker_spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink)
+        code = self._code()
+        return None if code is None or code in KILLED else self._exit(code)
 
     def _code(self) -> int | None:
         """The exit code, once both trailers have arrived."""
@@ -273,8 +300,10 @@ class ExecProcess:
                 # The earlier agent process ended between its note and the exec: the command never began.
                 self._stream, self._relaunch = await self._relaunch(), None
                 await self._listen(sink)
-            elif state != _IS_RUNNING:
+            elif state in {_HAS_ENDED, _NOTHING_RUNS}:
                 return await self._untold(state)
+            elif state != _IS_RUNNING:  # the helper was killed while it read, with all else in the container
+                return await self._read_stopped(sink) or await self._untold(state)
             else:
                 await asyncio.sleep(_POLL_S)
 
@@ -320,7 +349,7 @@ class ExecProcess:
         if known["State"].get("OOMKilled"):
             return Exit(code=137, is_oom=True)
         if known["State"]["Status"] != "running":
-            raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
+            raise ExecutionError(FailureClass.LOST, _ENDED)
         if state == _NOTHING_RUNS:
             reason = "the command could not be started in its container; see its output"
             raise ExecutionError(FailureClass.FAILURE, reason, exit_code=_NO_SPOOL)

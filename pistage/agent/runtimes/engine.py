@@ -260,14 +260,21 @@ class Engine:
     async def pack(self, container: str, path: str, *, bytes_max: int) -> bytes | None:
         """A tar of a directory in a container, started or not; None if it is larger than `bytes_max`."""
         packed = bytearray()
-        async with self._request(
-            "GET", f"containers/{container}/archive", query={"path": path}, timeout_s=_CALL_TIMEOUT_S
-        ) as response:
-            async for chunk in response.content.iter_any():
+        async with self.packed(container, path, timeout_s=_CALL_TIMEOUT_S) as tar:
+            async for chunk in tar.iter_any():
                 packed += chunk
                 if len(packed) > bytes_max:
                     return None
         return bytes(packed)
+
+    @asynccontextmanager
+    async def packed(
+        self, container: str, path: str, *, timeout_s: float | None = None
+    ) -> AsyncIterator[aiohttp.StreamReader]:
+        """A tar of a file or directory in a container, started or not, to read while it is made."""
+        route = f"containers/{container}/archive"
+        async with self._request("GET", route, query={"path": path}, timeout_s=timeout_s) as response:
+            yield response.content
 
     async def start(self, container: str) -> None:
         """Start a container; does nothing if it runs."""

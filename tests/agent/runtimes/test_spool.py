@@ -1,5 +1,9 @@
-"""Messages of the engine in a spool stream are not taken for output."""
+"""Spool files are read exactly: neither messages of the engine nor the headers of its tars are taken for output."""
 
+import asyncio
+import tarfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -7,6 +11,8 @@ from aiodocker.stream import Message
 
 from pistage.agent.runtimes.base import STDERR, STDOUT
 from pistage.agent.runtimes.docker_shared import ExecProcess
+from pistage.agent.runtimes.docker_spool import read_stopped
+from pistage.agent.runtimes.engine_errors import EngineError
 
 NONCE = "0" * 24
 COMPLAINT = b'connection error: desc = "transport: Error while dialing dial unix containerd.sock"\r\n'
@@ -82,3 +88,37 @@ async def test_what_an_engine_says_of_itself_is_no_output(monkeypatch: pytest.Mo
     assert (await process.ended(sink)).code == 7
     assert sink.streams == {STDOUT: b"first\nsecond\n", STDERR: b""}
     assert engine.drained == 1, "what was not begun is begun again"
+
+
+class PackingEngine:
+    """Sends the same tar for every file."""
+
+    def __init__(self, tar: bytes) -> None:
+        self._tar = tar
+
+    @asynccontextmanager
+    async def packed(self, container: str, path: str) -> AsyncIterator[asyncio.StreamReader]:
+        reader = asyncio.StreamReader()
+        reader.feed_data(self._tar)
+        reader.feed_eof()
+        yield reader
+
+
+def tar_of(content: bytes, **extended: str) -> bytes:
+    member = tarfile.TarInfo("out")
+    member.size, member.pax_headers = 0 if "size" in extended else len(content), extended
+    return member.tobuf(tarfile.PAX_FORMAT) + content + bytes(2048)
+
+
+@pytest.mark.parametrize("size", [0, 1, 511, 512, 513, 262_144, 600_000])
+@pytest.mark.parametrize("extended", [(), ("mtime",), ("mtime", "size")])
+async def test_the_spool_of_a_stopped_container_is_read_whatever_its_headers(size: int, extended: tuple[str]) -> None:
+    content, sink = (b"9 size=7\n\0" * size)[:size], Kept()
+    await read_stopped(PackingEngine(tar_of(content, **dict.fromkeys(extended, str(size)))), "c", "1", NONCE, sink)
+    assert sink.streams == {STDOUT: content, STDERR: content}
+
+
+@pytest.mark.parametrize("tar", [b"", bytes(1024), tar_of(b"x" * 100)[:600]], ids=["nothing", "no file", "cut"])
+async def test_a_part_of_a_tar_is_an_error_of_the_engine(tar: bytes) -> None:
+    with pytest.raises(EngineError, match=r"only a part of /\.pistage/1/out"):
+        await read_stopped(PackingEngine(tar), "c", "1", NONCE, Kept())

@@ -43,10 +43,12 @@ class Scene:
         await self.master.until(lambda: self.master.heard(StepStarted))
         container = next(event.container for event in self.master.events if isinstance(event, StepStarted))
         self.agent.kill()
-        await self.engine.unpack(container, archive_of("go", b""))
-        await self.spooled(container, key, out=b"the end\n", err=b"  -\n")
-        yield assign, container
-        self.agent.start()
+        try:
+            await self.engine.unpack(container, archive_of("go", b""))
+            await self.spooled(container, key, out=b"the end\n", err=b"  -\n")
+            yield assign, container
+        finally:
+            self.agent.start()
 
     async def spooled(self, container: str, key: str, **texts: bytes) -> None:
         async def is_there(name: str) -> bool:
@@ -66,6 +68,10 @@ class Scene:
         assert self.master.stderr(assign.attempt_id).decode() == f"{hashlib.sha256(unseen).hexdigest()}  -\n"
         assert not self.master.gaps(assign.attempt_id)
         self.master.check_output(assign.attempt_id)
+
+
+def expire_lease(data_dir: Path) -> None:
+    Lease(data_dir / "lease", lambda _: None).renew(boottime_s() - 100, length_s=1.0)
 
 
 @pytest.fixture
@@ -88,28 +94,50 @@ async def test_a_step_that_was_stopped_with_its_container_is_lost_and_its_output
 
 
 async def test_a_step_that_ended_before_its_container_has_its_own_result_and_all_its_tries(scene: Scene) -> None:
-    step = script("mkdir /tried 2>/dev/null && { echo first; exit 1; }" + UNSEEN + "exit 3", retries=1)
+    step = script("mkdir /tried 2>/dev/null && { echo first; exit 1; }" + UNSEEN + "exit 255", retries=1)
     async with scene.without_agent(step, key="1-retry1") as (assign, container):
-        await scene.spooled(container, "1-retry1", out=b":3\n\0\0\0", err=b":3\n")
+        await scene.spooled(container, "1-retry1", out=b":255\n\0\0\0", err=b":255\n")
         await scene.stop(container)
     end = await scene.master.finished(assign)
     scene.check_whole(assign, before=b"first\non\n")
-    assert (end.result.state, end.result.exit_code) == (State.FAILED, 3)
+    assert (end.result.state, end.result.exit_code) == (State.FAILED, 255)
 
 
 async def test_an_agent_that_returns_after_its_lease_kills_at_once_and_reads_afterwards(
     scene: Scene, tmp_path: Path
 ) -> None:
     async with scene.without_agent(script(UNSEEN + "sleep 600")) as (assign, _):
-        Lease(tmp_path / "lease", print).renew(boottime_s() - 100, length_s=1.0)
+        expire_lease(tmp_path)
     end = await scene.master.finished(assign)
     scene.check_whole(assign)
     assert end.result.state is State.LOST and "no master answered" in end.result.reason
 
 
-async def test_output_that_was_removed_with_its_container_is_a_gap(scene: Scene) -> None:
+@pytest.mark.parametrize("seen", [b"on\n", b""])
+async def test_output_that_was_removed_with_its_container_is_a_gap(scene: Scene, seen: bytes) -> None:
     async with scene.without_agent(script(UNSEEN + "sleep 600")) as (assign, container):
         await scene.engine.remove(container)
+        scene.master.store.streams[assign.attempt_id, "1", 1].lose(0 if seen else 1)
     end = await scene.master.finished(assign)
-    assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, len("on\n"), 0)]
+    assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, len(seen), 0)]
+    assert end.result.state is State.LOST and "its container is gone" in end.result.reason
+
+
+async def test_a_retry_that_is_stopped_before_it_was_read_is_a_gap(scene: Scene, tmp_path: Path) -> None:
+    step = script("mkdir /tried 2>/dev/null && exit 1" + UNSEEN + "sleep 600", retries=1)
+    async with scene.without_agent(step, key="1-retry1") as (assign, _):
+        expire_lease(tmp_path)
+        scene.master.store.streams[assign.attempt_id, "1", 1].lose(1)
+    await scene.master.finished(assign)
+    assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, 0, 0)]
+
+
+async def test_a_container_that_stops_between_two_steps_loses_the_attempt_and_does_not_fail_it(scene: Scene) -> None:
+    between = script("until [ -e /go ]; do sleep 0.05; done", id="2", context="c2")
+    assign = await scene.master.assign(task(script("true"), between, script("true", id="3")))
+    await scene.master.until(lambda: scene.master.heard(StepStarted, "2"))
+    first, second = (event.container for event in scene.master.events if isinstance(event, StepStarted))
+    await scene.stop(first)
+    await scene.engine.unpack(second, archive_of("go", b""))
+    end = await scene.master.finished(assign)
     assert end.result.state is State.LOST and "its container is gone" in end.result.reason

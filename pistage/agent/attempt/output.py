@@ -29,6 +29,8 @@ class StepOutput:
     def __init__(self, outbox: Outbox, attempt_id: str, step: str, *, is_new: bool, masks: Masks) -> None:
         self._outbox = outbox
         self._masks = masks
+        self.commands = 0  # that were started or found again
+        self.is_cut_off = False  # what one of them printed last may be missing
         self._streams = {number: _Stream(StreamKey(attempt_id, step, number)) for number in (STDOUT, STDERR)}
         for stream in self._streams.values():
             outbox.open(stream.key, is_new=is_new)
@@ -36,11 +38,6 @@ class StepOutput:
     @property
     def keys(self) -> Iterable[StreamKey]:
         return [stream.key for stream in self._streams.values()]
-
-    @property
-    def is_behind_master(self) -> bool:
-        """Whether an earlier agent process read more than this one; known after `kept`."""
-        return any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
 
     def begin_part(self) -> None:
         """Begin the output of the next command."""
@@ -80,8 +77,16 @@ class StepOutput:
                 # gap.
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
 
+    async def complete(self, *, commands: int) -> None:
+        """As `kept`, with a gap at the end unless all was read that the step's `commands` printed."""
+        await self.kept()
+        is_behind = any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
+        if self.is_cut_off or is_behind or self.commands < commands:
+            await self.note_cut_off()
+            await self.kept()
+
     async def note_cut_off(self) -> None:
-        """Record that output may be missing at the end, because its command ended with an earlier agent process."""
+        """Record that output may be missing at the end."""
         await self.kept()  # only the master knows how far the streams went
         ends = {key: self._outbox.kept_of(key)[0] for key in self.keys}
         for key in [key for key, end in ends.items() if end] or list(ends)[:1]:

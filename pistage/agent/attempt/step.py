@@ -25,6 +25,7 @@ from pistage.core.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.wire import now_ms
 
 _STOP = "stop"  # journal key: the stop that has changed how a step ended
+_COMMANDS = "commands:"  # journal key, before a step's id: how many it has started, if more than one
 _KILL_AGAIN_S = 10.0
 _LAUNCH_S = 5.0  # for the engine to confirm the start of a command that is to be stopped
 
@@ -146,7 +147,6 @@ class StepRunner:
     async def _outcome(self, step: Step, output: StepOutput, cases: Cases) -> Result:
         """The step's result, once the master holds all output that it will hold."""
         result: Result | None = None
-        is_cut_off = False
         try:
             result = await self._tries(step, output, cases)
         except StoppedError as interruption:
@@ -155,17 +155,14 @@ class StepRunner:
             result = results.failed(failure.failure, failure.reason, failure.exit_code)
             if failure.failure is FailureClass.LOST:
                 self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=failure.reason))
-            is_cut_off = failure.is_cut_off
+            output.is_cut_off |= failure.is_cut_off
         except OutputRefusedError:
-            pass  # `kept` meets the same refusal and reports it
+            pass  # `complete` meets the same refusal and reports it
         finally:
             self._ended.add(step.id)
             self._has_ended.set()
         try:
-            await output.kept()
-            if is_cut_off or output.is_behind_master:
-                await output.note_cut_off()
-                await output.kept()
+            await output.complete(commands=self._commands_of(step))
         except OutputRefusedError as refusal:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its output could not be kept: {refusal}")
@@ -314,6 +311,9 @@ class StepRunner:
         began, loop = asyncio.get_running_loop().time(), asyncio.get_running_loop()
         scope = nullcontext() if is_running else self._brake.scope(cases=bounds.cases)
         running = await self._start(step, command, scope)
+        output.commands += 1
+        if output.commands > max(1, self._commands_of(step)):
+            self._entry.write(_COMMANDS + step.id, output.commands)
         if bounds.deadline is not None:  # a command's time starts with the command, not with its container
             bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
         async with asyncio.TaskGroup() as group:
@@ -326,6 +326,7 @@ class StepRunner:
                     outcome = await asyncio.shield(ended)
             except StoppedError as stopped:
                 await self._stop(running, ended)
+                output.is_cut_off |= isinstance(failure := ended.result(), ExecutionError) and failure.is_cut_off
                 outcome = stopped
         match outcome:
             case Exit():
@@ -333,6 +334,10 @@ class StepRunner:
             case OutputRefusedError():
                 await self._stop_discarding_output(running)
         raise outcome  # here, because inside the group it would become a group of errors
+
+    def _commands_of(self, step: Step) -> int:
+        """How many commands of the step were started, by this agent process or an earlier one."""
+        return int(self._entry.read(_COMMANDS + step.id) or step.id in self._started)
 
     async def _start(self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]) -> Running:
         """Start a command. A stop cancels that, unless the command may already run: then it is started, to be stopped.

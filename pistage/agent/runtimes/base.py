@@ -35,7 +35,7 @@ async def no_login(_: Assign, registry: str) -> RegistryLogin | None:
 class ExecutionError(Exception):
     """A step or an attempt cannot continue; `reason` is a sentence for the author of the pipeline.
 
-    `is_cut_off`: the command ended with an earlier agent process, and what it printed last may never have been read.
+    `is_cut_off`: what the command printed last may never have been read, and cannot be read any more.
     """
 
     def __init__(

@@ -35,7 +35,7 @@ _NOTICE_S = 0.25
 #: If an attached client still receives output this long after an absence, the engine itself had not stopped.
 _OUTLIVED_S = 5.0
 _NOT_STARTED = frozenset({126, 127})  # perhaps; a shell that does not find a program returns them too
-KILLED = frozenset({137, 143, 255})  # exit codes of containers that were running when their engine died
+_KILLED = frozenset({137, 143, 255})  # exit codes of containers that were running when their engine died
 
 
 class MainProcess:
@@ -162,7 +162,7 @@ class MainProcess:
             return None
 
     async def _exit(self, code: int) -> Exit:
-        if code in KILLED and (self._log.has_absences or self._engine.absence_count != self._before):
+        if code in _KILLED and (self._log.has_absences or self._engine.absence_count != self._before):
             raise ExecutionError(FailureClass.LOST, "the engine went away and took the container with it")
         if code == 0:
             return Exit(code=code)

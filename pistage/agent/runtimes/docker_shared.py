@@ -32,7 +32,7 @@ from pistage.agent.runtimes.base import (
     StepCommand,
     script_argv,
 )
-from pistage.agent.runtimes.docker_main_process import KILLED, wait_for_engine
+from pistage.agent.runtimes.docker_main_process import wait_for_engine
 from pistage.agent.runtimes.engine import Engine
 from pistage.agent.runtimes.engine_errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.shortages import retry_during_shortage
@@ -40,11 +40,13 @@ from pistage.agent.runtimes.trailer import TrailerScanner
 from pistage.core.plan import FailureClass
 
 _POLL_S = 0.5
+_STOPPING_S = 30.0
 _NO_SPOOL = 125  # exit code of the wrapper if it could not begin
 _NOTHING_RUNS = 3
 _HAS_ENDED = 1
 _IS_RUNNING = 0
-_ENDED = "its container ended while it ran"
+_KILLED = frozenset({137, 143})  # by SIGKILL and SIGTERM
+_NOT_RUNNING = frozenset({404, 409})  # answers of an engine that is asked for an exec
 
 
 class DirectoryOwner(StrEnum):
@@ -54,8 +56,8 @@ class DirectoryOwner(StrEnum):
     SEVERAL = "*"
 
 
-class _ContainerEndedError(ExecutionError):
-    """The container of an earlier agent process has stopped or is gone."""
+class _ContainerStoppedError(ExecutionError):
+    """The container of an earlier agent process has stopped."""
 
 
 class SharedContainer:
@@ -93,15 +95,12 @@ class SharedContainer:
         if (nonce := self._notebook.read(note)) is not None:
             return await self._found(command, nonce)
         await self.opened()
-        if command.secret_files:
-            await docker_secrets.write_files(self._engine, self._container, command, self._user(command))
-        nonce = os.urandom(12).hex()
-        self._notebook.write(note, nonce)
-        await self._notebook.flush()  # otherwise a command could start twice in a container that survives a reboot
-        stream = await self._launch(command, nonce)
-        return ExecProcess(
-            self._engine, self._container, command.key, nonce, user=self._user(command), stream=stream
-        )  # fmt: skip
+        try:
+            return await self._start_new(command, note)
+        except EngineError as error:
+            if error.status not in _NOT_RUNNING:
+                raise
+            raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 
     async def opened(self) -> str:
         """The container, which runs; made if it is not there yet."""
@@ -115,11 +114,20 @@ class SharedContainer:
         if self._container:
             await docker_secrets.remove_files(self._engine, self._container, command, self._user(command))
 
+    async def _start_new(self, command: StepCommand, note: str) -> Running:
+        if command.secret_files:
+            await docker_secrets.write_files(self._engine, self._container, command, self._user(command))
+        nonce = os.urandom(12).hex()
+        self._notebook.write(note, nonce)
+        await self._notebook.flush()  # otherwise a command could start twice in a container that survives a reboot
+        stream = await self._launch(command, nonce)
+        return ExecProcess(self._engine, self._container, command.key, nonce, user=self._user(command), stream=stream)
+
     async def _found(self, command: StepCommand, nonce: str) -> Running:
         try:
             container = await self.opened()
-        except _ContainerEndedError:
-            container = self._name  # it may still hold what the command printed
+        except _ContainerStoppedError:
+            container = self._name  # it still holds what the command printed
         relaunch = partial(self._launch, command, nonce)
         return ExecProcess(self._engine, container, command.key, nonce, user=self._user(command), relaunch=relaunch)
 
@@ -163,7 +171,10 @@ class SharedContainer:
         if known and status == "created" and not (has_run and fresh):
             await self._begin(known["Id"])
             return str(known["Id"])
-        raise _ContainerEndedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
+        if known is None or fresh:
+            reason = "its container is gone: it was not removed by Pistage"
+            raise ExecutionError(FailureClass.LOST, reason)
+        raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
 
     async def _launch(self, command: StepCommand, nonce: str) -> Stream:
         if command.archive:
@@ -230,7 +241,6 @@ class ExecProcess:
         self._is_drained = False
         self._relaunch = relaunch
         self._stream = stream
-        self._is_inherited = stream is None
         self._scanners = {number: TrailerScanner(nonce) for number in (STDOUT, STDERR)}
 
     async def ended(self, sink: Sink) -> Exit:
@@ -242,7 +252,7 @@ class ExecProcess:
                 await wait_for_engine(self._engine, gone)
             except EngineError as error:
                 reason = f"its container is gone: {error.message}"
-                raise ExecutionError(FailureClass.LOST, reason, is_cut_off=self._is_inherited) from None
+                raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True) from None
 
     async def _read(self, sink: Sink) -> Exit:
         if self._stream is not None:
@@ -252,15 +262,26 @@ class ExecProcess:
         try:
             return await self._read_spool(sink)
         except EngineError:
-            if (ended := await self._read_stopped(sink)) is not None:
-                return ended
-            raise ExecutionError(FailureClass.LOST, _ENDED) from None
+            if not await self._has_stopped():
+                raise
+        return await self._read_stopped(sink)
 
-    async def _read_stopped(self, sink: Sink) -> Exit | None:
-        """Read the spool files without an exec; returns how the command ended, if it did before its container."""
+    async def _has_stopped(self) -> bool:
+        """Whether the container has stopped; an engine knows that some time after its processes are gone."""
+        try:
+            async with asyncio.timeout(_STOPPING_S):
+                await self._engine.wait(self.container)
+        except TimeoutError:
+            return False
+        return True
+
+    async def _read_stopped(self, sink: Sink) -> Exit:
+        """Read the spool files without an exec. The command has its own result if it ended before its container."""
         self._scanners = await docker_spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink)
         code = self._code()
-        return None if code is None or code in KILLED else self._exit(code)
+        if code is not None and (code not in _KILLED or self._exit(code).is_oom):
+            return self._exit(code)
+        raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
 
     def _code(self) -> int | None:
         """The exit code, once both trailers have arrived."""
@@ -300,10 +321,8 @@ class ExecProcess:
                 # The earlier agent process ended between its note and the exec: the command never began.
                 self._stream, self._relaunch = await self._relaunch(), None
                 await self._listen(sink)
-            elif state in {_HAS_ENDED, _NOTHING_RUNS}:
-                return await self._untold(state)
-            elif state != _IS_RUNNING:  # the helper was killed while it read, with all else in the container
-                return await self._read_stopped(sink) or await self._untold(state)
+            elif state != _IS_RUNNING:
+                return await self._untold(state, sink)
             else:
                 await asyncio.sleep(_POLL_S)
 
@@ -343,13 +362,14 @@ class ExecProcess:
             await close(stream)
         return (await self._engine.exec_state(exec_id) or {}).get("ExitCode")
 
-    async def _untold(self, state: int | None) -> Exit:
+    async def _untold(self, state: int | None, sink: Sink) -> Exit:
         """The result if the wrapper ended without a trailer: it was killed or could not begin."""
         known = await self._engine.inspect(self.container) or {"State": {"Status": "gone"}}
         if known["State"].get("OOMKilled"):
             return Exit(code=137, is_oom=True)
-        if known["State"]["Status"] != "running":
-            raise ExecutionError(FailureClass.LOST, _ENDED)
+        has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # else the helper was killed, too
+        if known["State"]["Status"] != "running" or (not has_read_all and await self._has_stopped()):
+            return await self._read_stopped(sink)
         if state == _NOTHING_RUNS:
             reason = "the command could not be started in its container; see its output"
             raise ExecutionError(FailureClass.FAILURE, reason, exit_code=_NO_SPOOL)

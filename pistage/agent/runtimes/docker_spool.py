@@ -23,6 +23,7 @@ _LARGE_SIZE = re.compile(rb"^\d+ size=(\d+)$", re.MULTILINE)  # of 8 GiB and mor
 async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
     """Pass on all that command `key` printed; returns what was found at the end of each stream.
 
+    The container must have stopped: an engine cannot kill it meanwhile, and `sink` may wait for a master.
     EngineError if the container or a file is gone.
     """
     scanners = {number: TrailerScanner(nonce) for number in _FILES}

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from aiodocker.stream import Message
 
-from pistage.agent.runtimes.base import STDERR, STDOUT
+from pistage.agent.runtimes.base import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.docker_shared import ExecProcess
 from pistage.agent.runtimes.docker_spool import read_stopped
 from pistage.agent.runtimes.engine_errors import EngineError
@@ -122,3 +122,20 @@ async def test_the_spool_of_a_stopped_container_is_read_whatever_its_headers(siz
 async def test_a_part_of_a_tar_is_an_error_of_the_engine(tar: bytes) -> None:
     with pytest.raises(EngineError, match=r"only a part of /\.pistage/1/out"):
         await read_stopped(PackingEngine(tar), "c", "1", NONCE, Kept())
+
+
+class RefusingEngine:
+    """Refuses an exec in a container that runs on."""
+
+    async def create_exec(self, container: str, body: Any) -> str:
+        raise EngineError(500, "no room for an exec")
+
+    async def wait(self, container: str) -> None:
+        await asyncio.Event().wait()
+
+
+async def test_a_container_that_runs_is_not_asked_for_its_spool(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.docker_shared._STOPPING_S", 0.0)
+    with pytest.raises(ExecutionError, match="no room for an exec") as raised:
+        await ExecProcess(RefusingEngine(), "c", "1", NONCE, user="").ended(Kept())
+    assert raised.value.is_cut_off

@@ -28,7 +28,7 @@ from pistage.master.state.directories import locked, sync_directory
 from pistage.master.state.snapshots import copy_state, read_position
 
 #: The contents of a master's directory: the files that are moved aside when it is replaced, and those that stay.
-_MASTER_FILES: Final = ("raft.*", "founding", "state", "snapshots", "copy-of")
+_MASTER_FILES: Final = ("raft.*", "founding", "state", "snapshots", "copy-of", "key-fingerprints")
 _OTHER_FILES: Final = ("lock", "logs", "files", "clock", "inbox", "damaged-*", "before-*", "lost+found")
 #: A group that begins from an older state continues at the next multiple of this, beyond every index that the former
 #: group can have reached. So an index that a client remembers, to resume a stream or to wait for a change, never means

@@ -6,8 +6,10 @@ import pytest
 
 from pistage.config import MasterConfig
 from pistage.errors import PistageError
+from pistage.master import recovery
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
 from pistage.master.service import Master
+from pistage.master.tls.last_keys import LastKeys
 
 
 @pytest.mark.slow
@@ -28,3 +30,14 @@ async def test_a_key_may_be_replaced_in_turn_but_not_swapped(tmp_path: Path) -> 
     await start_with(own)
     with pytest.raises(PistageError, match=f"are made of the cluster key {newer.fingerprint}"):
         await start_with(other)
+
+
+def test_a_master_with_tls_can_join_anew_and_with_the_key_that_the_group_has_then(tmp_path: Path) -> None:
+    def last_keys(key: str) -> LastKeys:
+        return LastKeys(MasterConfig(data_dir=tmp_path / "m"), [make_key_file(tmp_path / key).fingerprint])
+
+    (tmp_path / "m").mkdir()
+    last_keys("former").remember()
+    with recovery.hold(tmp_path / "m"):
+        recovery.join(tmp_path / "m", recovery.GroupDescription(group_id="g", members={}), is_replaced=True)
+    last_keys("present").refuse_others()

@@ -19,6 +19,9 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.client.workers import Tell
 
+#: What it means that masters have no TLS, and what to do.
+IN_CLEAR: Final = "the token, parameters, secrets and output cross the network in clear"
+SET_TLS: Final = "set `tls` of the masters (docs/deployment.md)"
 _PATIENCE_S: Final = 3.0  # per master: one that does not answer is shown as such
 _ID_CHARS: Final = 8
 _NO_NEWS: Final = ("right", "-")  # what `clock` says if there is nothing to report
@@ -59,6 +62,7 @@ def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthe
         "digest": known.get("digest"),
         "last_heard_ms": seen.get("last_heard_ms"),
         "clock_offset_ms": seen.get("clock_offset_ms"),
+        "is_open_without_tls": known.get("is_open_without_tls"),
         "is_disk_full": known.get("is_disk_full"),
         "disk_free_bytes": known.get("disk_free_bytes"),
         "error": None if known else _why_silent(said),
@@ -105,7 +109,7 @@ def outlook(status: Mapping[str, Any]) -> str:
     clocks = "".join(f"; the clock of {who} is {off} and is ignored: synchronise it by NTP" for who, off in wrong)
     away = f"; no answer from {', '.join(silent)}" if silent else ""
     led = "" if status["leader"] else "no leader; "
-    clocks += _in_clear(master["url"] for master in status["masters"])
+    clocks += f"; {IN_CLEAR}: {SET_TLS}" if is_in_clear(status["masters"]) else ""
     if voters == 1 and may_fail == 0:
         return f"{led}one master, and no other to replace it if it fails{away}{clocks}"
     if may_fail >= 0:
@@ -113,12 +117,14 @@ def outlook(status: Mapping[str, Any]) -> str:
     return f"{led}{-may_fail} of {voters} voting masters must come back before anything can change{away}{clocks}"
 
 
-def _in_clear(urls: Iterable[str | None]) -> str:
-    """A warning if masters are reached over a network without TLS."""
-    parts = [urlsplit(url) for url in urls if url]
-    if all(part.scheme == "https" or is_loopback(part.hostname or "") for part in parts):
-        return ""
-    return "; the token, parameters and output cross the network in clear: set `tls` of the masters"
+def is_in_clear(masters: Iterable[Mapping[str, Any]]) -> bool:
+    """Whether one of these masters is reached over a network without TLS, by its URL or as it says itself."""
+    return any(one.get("is_open_without_tls") or _is_plain_and_remote(one.get("url")) for one in masters)
+
+
+def _is_plain_and_remote(url: str | None) -> bool:
+    parts = urlsplit(url or "")
+    return parts.scheme == "http" and not is_loopback(parts.hostname or "")
 
 
 def _distinct(ids: Sequence[str]) -> int:

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,9 @@ import yaml
 from aiohttp import web
 
 from pistage import raft
+from pistage.cli import group_status
 from pistage.cli.root import execute
+from pistage.cli.verbs import doctor
 from pistage.errors import Code, PistageError
 from pistage.master.group.raft_log import Identity, RaftLog
 from pistage.master.state.directories import locked
@@ -86,6 +89,28 @@ def test_status_shows_who_answers_and_how_many_may_fail(
     assert out.count("no: ") == 2
     assert f"1 of 2 voting masters must come back before anything can change; no answer from n2, {DEAD}" in err
     assert "the clock of n2 is 1h00m ahead and is ignored" in err
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_status_and_doctor_say_what_it_means_to_have_no_tls(
+    pistage: Pistage, master: Group, is_open: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def no_runtimes() -> AsyncIterator[doctor.Check]:
+        yield doctor.Check(name="engine", verdict="note", text="not looked for")
+
+    monkeypatch.setattr(doctor, "_runtimes", no_runtimes)
+    master.changed = {"is_open_without_tls": is_open}
+    for words in (("cluster", "status"), ("doctor",)):
+        pistage(*words)
+        told = "".join(capsys.readouterr())
+        assert ("cross the network in clear" in told and "set `tls`" in told) is is_open, told
+
+
+@pytest.mark.parametrize(
+    ("url", "is_in_clear"), [("http://ci.example.org", True), ("https://ci.example.org", False), (DEAD, False)]
+)
+def test_the_url_of_a_master_that_says_nothing_tells_whether_it_has_tls(url: str, is_in_clear: bool) -> None:
+    assert group_status.is_in_clear([{"url": None}, {"url": url}]) is is_in_clear
 
 
 @pytest.mark.parametrize(("fmt", "read"), [("json", json.loads), ("yaml", yaml.safe_load)])

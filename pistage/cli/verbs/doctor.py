@@ -46,8 +46,8 @@ class Check:
 def doctor_verb(*, images: tuple[str, ...], fmt: str, config: Config[ClientConfig]) -> int:
     """Find problems on this machine and say how to fix them.
 
-    Checks Python, the engine, the sandbox, the data directory and its disk, the server and the token. Exits with 1 if
-    something needs fixing.
+    Checks Python, the engine, the sandbox, the data directory and its disk, the server, the token and TLS. Exits with 1
+    if something needs fixing.
     """
     checks = asyncio.run(_examine(config, images))
     if fmt == "table":
@@ -66,7 +66,7 @@ async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[
     checks = [_python(), *_disk(config.settings.data_dir)]
     checks += [check async for check in _runtimes()]
     checks += [await _image(image) for image in images]
-    checks.append(await _server(config))
+    checks += await _server(config)
     return checks
 
 
@@ -112,7 +112,8 @@ async def _image(image: str) -> Check:
     return Check(name=f"image {image}", verdict="bad", text=probe.reason, hint=hint)
 
 
-async def _server(config: Config[ClientConfig]) -> Check:
+async def _server(config: Config[ClientConfig]) -> list[Check]:
+    from pistage.cli import group_status
     from pistage.cli.connection import find
     from pistage.client import Client
 
@@ -120,13 +121,16 @@ async def _server(config: Config[ClientConfig]) -> Check:
         found = await find(config)
         if found is None:
             text = "none configured and no `pistage dev` here: `pistage run` uses an embedded cluster"
-            return Check(name="server", verdict="note", text=text)
+            return [Check(name="server", verdict="note", text=text)]
         servers, token, authorities = found
         async with Client(servers, token, tls_ca=authorities) as client:
             cluster = await client.fetch_cluster()
     except PistageError as error:
         name = "token" if error.code in {Code.UNAUTHENTICATED, Code.FORBIDDEN} else "server"
-        return Check(name=name, verdict="bad", text=error.message, hint=error.hint or "")
+        return [Check(name=name, verdict="bad", text=error.message, hint=error.hint or "")]
     answer = "answers" if len(servers) == 1 else "answer"
     text = f"{', '.join(servers)} {answer}, version {cluster.get('version')}, leader {cluster.get('leader')}"
-    return Check(name="server", verdict="fine", text=text)
+    checks = [Check(name="server", verdict="fine", text=text)]
+    if group_status.is_in_clear([cluster, *cluster.get("masters", ()), *({"url": url} for url in servers)]):
+        checks.append(Check(name="tls", verdict="note", text=group_status.IN_CLEAR, hint=group_status.SET_TLS))
+    return checks

@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from pistage import __version__
 from pistage.background import finish_even_if_cancelled, run_in_thread
+from pistage.config import MasterConfig, is_loopback, split_address
 from pistage.core import ids, limits
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
@@ -60,6 +61,7 @@ class ClusterRoutes:
             "version": __version__,
             "loop_lag_ms": round(replica.lag_s * 1000),
             "cluster_keys": [row["wrapped_by"] for row in cluster_keys],
+            "is_open_without_tls": _is_open_without_tls(context.settings),
             "is_disk_full": replica.node.writes.is_disk_full,
             "disk_free_bytes": shutil.disk_usage(context.settings.data_dir).free,
             "masters": [self._master(node_id) for node_id in replica.membership.members],
@@ -206,3 +208,8 @@ def _read_part(file: BinaryIO, digest: hashlib._Hash) -> bytes:
     piece = file.read(limits.MIB)
     digest.update(piece)
     return piece
+
+
+def _is_open_without_tls(settings: MasterConfig) -> bool:
+    """Whether other machines can speak plain HTTP to this master. Its URL may be one of loopback all the same."""
+    return settings.tls != "on" and not is_loopback(split_address(settings.listen)[0])

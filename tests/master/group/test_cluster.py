@@ -12,10 +12,12 @@ from typing import Any
 import pytest
 
 from pistage import raft, wire
+from pistage.config import MasterConfig
 from pistage.core import commands as c
 from pistage.core import machine
 from pistage.errors import Code, PistageError
 from pistage.master import recovery
+from pistage.master.api.cluster import _is_open_without_tls
 from pistage.master.group.raft_log import Identity, RaftLog
 from pistage.master.group.replica import Replica
 from pistage.master.state import snapshots
@@ -343,3 +345,9 @@ async def test_a_master_of_an_older_schema_is_not_sent_a_snapshot(tmp_path: Path
     async with a_master(tmp_path, token=None) as api:
         for schema, status in (({}, 503), ({"schema": str(machine.SCHEMA)}, 200)):  # the first release says nothing
             assert (await api.call("GET", "/raft/v1/snapshot", params={"index": "0"} | schema))[0] == status
+
+
+def test_a_master_knows_whether_other_machines_can_speak_to_it_without_tls() -> None:
+    settings = [("0.0.0.0:8470", "off"), (":8470", "migrate"), ("0.0.0.0:8470", "on"), ("127.0.0.1:8470", "off")]
+    said = [_is_open_without_tls(MasterConfig(listen=listen, tls=tls)) for listen, tls in settings]
+    assert said == [True, True, False, False]

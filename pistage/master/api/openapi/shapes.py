@@ -230,6 +230,7 @@ class ClusterAnswer(TypedDict, total=False):
     version: str
     loop_lag_ms: int
     cluster_keys: list[str]  # fingerprints of those that open the secrets
+    is_open_without_tls: bool  # whether other machines can speak plain HTTP to this master
     is_disk_full: bool
     disk_free_bytes: int
     masters: list[MasterOfGroup]

@@ -202,7 +202,8 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
         raise first or PistageError(
             Code.UNAVAILABLE,
             f"none of the peers answers: {'; '.join(error.message for error in errors)}",
-            hint="a group can be joined only while it runs; check peers",
+            hint="a group can be joined only while it runs; check peers"
+            + (", and that cluster_key_file is that of the other masters" if authorities else ""),
         )
     if len({answer["group_id"] for answer in said.values()}) > 1:
         raise PistageError(

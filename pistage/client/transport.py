@@ -34,6 +34,9 @@ _OTHERS_AFTER_S = 8.0  # silence after which other masters, if any, are tried: t
 _TELL_AGAIN_S = 5.0
 _REDIRECTS_MAX = 5
 _RETRIED = frozenset({429, 502, 503, 504})
+_SET_AUTHORITY: Final = (
+    "if it is the right cluster, set tls_ca to what `pistage cluster authority KEY_FILE` prints on a master"
+)
 
 
 class BrokenError(ConnectionError):
@@ -44,13 +47,11 @@ class BrokenError(ConnectionError):
         self.hint = hint
 
 
-def untrusted(host: str, reason: str) -> BrokenError:
-    """The error for a master whose certificate is not accepted."""
+def untrusted(host: str, reason: str, advice: str = _SET_AUTHORITY) -> BrokenError:
+    """The error for a master whose certificate is not accepted. `advice` is for one of an unknown authority."""
     if "expired" in reason or "not yet valid" in reason:
-        hint = "compare the clocks here and there; then start the master again, or renew its tls_cert"
-    else:
-        hint = "if it is the right cluster, set tls_ca to what `pistage cluster authority KEY_FILE` prints on a master"
-    return BrokenError(f"the certificate of {host} is not trusted: {reason}", hint)
+        advice = "compare the clocks here and there; then start the master again, or renew its tls_cert"
+    return BrokenError(f"the certificate of {host} is not trusted: {reason}", advice)
 
 
 #: The errors of a broken connection.

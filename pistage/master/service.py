@@ -7,6 +7,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -141,9 +142,10 @@ class Master:
             port_tls = PortTls(context=certificates.server, takes_plain=settings.tls == "migrate")
             to_masters = certificates.to_masters
             await stack.enter_async_context(running(certificates.serve()))
-        durable_log = await bootstrap.open_log(bootstrap.founder_of(settings, token, port_tls, to_masters))
-        incarnation = wire.new_id()
         keys = tuple(key.fingerprint for key in self._cluster_keys)
+        founder = replace(bootstrap.founder_of(settings, token, port_tls, to_masters), cluster_keys=keys)
+        durable_log = await bootstrap.open_log(founder)
+        incarnation = wire.new_id()
         peers = Peers(
             lambda: hello_of(durable_log.identity, self.url, incarnation=incarnation, cluster_keys=keys),
             token,

@@ -25,7 +25,7 @@ from pistage.background import finish_even_if_cancelled
 from pistage.config import MasterConfig, split_address
 from pistage.core import ids
 from pistage.errors import Code, PistageError
-from pistage.master.group.hello import HELLO_PATH, fetch_hello, hello_of
+from pistage.master.group.hello import HELLO_PATH, fetch_hello, hello_of, other_key_error
 from pistage.master.group.raft_log import Identity, RaftLog
 from pistage.master.state.checksums import damaged
 from pistage.master.state.directories import sync_directory
@@ -50,6 +50,7 @@ class Founder:
     token: str | None
     port_tls: PortTls | None = None
     tls: ssl.SSLContext | None = None  # for connections to the others
+    cluster_keys: tuple[str, ...] = ()  # fingerprints
 
 
 def advertised_url(settings: MasterConfig) -> str:
@@ -133,7 +134,7 @@ async def _found_group(founder: Founder, candidacy: Path) -> Identity:
         return Identity(node_id=node_id, group_id=wire.new_id(), founders={node_id: founder.url})
     node_id = _candidate_id(candidacy)
     ours = Identity(node_id=node_id, group_id="", founders={})
-    hello = hello_of(ours, founder.url, founder.peers)
+    hello = hello_of(ours, founder.url, founder.peers, cluster_keys=founder.cluster_keys)
     credential = credential_of(founder.token)
     headers = {"Authorization": f"Bearer {credential}"} if credential else {}
     async with (
@@ -160,7 +161,7 @@ async def _agree_on_founders(founder: Founder, hello: wire.PeerHello, session: a
     others = [url for url in founder.peers if url != founder.url]
     rounds = 0
     while True:
-        answers = await asyncio.gather(*(fetch_hello(session, url) for url in others))
+        answers = await asyncio.gather(*(_fetch_founder(session, url, hello) for url in others))
         known = {url: one for url, one in zip(others, answers, strict=True) if isinstance(one, wire.PeerHello)}
         if identity := _group_of_another_founder(founder, hello, known) or _group_of_all_founders(
             founder, hello, known
@@ -173,6 +174,14 @@ async def _agree_on_founders(founder: Founder, hello: wire.PeerHello, session: a
             log.info("waiting for the other founders: %d of %d are here; %s", here, len(founder.peers), missing)
         rounds += 1
         await asyncio.sleep(_ASK_EVERY_S)
+
+
+async def _fetch_founder(
+    session: aiohttp.ClientSession, url: str, ours: wire.PeerHello
+) -> wire.PeerHello | PistageError:
+    """The hello of another founder, or why it does not count. Either of the two may have the wrong cluster key."""
+    theirs = await fetch_hello(session, url)
+    return theirs if isinstance(theirs, PistageError) else other_key_error(ours, theirs) or theirs
 
 
 def _group_of_another_founder(

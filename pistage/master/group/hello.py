@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ssl
 from typing import Final
 
 import aiohttp
 
 from pistage import __version__, wire
+from pistage.client.transport import untrusted
 from pistage.core.commands import versions
 from pistage.errors import Code, PistageError
 from pistage.master.group.raft_log import Identity
@@ -14,6 +16,7 @@ from pistage.wire import clock
 
 HELLO_PATH: Final = "/raft/v1/hello"
 _ANSWER_S = 2.0
+_SAME_KEY: Final = "give every master the same cluster_key_file"
 #: The errors of a URL at which no master answers. ValueError: its host is no valid name (IDNA), or the answer is no
 #: text. A wrong URL in one master's configuration must not stop the others.
 UNREACHABLE: Final = (aiohttp.ClientError, OSError, ValueError)
@@ -54,9 +57,31 @@ async def fetch_hello(session: aiohttp.ClientSession, url: str) -> wire.PeerHell
                 return PistageError(Code.UNAVAILABLE, f"{url} answered {response.status}")
             return wire.unpack_hello(await response.read())
     except UNREACHABLE as error:
-        return PistageError(Code.UNAVAILABLE, f"{url}: {error or type(error).__name__}")
+        return PistageError(Code.UNAVAILABLE, f"{url}: {why_unreachable(error)}")
     except PistageError as error:
         return PistageError(error.code, f"{url}: {error.message}", hint=error.hint)
+
+
+def why_unreachable(error: Exception) -> str:
+    """Why another master did not take a connection, and what to do if that is known."""
+    match error:
+        case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
+            refusal = untrusted(error.host, cause.verify_message, f"with `tls`, {_SAME_KEY}")
+            return f"{refusal} ({refusal.hint})"
+        case _:
+            return str(error) or type(error).__name__
+
+
+def other_key_error(ours: wire.PeerHello, theirs: wire.PeerHello) -> PistageError | None:
+    """The error if both masters have cluster keys, and none in common. Masters get their first one in turn."""
+    if not ours.cluster_keys or not theirs.cluster_keys or set(ours.cluster_keys) & set(theirs.cluster_keys):
+        return None
+    return PistageError(
+        Code.USAGE,
+        f"{theirs.url} has the cluster key {theirs.cluster_keys[0]}, and cluster_key_file has"
+        f" {' and '.join(ours.cluster_keys)}",
+        hint=_SAME_KEY,
+    )
 
 
 async def has_duplicate(session: aiohttp.ClientSession, hello: wire.PeerHello, url: str) -> bool:

@@ -19,7 +19,14 @@ import aiohttp
 from pistage import raft, wire
 from pistage.core.commands import FoundCluster, RaiseVersion, RegisterMaster, versions
 from pistage.errors import Code, PistageError
-from pistage.master.group.hello import UNREACHABLE, duplicate_id_error, fetch_hello, has_duplicate
+from pistage.master.group.hello import (
+    UNREACHABLE,
+    duplicate_id_error,
+    fetch_hello,
+    has_duplicate,
+    other_key_error,
+    why_unreachable,
+)
 from pistage.master.group.peers import Peers
 from pistage.master.group.replica import Replica
 from pistage.master.state import queries
@@ -63,6 +70,9 @@ class Members:
         while True:
             await self._refresh()
             if not self._replica.membership.members and self._replica.leader is None:
+                if (refusal := await self._key_refusal()) is not None:
+                    self._replica.stop(refusal)
+                    return
                 await self._request_to_join()
                 await asyncio.sleep(_JOIN_EVERY_S)
             elif self._has_lost_contact():
@@ -104,6 +114,15 @@ class Members:
         )
         self._peers.connect(self._replica.membership.members)
 
+    async def _key_refusal(self) -> PistageError | None:
+        """Why this master must not join: others have cluster keys, and none of them has one of its own."""
+        ours = self._peers.hello()
+        if not ours.cluster_keys:
+            return None
+        hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(self._seeds - {ours.url})))
+        errors = [other_key_error(ours, one) for one in hellos if isinstance(one, wire.PeerHello) and one.cluster_keys]
+        return errors[0] if errors and all(errors) else None
+
     async def _request_to_join(self) -> None:
         ours = wire.pack_hello(self._peers.hello())
         for url in sorted(self._seeds - {self._peers.hello().url}):
@@ -114,7 +133,7 @@ class Members:
                         return
                     log.warning("%s refuses to add this master: %s", url, (await response.text())[:500])
             except UNREACHABLE as error:
-                log.warning("%s cannot be reached to add this master: %s", url, error or type(error).__name__)
+                log.warning("%s cannot be reached to add this master: %s", url, why_unreachable(error))
 
     async def refuse_duplicate(self) -> None:
         """PistageError `conflict` if another process has this master's id, at the URL where it was before it moved."""

@@ -28,7 +28,7 @@ from pistage.background import run_in_thread
 from pistage.core import limits, machine
 from pistage.core.clocks import Reading, measure, preferred_reading
 from pistage.errors import Code, PistageError
-from pistage.master.group.hello import UNREACHABLE, duplicate_id_error, has_duplicate
+from pistage.master.group.hello import UNREACHABLE, duplicate_id_error, has_duplicate, other_key_error, why_unreachable
 from pistage.master.state import snapshots
 from pistage.master.state.directories import sync_directory
 from pistage.master.web.credentials import credential_of
@@ -283,7 +283,7 @@ class _Link:
                     wait_s = _BACKOFF_FIRST_S
                     await self._run_link(stream, has_clock=has_clock)
             except _LINK_ERRORS as error:
-                self._warn_once(f"no link to master={self.node_id} at {self.url}: {error or type(error).__name__}")
+                self._warn_once(f"no link to master={self.node_id} at {self.url}: {why_unreachable(error)}")
                 if self._knows_tls and isinstance(error, aiohttp.WSServerHandshakeError) and error.status == 400:
                     # Both may have changed to TLS while they did not see each other. Never the other way round.
                     self.url = self.url.replace("http://", "https://", 1)
@@ -308,6 +308,8 @@ class _Link:
         if (connection := stream.get_extra_info("socket")) is not None:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
         log.info("linked to master=%s at %s", self.node_id, self.url)
+        if (other_key := other_key_error(ours, theirs)) is not None:  # no refusal: a lost key is replaced in turn
+            log.warning("master=%s cannot open what this one seals: %s", self.node_id, other_key)
         self._last_warning = ""
         if theirs.clock_ms is None:
             return False

@@ -14,7 +14,8 @@ from pistage.config import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.master.group import bootstrap
 from pistage.master.group.raft_log import RaftLog
-from tests.master.fakes import TOKEN, a_log, write
+from pistage.master.secrets.cluster_key import make_key_file
+from tests.master.fakes import TOKEN, a_log, a_master, write
 from tests.master.group.test_group import eventually
 from tests.ports import free_ports
 
@@ -39,6 +40,25 @@ async def test_founders_with_different_tokens_report_that(
     async with running(found(ports[0], TOKEN), found(ports[1], "another")):
         for port in ports:
             await eventually(lambda port=port: f"http://127.0.0.1:{port} has another token" in caplog.text)
+
+
+@pytest.mark.parametrize("tls", ["off", "on"])
+async def test_founders_with_different_cluster_keys_found_nothing_and_say_why(
+    tmp_path: Path, tls: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bootstrap, "_ASK_EVERY_S", 0.05)
+    monkeypatch.setattr(bootstrap, "_REMIND_EVERY", 1)
+    caplog.set_level("INFO")
+    places = [f"127.0.0.1:{port}" for port in free_ports(2)]
+    peers = tuple(f"http://{place}" for place in places)
+
+    async def start(place: str) -> None:
+        make_key_file(key := tmp_path / f"{place}.key")
+        async with a_master(tmp_path / place, listen=place, peers=peers, tls=tls, cluster_key_file=key):
+            pytest.fail("it has started")
+
+    async with running(*map(start, places)):
+        await eventually(lambda: "give every master the same cluster_key_file" in caplog.text)
 
 
 @pytest.mark.parametrize(

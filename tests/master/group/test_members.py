@@ -14,7 +14,9 @@ from pistage import wire
 from pistage.background import running
 from pistage.config import MasterConfig
 from pistage.errors import PistageError
+from pistage.master import recovery
 from pistage.master.group.hello import HELLO_PATH
+from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.service import Master
 from pistage.master.web.server import listening
 from tests.master.fakes import a_master
@@ -65,6 +67,21 @@ async def one_that_says(hello: wire.PeerHello, port: int) -> AsyncIterator[None]
 
     async with listening([("GET", HELLO_PATH, introduce)], [], "127.0.0.1", port):
         yield
+
+
+async def test_a_master_with_another_cluster_key_stops_before_it_joins(tmp_path: Path) -> None:
+    (port,) = free_ports(1)
+    url = f"http://127.0.0.1:{port}"
+    hello = wire.PeerHello(
+        node_id="m1", group_id="g", url=url, version="1", command_version=1, founders={}, cluster_keys=("theirs",)
+    )
+    own = make_key_file(tmp_path / "key").fingerprint
+    (tmp_path / "m").mkdir()
+    recovery.join(tmp_path / "m", recovery.GroupDescription(group_id="g", members={"m1": url}), is_replaced=False)
+    async with one_that_says(hello, port), asyncio.timeout(60):
+        with pytest.raises(PistageError, match=f"{url} has the cluster key theirs, and cluster_key_file has {own}"):
+            async with a_master(tmp_path / "m", peers=(url,), cluster_key_file=tmp_path / "key"):
+                await asyncio.Event().wait()
 
 
 async def test_a_copied_master_started_first_stops_when_the_original_starts(

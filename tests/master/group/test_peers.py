@@ -155,6 +155,21 @@ async def test_a_master_that_changed_to_tls_unseen_is_reached(tmp_path: Path) ->
             await eventually(lambda: peers._links[replica.node_id]._is_up)
 
 
+async def test_a_link_to_a_master_with_another_cluster_key_comes_with_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    theirs = make_key_file(tmp_path / "key").fingerprint
+    async with a_master(tmp_path / "m", token=None, cluster_key_file=tmp_path / "key") as api:
+        replica = api.master.context.replica  # type: ignore[attr-defined]
+        peers = Peers(lambda: replace(a_hello(), group_id=replica.identity.group_id, cluster_keys=("ours",)), None)
+        async with running(peers.serve()):
+            await asyncio.sleep(0)
+            peers.learn_urls({replica.node_id: api.url})
+            peers.connect([replica.node_id])
+            await eventually(lambda: peers._links[replica.node_id]._is_up)
+    assert f"has the cluster key {theirs}, and cluster_key_file has ours" in caplog.text
+
+
 async def test_an_idle_link_to_a_master_that_is_no_member_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = Peers(a_hello, None)
     async with running(peers.serve()):

@@ -65,6 +65,7 @@ from pistage.master.triggers.inbox import Inbox
 from pistage.master.triggers.notifier import Notifier
 from pistage.master.web import http
 from pistage.master.web.console import answer_mistyped, console_routes
+from pistage.master.web.credentials import credential_of
 from pistage.master.web.outbound import OutboundHttp
 from pistage.master.web.server import PortTls, listening
 
@@ -73,6 +74,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_KEY_PROOFS_SINCE = 3  # masters that know an earlier version of commands send none
 _DELIVERIES_WAIT_S = 2.0  # at the end, for webhook deliveries that wait for a leader; the next start handles the rest
 
 
@@ -143,13 +145,14 @@ class Master:
             to_masters = certificates.to_masters
             await stack.enter_async_context(running(certificates.serve()))
         keys = tuple(key.fingerprint for key in self._cluster_keys)
-        founder = replace(bootstrap.founder_of(settings, token, port_tls, to_masters), cluster_keys=keys)
-        durable_log = await bootstrap.open_log(founder)
+        founder = bootstrap.founder_of(settings, token, port_tls, to_masters)
+        durable_log = await bootstrap.open_log(replace(founder, cluster_keys=keys, key_proofs=self._key_proofs()))
         incarnation = wire.new_id()
         peers = Peers(
             lambda: hello_of(durable_log.identity, self.url, incarnation=incarnation, cluster_keys=keys),
             token,
             to_masters,
+            self._key_proofs(),
         )
         await stack.enter_async_context(running(peers.serve()))
         replica = await stack.enter_async_context(self._replica(durable_log, peers).running())
@@ -169,12 +172,10 @@ class Master:
         await stack.enter_async_context(running(context.inbox.serve(partial(make_run_on_leader, context))))
         stack.push_async_callback(context.inbox.until_empty, _DELIVERIES_WAIT_S)  # runs after the server has stopped
         self.routes = routes_of(context)
-        names = {urlsplit(settings.advertise).hostname or ""}
-        check = http.require_token(token, context.logins, names, context.agent_credentials)
         bound_port = await stack.enter_async_context(
             listening(
                 [*((route.method, route.path, route.handler) for route in self.routes), *console_routes()],
-                [answer_mistyped, http.explain_errors, check, http.read_names],
+                [answer_mistyped, http.explain_errors, *self._checks(context), http.read_names],
                 host,
                 port,
                 port_tls,
@@ -189,6 +190,21 @@ class Master:
         await stack.enter_async_context(_leading_when_elected(context))
         stack.push_async_callback(_hand_over, context)
         log.info("master=%s serves at %s", replica.node_id, self.url)
+
+    def _key_proofs(self) -> tuple[str, ...]:
+        """One for each cluster key. They change with the token, since both may have crossed a network in clear."""
+        return tuple(key.derive(f"masters {credential_of(self._token)}").hex() for key in self._cluster_keys)
+
+    def _checks(self, context: ApiContext) -> list[Any]:
+        """The middlewares that look at credentials. With `tls: on` every master is known to have the cluster key."""
+        names = {urlsplit(self._settings.advertise).hostname or ""}
+        checks = [http.require_token(self._token, context.logins, names, context.agent_credentials)]
+        if self._token and self._settings.tls == "on":
+            replica = context.replica
+            checks.append(
+                http.require_cluster_key(self._key_proofs(), lambda: replica.command_version >= _KEY_PROOFS_SINCE)
+            )
+        return checks
 
     def _replica(self, durable_log: RaftLog, peers: Peers) -> Replica:
         settings = self._settings

@@ -13,7 +13,7 @@ import os
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import aiohttp
@@ -30,7 +30,7 @@ from pistage.master.group.raft_log import Identity, RaftLog
 from pistage.master.state.checksums import damaged
 from pistage.master.state.directories import sync_directory
 from pistage.master.web import http
-from pistage.master.web.credentials import credential_of
+from pistage.master.web.credentials import headers_of_master
 from pistage.master.web.server import PortTls, listening
 
 log = logging.getLogger(__name__)
@@ -51,6 +51,7 @@ class Founder:
     port_tls: PortTls | None = None
     tls: ssl.SSLContext | None = None  # for connections to the others
     cluster_keys: tuple[str, ...] = ()  # fingerprints
+    key_proofs: tuple[str, ...] = field(default=(), repr=False)
 
 
 def advertised_url(settings: MasterConfig) -> str:
@@ -135,8 +136,7 @@ async def _found_group(founder: Founder, candidacy: Path) -> Identity:
     node_id = _candidate_id(candidacy)
     ours = Identity(node_id=node_id, group_id="", founders={})
     hello = hello_of(ours, founder.url, founder.peers, cluster_keys=founder.cluster_keys)
-    credential = credential_of(founder.token)
-    headers = {"Authorization": f"Bearer {credential}"} if credential else {}
+    headers = headers_of_master(founder.token, founder.key_proofs)
     async with (
         _placeholder_server(founder, hello),
         aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=founder.tls or True)) as session,

@@ -14,7 +14,7 @@ import socket
 import ssl
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -31,7 +31,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.group.hello import UNREACHABLE, duplicate_id_error, has_duplicate, other_key_error, why_unreachable
 from pistage.master.state import snapshots
 from pistage.master.state.directories import sync_directory
-from pistage.master.web.credentials import credential_of
+from pistage.master.web.credentials import headers_of_master
 from pistage.wire import clock
 
 log = logging.getLogger(__name__)
@@ -53,16 +53,16 @@ _LINK_ERRORS: Final = (*UNREACHABLE, PistageError, TypeError)
 class Peers:
     """The links to the other masters, open while `serve` runs. Sends Raft messages and fetches snapshots.
 
-    `tls` is the context for those that speak TLS.
+    `tls` is the context for those that speak TLS, and `key_proofs` show them that this one has the cluster key.
     """
 
     def __init__(
-        self, hello: Callable[[], wire.PeerHello], token: str | None, tls: ssl.SSLContext | None = None
-    ) -> None:
+        self, hello: Callable[[], wire.PeerHello], token: str | None, tls: ssl.SSLContext | None = None,
+        key_proofs: Sequence[str] = (),
+    ) -> None:  # fmt: skip
         self.hello = hello  # how this master introduces itself
         self._node_id = hello().node_id
-        credential = credential_of(token)
-        self._headers = {"Authorization": f"Bearer {credential}"} if credential else {}
+        self._headers = headers_of_master(token, key_proofs)
         self._tls = tls
         self._urls: dict[str, str] = {}
         self._links: dict[str, _Link] = {}

@@ -18,7 +18,7 @@ from pistage.core import limits
 from pistage.core.definition.names import with_plain_spaces
 from pistage.errors import Code, PistageError
 from pistage.master.web import browser, console
-from pistage.master.web.credentials import credential_of
+from pistage.master.web.credentials import KEY_PROOFS, credential_of
 from pistage.wire.invitations import JOIN_PATH
 
 log = logging.getLogger(__name__)
@@ -122,7 +122,29 @@ def require_token(
                 request[AGENT] = agent_id
                 return await handler(request)
             if request.path.startswith(PEER_PATHS) is not hmac.compare_digest(digest, masters):
-                raise PistageError(Code.FORBIDDEN, "this credential is not for this route")
+                hint = f"only masters use {PEER_PATHS}; give agents and commands the token, and URLs without a path"
+                raise PistageError(Code.FORBIDDEN, "this credential is not for this route", hint=hint)
+        return await handler(request)
+
+    return middleware
+
+
+def require_cluster_key(key_proofs: Collection[str], is_needed: Callable[[], bool]) -> Any:
+    """Middleware: while `is_needed`, 403 at the masters' own routes for whoever shows none of these proofs.
+
+    Clients and agents can work out the masters' credential from the token, but have no cluster key.
+    """
+    known = {_digest(proof) for proof in key_proofs}
+
+    @web.middleware
+    async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+        is_asked = request.path.startswith(PEER_PATHS) and is_needed()
+        if is_asked and known.isdisjoint(map(_digest, request.headers.get(KEY_PROOFS, "").split())):
+            raise PistageError(
+                Code.FORBIDDEN,
+                "this route is for masters that have the cluster key",
+                hint="give every master the same cluster_key_file, and upgrade one before it joins",
+            )
         return await handler(request)
 
     return middleware

@@ -36,13 +36,8 @@ class MasterAccess:
     def explain(self, error: Exception) -> str:
         """Why a master did not take a connection, and what to do if that is known."""
         match error:
-            case aiohttp.WSServerHandshakeError(status=401):
-                how = "the token is not accepted" if self.token else "it asks for a token and none is configured"
-                return f"{how}: set token_file to the cluster's token; if this agent has joined by a line, {_JOIN}"
-            case aiohttp.WSServerHandshakeError(status=403):
-                return f"it does not let this agent in: it was revoked, or its token is not for agents; {_JOIN}"
-            case aiohttp.WSServerHandshakeError(status=status):
-                return f"it answered {status}"
+            case aiohttp.WSServerHandshakeError():
+                return self._explain_refusal(error)
             case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
                 refusal = untrusted(error.host, cause.verify_message)
                 return f"{refusal}; {refusal.hint}"
@@ -50,3 +45,15 @@ class MasterAccess:
                 return "it did not answer in time"
             case _:
                 return str(error) or type(error).__name__
+
+    def _explain_refusal(self, error: aiohttp.WSServerHandshakeError) -> str:
+        match error.status:
+            case 400 if error.request_info.url.scheme in {"http", "ws"}:
+                return "it answered 400; if it speaks TLS alone, set masters to https:// URLs, and tls_ca"
+            case 401:
+                how = "the token is not accepted" if self.token else "it asks for a token and none is configured"
+                return f"{how}: set token_file to the cluster's token; if this agent has joined by a line, {_JOIN}"
+            case 403:
+                return f"it does not let this agent in: it was revoked, or its token is not for agents; {_JOIN}"
+            case status:
+                return f"it answered {status}"

@@ -1,4 +1,4 @@
-"""An agent that does not trust a master says what to do."""
+"""An agent that does not trust a master, or that a master refuses, says what to do."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 
 from pistage.agent.access import MasterAccess
 from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.web import http as checks
 from pistage.master.web.server import PortTls, listening
 from tests.master.tls.test_authority import certificates
 
@@ -26,4 +27,21 @@ async def test_a_refused_certificate_is_explained(tmp_path: Path, trusted: str, 
     async with listening([], (), "127.0.0.1", 0, tls) as port, access.http() as http:
         with pytest.raises(aiohttp.ClientError) as caught:
             await http.get(f"https://127.0.0.1:{port}")
+    assert advice in access.explain(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "advice"), [("http", "set masters to https:// URLs"), ("https", "a new line of `pistage agent token`")]
+)
+async def test_an_agent_without_tls_or_of_another_cluster_is_told_what_to_do(
+    tmp_path: Path, scheme: str, advice: str
+) -> None:
+    make_key_file(tmp_path / "key")
+    own = certificates(tmp_path / "key")
+    access = MasterAccess(token="of-another-cluster", tls=own.to_masters)
+    middlewares = [checks.explain_errors, checks.require_token("of-this-cluster")]
+    tls = PortTls(context=own.server, takes_plain=False)
+    async with listening([], middlewares, "127.0.0.1", 0, tls) as port, access.http() as http:
+        with pytest.raises(aiohttp.ClientError) as caught:
+            await http.ws_connect(f"{scheme}://127.0.0.1:{port}/agent/v1/session")
     assert advice in access.explain(caught.value)

@@ -29,14 +29,20 @@ VALUES = {
     "ssh-key": "-----BEGIN KEY-----\nMIIEvQIBADANBgkq\nhkiG9w0B/+AQEF==\n-----END KEY-----\n",
     "unused": "nobody-has-ever-asked-for-this",
 }
-#: Secrets that are no stored ones: of an input, a registry, a webhook and a receiver of notices.
+#: Secrets that are no stored ones: of an input, registries, a webhook, a receiver of notices, and one kept in a file.
 OTHERS = {
     "input": "given-to-the-run/+ü",
     "registry": 'authConfig\'s "password"',
     "webhook": "signs-each-delivery",
     "receiver": "path-of-a-chat-webhook",
+    "header": "bearer-of-a-chat",
+    "login": "kept-for-every-pull",
+    "elsewhere": "stays/in+its file",
+    "id-token": "eyJhbGciOiJFUzI1NiIs",  # how each of them begins
 }
 EVERY = VALUES | OTHERS
+#: Routes that never end, or that need a question.
+UNASKED = {"/api/v1/events", "/api/v1/logs", "/api/v1/crontab", "/api/v1/pipelines"}
 #: A step that tells, without holding a secret itself, whether it got what it should: rot13 is no encoding of a mask.
 TELL = "printf %s {value} | tr A-Za-z N-ZA-Mn-za-m"
 
@@ -74,6 +80,11 @@ def definition() -> dict[str, Any]:
     steps += [
         {"run": TELL.format(value='"$LOGIN"'), "env": {"LOGIN": "ada:{{ .given }}"}},
         {"run": 'echo "$PISTAGE_PARAM_GIVEN"'},
+        {
+            "run": 'echo "$FAR $WHO"; ' + TELL.format(value='"$FAR $WHO"'),
+            "secrets": {"FAR": "elsewhere"},
+            "id_tokens": {"WHO": {"audience": "sts.example.org"}},
+        },
     ]
     group = {"image": "busybox", "secrets": {"PASSWORD": "password"}, "steps": steps}
     alone = {"image": "busybox", "secrets": {"PASSWORD": "password"}, "steps": [{"run": 'echo "$PASSWORD"; exit 1'}]}
@@ -94,15 +105,18 @@ def pipeline() -> dict[str, Any]:
 
 
 async def set_others(api: Api) -> None:
-    """Set a webhook and a receiver, register an action with a password, and schedule it."""
+    """Set a webhook, a receiver, a login and a source, register an action with a password, and schedule it."""
     receiver = {
         "url": f"https://chat.example.org/{OTHERS['receiver']}",
         "secret": OTHERS["webhook"],
+        "headers": {"Authorization": f"Bearer {OTHERS['header']}"},
         "pipelines": ["none"],
     }
     for path, body in (
         ("webhooks/push", {"definition": HELLO_YAML, "secret": OTHERS["webhook"]}),
         ("notices/chat", receiver),
+        ("registries/registry.example.org", {"username": "ada", "password": OTHERS["login"]}),
+        ("secrets/elsewhere", {"source": "file:elsewhere"}),
         ("actions/Pull", pipeline()),
         ("schedules/yearly", {"definition": json.dumps(pipeline()), "schedule": {"cron": "0 3 1 1 *"}}),
     ):
@@ -145,14 +159,20 @@ async def submitted(api: Api) -> dict[str, Any]:
     return await api.submit(json.dumps(definition))
 
 
-async def answers(api: Api, run_id: str) -> list[str]:
-    """Which answers of the API hold a secret."""
-    run = f"/api/v1/runs/{run_id}"
-    paths = [run, *(f"{run}/{part}" for part in ("plan", "source", "why", "events", "logs", "notices"))]
-    paths += ["/api/v1/secrets", *(f"/api/v1/secrets/{name}" for name in VALUES)]
-    paths += ["/api/v1/runs", "/api/v1/agents", "/api/v1/cluster", "/api/v1/cluster/snapshot", "/metrics"]
+async def answers(api: Api, *run_ids: str) -> list[str]:
+    """Which answers of the API hold a secret: those of every route that can be read, for all that was set."""
+    names = {"runs": run_ids, "secrets": [*VALUES, "elsewhere"], "webhooks": ["push"], "actions": ["Pull"]}
+    names |= {"schedules": ["yearly"]}
+    _, described = await api.call("GET", "/openapi.json")
+    paths = {"/metrics"}
+    for route in (route for route, methods in described["paths"].items() if "get" in methods):
+        if route.startswith("/api/v1/") and route not in UNASKED:
+            kinds = names.get(route.split("/")[3], [])
+            paths |= {route, *(route.replace("{id}", name).replace("{name}", name) for name in kinds)}
+    paths = {path for path in paths if "{" not in path}
+    assert {"/api/v1/cluster/snapshot", "/api/v1/actions/Pull", f"/api/v1/runs/{run_ids[0]}/plan"} <= paths
     found = []
-    for path in paths:
+    for path in sorted(paths):
         async with api.session.get(api.url + path) as response:
             assert response.status == 200, path
             found += [f"{path} shows {name}" for name in secrets_in(await response.read())]
@@ -174,14 +194,17 @@ def stored(directory: Path, values: Mapping[str, str] = EVERY) -> list[str]:
 
 @pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine)])
 async def test_after_a_run_its_secrets_are_found_nowhere(
-    tmp_path: Path, runtime: str, request: pytest.FixtureRequest
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, runtime: str, request: pytest.FixtureRequest
 ) -> None:
     if runtime == "docker":
         request.getfixturevalue("engine")
     flags = ("--allow-host-runtime", "--ignore-images") if runtime == "host" else ()
     key = tmp_path / "cluster-key"
     make_key_file(key)
-    async with a_cluster(tmp_path, runtime, flags, ("--cluster-key-file", str(key))) as (owned, api):
+    files = tmp_path_factory.mktemp("secret-files")
+    (files / "elsewhere").write_text(OTHERS["elsewhere"])
+    settings = ("--cluster-key-file", str(key), "--secret-files", str(files), "--issuer", "https://ci.example.org")
+    async with a_cluster(tmp_path, runtime, flags, settings) as (owned, api):
         await set_all(owned)
         await set_others(api)
         body = {"definition": json.dumps(definition()), "with": {"given": OTHERS["input"]}}
@@ -189,15 +212,15 @@ async def test_after_a_run_its_secrets_are_found_nowhere(
         assert run["state"] == "succeeded", run
         pulls = await ended(api, (await api.submit(json.dumps(pipeline())))["id"])
         assert pulls["state"] == "succeeded", pulls
-        assert await answers(api, pulls["id"]) == []
         printed = (await output_of(api, run["id"], task="several")).decode()
         for name in ("password", "token", "ssh-key"):
             assert codecs.encode(VALUES[name], "rot13") in printed, name
         assert codecs.encode(f"ada:{OTHERS['input']}", "rot13") in printed
+        assert codecs.encode(f"{OTHERS['elsewhere']} {OTHERS['id-token']}", "rot13") in printed
         assert "***" in printed
         code, _, said = await owned.cli("cluster", "snapshot", "state.backup")
         assert code == 0, said
-        assert await answers(api, run["id"]) == []
+        assert await answers(api, run["id"], pulls["id"]) == []
         assert stored(tmp_path) == []
         await until(lambda: list(tmp_path.rglob("*.sealed")))
         owned.kill("agent")

@@ -36,6 +36,9 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
     node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport
 ) -> ConditionResult:
     """Evaluate a `when` in its scope."""
+    if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
+        node = replace(node, text=node.text.strip())  # a block of YAML ends with a newline
+        _check_braces(node, renderer, report)
     match node:
         case None:
             return ConditionResult()
@@ -57,8 +60,8 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
             return ConditionResult()
         case ScalarNode() if is_template(node.text):
             value, is_known = renderer.value(node, scope, report)
-            if isinstance(value, str) and value in _WORDS:
-                return ConditionResult(when=When(value))
+            if isinstance(value, str) and value.strip() in _WORDS:
+                return ConditionResult(when=When(value.strip()))
             if isinstance(value, str) and (hint := _suggestion(value)):
                 wrong_kind(report, replace(node, text=value), "when", _EXPECTED, hint)
             return _result_of(not is_known or _is_true_condition(value, node, report), node)
@@ -67,6 +70,14 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
         case _:
             wrong_kind(report, node, "when", _EXPECTED, _HINT)
             return ConditionResult()
+
+
+def _check_braces(node: ScalarNode, renderer: Renderer, report: DocumentReport) -> None:
+    """Report text beside the braces, as in `{{ .branch }} == 'main'`: the result is a text that is never empty."""
+    if is_template(node.text) and renderer.has_text_beside_values(node.text):
+        message = f"the condition {shortened(node.text)} always holds: what stands outside of its braces is mere text"
+        hint = "write it without braces, as in when: .branch == 'main'"
+        report.slip(node, "odd-condition", message, hint, effect="")
 
 
 def _suggestion(text: str) -> str:

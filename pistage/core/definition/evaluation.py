@@ -15,6 +15,7 @@ from pistage.core.definition.values import (
     Number,
     TemplateError,
     Value,
+    boolean_in,
     is_truthy,
     text_of,
 )
@@ -211,13 +212,13 @@ def _beside(value: Value, other: Value, fuel: Fuel) -> Value:
     match value:
         case str() as text:
             fuel.spend(len(text))
+            if isinstance(other, bool | Boolean) and (spelled := boolean_in(text)) is not None:
+                return spelled
             kind = kind_of(text)
-            if kind is ScalarKind.BOOLEAN and isinstance(other, bool | Boolean):
-                return text.lower() == "true"
             is_counted = isinstance(other, int | float) and not isinstance(other, bool | Number)
             return Number(text).value if is_counted and kind in (ScalarKind.INTEGER, ScalarKind.FLOAT) else text
         case bool() | Boolean():
-            if isinstance(other, str) and kind_of(other) is not ScalarKind.BOOLEAN:
+            if isinstance(other, str) and boolean_in(other) is None:
                 return text_of(value, fuel)
             return value if isinstance(value, bool) else value.value
         case Number():

@@ -22,7 +22,7 @@ from pistage.core.definition.parameter_checks import check_names
 from pistage.core.definition.scope import Scope, ScopedParameter, secret_texts_in
 from pistage.core.definition.secret_values import FROM_SECRET, SecretNames, SecretText, shown, stored_secret
 from pistage.core.definition.templates import Template, is_template, parse_template, render, value_of_expression
-from pistage.core.definition.values import Fuel, TemplateError, Value, scalar_value, text_of
+from pistage.core.definition.values import Expression, Fuel, TemplateError, Value, scalar_value, text_of
 from pistage.core.environment import variable_of
 from pistage.core.plan import Parameter, Step
 from pistage.core.values.nodes import (
@@ -214,6 +214,14 @@ class Renderer:
         except TemplateError:
             return frozenset()
         return template.names | template.optional
+
+    def has_text_beside_values(self, text: str) -> bool:
+        """Whether a template has plain text beside `{{ … }}`, outside of any `if`; False if the template is wrong."""
+        try:
+            segments = self._template(text).segments
+        except TemplateError:
+            return False
+        return any(isinstance(one, str) for one in segments) and any(isinstance(one, Expression) for one in segments)
 
     def parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
         """The parameters of a scope as steps carry them, sorted by name. Steps with the same scope share the result."""

@@ -9,6 +9,7 @@ from math import isfinite
 from typing import TYPE_CHECKING
 
 from pistage.core import limits
+from pistage.core.text import strip_invisible
 from pistage.core.values.json_writer import has_exact_json
 from pistage.core.values.parameters import value_of
 from pistage.core.values.scalars import Boolean, Number, ScalarKind, kind_of, scalar_value
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "FUEL_BYTES_MAX", "NODE_FUEL_BYTES", "Boolean", "Expression", "Fuel", "MissingParameter", "Number", "TemplateError",
-    "Value", "is_truthy", "json_of", "scalar_value", "text_of", "value_of",
+    "Value", "boolean_in", "is_truthy", "json_of", "scalar_value", "text_of", "value_of",
 ]  # fmt: skip
 
 FUEL_BYTES_MAX = 16 * limits.MIB  # text that the templates of one plan may produce, intermediate results included
@@ -135,8 +136,14 @@ def is_truthy(value: Value) -> bool:
         case MissingParameter():
             raise TemplateError(f"the parameter '{value.name}' has no value", code="missing-parameter")
         case str():
-            return value.lower() != "false" if kind_of(value) is ScalarKind.BOOLEAN else value != ""
+            return value != "" and boolean_in(value) is not False
         case Boolean():
             return value.value
         case _:
             return bool(value)
+
+
+def boolean_in(text: str) -> bool | None:
+    """The boolean that a text spells, also with blanks or a line end around it; None if it spells none."""
+    word = strip_invisible(text)
+    return word.lower() == "true" if kind_of(word) is ScalarKind.BOOLEAN else None

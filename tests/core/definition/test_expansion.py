@@ -2,6 +2,7 @@
 
 import pytest
 
+from pistage.core.definition import lint
 from pistage.core.plan import Block, When
 from tests.core.definition.documents import only_step, only_task, plan_of, planned, refused, runs
 
@@ -198,6 +199,32 @@ def test_a_condition_in_when_is_decided_while_planning(when: str, runs_it: bool)
 
 def test_a_template_in_when_may_render_to_a_word() -> None:
     assert only_step(group("{image: i, run: x, when: '{{ .w }}'}") + "with: {w: always}\n").when is When.ALWAYS
+
+
+@pytest.mark.parametrize(
+    "when", ["{{ .branch }} == 'main'", "${{ .branch == 'main' }}", "{{ .go }} and {{ .go }}", "not {{ .branch }}"]
+)
+def test_a_condition_with_text_outside_of_its_braces_is_refused(when: str) -> None:
+    text = f'name: a\nimage: i\nrun: x\nwith: {{branch: dev, go: false}}\nwhen: "{when}"\n'
+    (finding,) = refused(text)
+    assert "always holds" in str(finding["message"])
+    (stored,) = lint(text, actions=None, is_stored=True).findings
+    assert (stored.severity, stored.message) == ("warning", finding["message"])
+
+
+@pytest.mark.parametrize(
+    "block", ["{{ .go }}", "{% if .go %}yes{% endif %}", "{% if .go %}\n  true\n  {% else %}\n  false\n  {% endif %}"]
+)
+def test_the_line_ends_of_a_block_do_not_make_a_condition_true(block: str) -> None:
+    text = f"name: a\nimage: i\nrun: x\nwhen: |\n  {block}\n"
+    assert only_task(text, go=False).skip_reason is not None
+    assert only_task(text, go=True).skip_reason is None
+
+
+@pytest.mark.parametrize("when", [".publish", ".publish != false", "not (.publish == false)"])
+@pytest.mark.parametrize("given", ["false\r", "false\n", " False ", "false\u00a0"])
+def test_false_is_false_with_blanks_or_a_line_end_around_it(when: str, given: str) -> None:
+    assert only_task(f"name: a\nimage: i\nrun: x\nwhen: {when}\n", publish=given).skip_reason is not None
 
 
 def test_skipped_steps_need_no_parameters() -> None:

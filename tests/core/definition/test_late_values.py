@@ -105,6 +105,10 @@ def test_the_condition_of_a_step_skips_that_step() -> None:
     assert step_with(task, rows=2).skip_reason == "its condition is false: .needs.build.outputs.rows == 1"
 
 
+def test_a_late_condition_in_a_block_can_be_false() -> None:
+    assert known(use_of(when="{{ .needs.build.outputs.rows > 2 }}\n"), rows=2).skip_reason is not None
+
+
 def test_an_output_that_a_task_did_not_leave_has_its_default_or_fails_who_needs_it() -> None:
     assert step_with(use_of(env={"A": "{{ .needs.build.outputs.names | first }}"})).env["A"] == "x"
     assert step_with(use_of(env={"A": "{{ .needs.build.outputs.rows | default('none') }}"})).env["A"] == "none"

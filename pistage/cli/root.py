@@ -100,6 +100,7 @@ def declared(name: str) -> VerbCommand | VerbGroup:
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the program and exit with its exit code."""
     gc.disable()  # until the verb is called: imports leave no garbage
+    terminal.accept_all_characters()
     code = execute(argv)
     try:
         sys.stdout.flush()

@@ -1,12 +1,15 @@
 """The overview is instant, every verb has its help, and every error ends as a message, a hint and a code."""
 
+import gc
+import io
 import subprocess
 import sys
+from pathlib import Path
 
 import click
 import pytest
 
-from pistage.cli.root import VERBS, cli, execute
+from pistage.cli.root import VERBS, cli, execute, main
 from tests.cli.conftest import FakeMaster, Pistage
 
 HEAVY = {"aiohttp", "pydantic", "rich", "yaml", "asyncio", "msgpack", "jinja2", "pistage.config", "pistage.client"}
@@ -36,6 +39,19 @@ def test_a_verb_is_what_the_overview_says(name: str, capsys: pytest.CaptureFixtu
 def test_an_unknown_verb_is_a_usage_error_with_the_nearest(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["lgos"]) == 2
     assert "did you mean logs?" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("encoding", "printed"), [("ascii", "Büro 夜".encode()), ("latin-1", b"B\xfcro ?")])
+def test_a_locale_that_lacks_a_character_ends_no_command(
+    encoding: str, printed: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "a.yaml").write_text("name: Büro 夜\nrun: make\n", encoding="utf-8")
+    written = io.BytesIO()
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(written, encoding=encoding))
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    with pytest.raises(SystemExit, match="0"):
+        main(["plan", str(tmp_path / "a.yaml")])
+    assert written.getvalue().splitlines()[0] == printed
 
 
 def test_an_unknown_option_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:

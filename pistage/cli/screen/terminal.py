@@ -7,6 +7,7 @@ the title or the clipboard, or make the terminal answer with input.
 from __future__ import annotations
 
 import codecs
+import io
 import math
 import os
 import re
@@ -62,6 +63,12 @@ def styled(text: str, *, fg: str | None = None, bold: bool = False) -> str:
     """`text` in a colour or bold; `echo` removes that if the output is not a terminal."""
     weight = "\x1b[1m" if bold else ""
     return f"{_FOREGROUND[fg] if fg else ''}{weight}{text}{_COLOUR_OFF}"
+
+
+def accept_all_characters() -> None:
+    """Let stdout take what its locale has no bytes for: as UTF-8 where none is set up, else as `?`."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and (name := codecs.lookup(sys.stdout.encoding).name) != "utf-8":
+        sys.stdout.reconfigure(encoding="utf-8" if name == "ascii" else name, errors="replace")
 
 
 def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:

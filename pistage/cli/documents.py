@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
-from pistage.files import read_mapping, read_text
+from pistage.files import display_name, read_mapping, read_text
 
 if TYPE_CHECKING:
     from pistage.core.definition import ActionText, Catalogue
@@ -99,9 +99,13 @@ def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
         return {}
     from pistage.core.values.parameters import value_of, value_of_flag
 
-    warn = functools.partial(stdio.say, fg="yellow")
-    read = [read_mapping(file, what="--with-file", warn=warn) for file in files]
-    given = {key: value_of(item) for node in read if node is not None for key, item in node.entries.items()}
+    given: dict[str, Any] = {}
+    for file in files:
+        node = read_mapping(file, what="--with-file", warn=functools.partial(stdio.say, fg="yellow"))
+        if node is None:  # as a command that failed leaves it: the run would have the defaults
+            hint = "write 'name: value' lines, or {} for no parameters"
+            raise PistageError(Code.USAGE, f"{display_name(file, '--with-file')}: it is empty", hint=hint)
+        given |= value_of(node)
     return given | {name: _stored_secret(text) or value_of_flag(text) for name, text in texts(pairs).items()}
 
 

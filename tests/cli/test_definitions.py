@@ -227,6 +227,7 @@ def test_lint_for_scripts_still_says_what_is_wrong(here: Path, capsys: pytest.Ca
     [
         ("p.yaml", "a: [\n", "p.yaml:2:1: not valid YAML: "),
         ("p.json", '{"a": }', "p.json:1:7: not valid JSON: "),
+        ("p.json", "", "p.json: it is empty"),
         ("p.yaml", "- a\n", "p.yaml: expected a mapping of names to values"),
     ],
 )

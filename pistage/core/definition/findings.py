@@ -33,9 +33,10 @@ class Finding:
         return asdict(self)
 
     def __str__(self) -> str:
-        inside = f"action {self.action}, " if self.action else ""
-        path = f", {self.path}" if self.path else ""
-        return f"{inside}line {self.line}, column {self.column}{path}: {self.message}"
+        inside = f"action {self.action}" if self.action else ""
+        position = f"line {self.line}, column {self.column}" if self.line else ""  # 0 for what was given to a run
+        place = ", ".join(filter(None, (inside, position, self.path)))
+        return f"{place}: {self.message}" if place else self.message
 
 
 class StopError(Exception):

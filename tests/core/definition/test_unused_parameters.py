@@ -5,6 +5,7 @@ import json
 import pytest
 
 from pistage.core.definition import lint, make_plan
+from pistage.errors import PistageError
 from tests.core.definition.documents import library, planned, refused
 
 GREET = "name: a\nimage: i\nrun: echo {{ .who }}\nwith: {who: world}\n"
@@ -77,3 +78,9 @@ def test_what_an_alias_repeats_is_read_as_what_it_stands_for() -> None:
     texts = "x-main: &main .branch == 'main'\nx-code: &code 'print(\"{{ .colour }}\")'\n"
     groups = "uses: {a: {image: i, run: x, when: *main}, b: {language: python, script: *code}}\n"
     assert told(f"name: a\n{texts}{groups}", branch="main") == []
+
+
+def test_the_refusal_of_a_given_parameter_names_no_line() -> None:
+    with pytest.raises(PistageError) as caught:
+        planned("name: a\nimage: i\nrun: echo {{ .who }}\nwith: {who: me}\n", parameters={"whoo": "you"})
+    assert caught.value.message == "with.whoo: nothing uses the parameter 'whoo'"

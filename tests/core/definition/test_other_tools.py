@@ -205,3 +205,8 @@ def test_a_wrong_definition_without_a_name_is_no_file_of_another_tool() -> None:
 def test_a_script_that_writes_to_files_of_github_is_warned_of(command: str) -> None:
     (warned,) = lint(f"name: a\nimage: alpine\nrun: |\n  {command}\n", actions=None).findings
     assert (warned.severity, warned.code) == ("warning", "foreign-name")
+
+
+def test_a_definition_that_curl_sent_without_its_line_ends_is_told_so() -> None:
+    (finding,) = lint("name: Helloimage: alpinerun: echo hello", actions=None).errors
+    assert "--data-binary" in str(finding.hint)

@@ -209,11 +209,11 @@ class ScalarReader(RowReader):
 
     def colon(self, path: Path, at: int) -> UnreadableError:
         """The error for a `: ` in a text, which makes a key of the part before it."""
-        return self.fault(
-            "a ':' makes a key here, but the text before it already has its value",
-            "check the indentation of this line, or quote a text that holds ': '",
-            path.parent or path, at=at,
-        )  # fmt: skip
+        hint = "check the indentation of this line, or quote a text that holds ': '"
+        if len(self.rows) == 1:
+            hint = "all of it is one line: curl -d drops line ends, --data-binary keeps them; or quote a text with ': '"
+        message = "a ':' makes a key here, but the text before it already has its value"
+        return self.fault(message, hint, path.parent or path, at=at)
 
 
 def _folded(parts: list[str], *, has_escapes: bool) -> str:

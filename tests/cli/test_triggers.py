@@ -119,6 +119,23 @@ def test_a_webhook_says_which_of_its_runs_are_those_of_strangers(pistage: Pistag
     assert triggering.requests[-1][2]["untrusted"] is True
 
 
+@pytest.mark.parametrize(
+    ("pair", "wanted"),
+    [("a=True", [True, "True"]), ("a=~", [None, "~"]), ("a = main\r", ["main"]), ("a=+3", [3, "+3"]),
+     ('a="3"', ["3"]), ("a=010", ["010"]), ("a=1e999", ["1e999"]), ("a=", [""])],
+)  # fmt: skip
+def test_a_value_in_a_condition_of_a_webhook_means_what_it_means_elsewhere(
+    pistage: Pistage, triggering: Triggering, pair: str, wanted: list[Any]
+) -> None:
+    assert pistage("webhook", "add", "build", "Build", "--untrusted", pair, "--event", "push, release") == 0
+    body = triggering.requests[-1][2]
+    assert (body["untrusted"], body["events"]) == ({"a": wanted}, ["push", "release"])
+
+
+def test_a_condition_of_a_webhook_with_two_signs_is_refused(pistage: Pistage) -> None:
+    assert pistage("webhook", "add", "build", "Build", "--untrusted", "fork == true") == 2
+
+
 @pytest.mark.parametrize("option", ["--input", "--when", "--untrusted"])
 def test_a_pair_without_a_sign_is_a_usage_error(
     pistage: Pistage, option: str, capsys: pytest.CaptureFixture[str]

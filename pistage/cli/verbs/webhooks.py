@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import secrets
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +15,7 @@ from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import all_items
+from pistage.core.text import strip_invisible
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret
 
@@ -107,8 +110,8 @@ def add_webhook(
 ) -> None:
     """Run a definition, a script or an action by a webhook. Replaces one of the same name, which keeps its secret."""
     body = documents.submission(target, parameters=documents.parameters(pairs, with_files), start_node=None)
-    body |= {"inputs": dict(_pair("--input", one) for one in mapped), "events": list(events)}
-    body |= {"when": _wanted("--when", when)}
+    body |= {"inputs": dict(_pair("--input", one) for one in mapped), "when": _wanted("--when", when)}
+    body["events"] = [event.strip() for listed in events for event in listed.split(",")]
     if changes:
         body["changes"] = list(changes)
     if untrusted:
@@ -166,18 +169,34 @@ async def _is_there(connection: Connection, name: str) -> bool:
 
 
 def _wanted(option: str, pairs: tuple[str, ...]) -> dict[str, list[Any]]:
-    """Parse PATH=VALUE conditions. Numbers, true, false and null are read as JSON; a number also matches its text."""
+    """Parse PATH=VALUE conditions, also with blanks around the sign."""
     wanted: dict[str, list[Any]] = {}
     for pair in pairs:
         path, value = _pair(option, pair)
-        try:
-            read = json.loads(value)
-        except (ValueError, RecursionError):
-            read = value
-        read = value if isinstance(read, list | dict) else read
-        is_number = isinstance(read, int | float) and not isinstance(read, bool)
-        wanted.setdefault(path, []).extend([read, value] if is_number else [read])
+        if value.startswith("="):  # no payload would ever match
+            raise PistageError(Code.USAGE, f"{option}: expected PATH=VALUE, got {pair!r}", hint="write a single '='")
+        wanted.setdefault(path, []).extend(_values_matching(strip_invisible(value)))
     return wanted
+
+
+def _values_matching(text: str) -> list[Any]:
+    """The values in a payload that a VALUE stands for: what it is to `--with`, and its text unless it is JSON's word.
+
+    A text in double quotes is only that text.
+    """
+    from pistage.core.values.parameters import value_of_flag
+    from pistage.core.values.scalars import Boolean, Number
+
+    with suppress(ValueError):
+        if text.startswith('"') or text in {"true", "false", "null"}:
+            return [json.loads(text)]
+    match value_of_flag(text):
+        case Boolean() | Number() as written if math.isfinite(written.value):
+            return [written.value, text]
+        case None:
+            return [None, text]
+        case _:
+            return [text]
 
 
 def _pair(option: str, pair: str) -> tuple[str, str]:

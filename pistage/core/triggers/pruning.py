@@ -27,6 +27,10 @@ _ALL: Final = -1  # marks the end of a path: the whole value is needed
 Tree = dict[str | int, "Tree"]
 
 
+class RepeatedKeyError(ValueError):
+    """A mapping has a key twice that lies on one of the paths; the argument is the key."""
+
+
 def prune(payload: bytes, paths: Iterable[Path]) -> bytes:
     """The payload with only those members of mappings and lists that lie on one of `paths`.
 
@@ -72,8 +76,10 @@ class _Pruner:
         while self.next() != b"}":
             key = self._take(_KEY)[1]
             name = json.loads(key) if b"\\" in key else key[1:-1].decode("utf-8", "replace")
+            if name in kept:
+                raise RepeatedKeyError(name)
             if name in tree:
-                kept[name] = self.value(tree[name])  # the last one, if the key is repeated
+                kept[name] = self.value(tree[name])
             else:
                 self._skip_value()
             self._separate(b"}")

@@ -13,7 +13,7 @@ from pistage.core.definition.findings import DocumentReport, LintReport, StopErr
 from pistage.core.definition.inputs.checking import describe_value
 from pistage.core.file_patterns import PathPatternError, clean_pattern
 from pistage.core.triggers.expressions import ExpressionError, find, parse_expression
-from pistage.core.triggers.pruning import prune
+from pistage.core.triggers.pruning import RepeatedKeyError, prune
 from pistage.core.triggers.settings import WINDOW_DEFAULT_MS, Webhook, problem_of_stored
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import Path, SourcePosition, shortened
@@ -88,13 +88,16 @@ def is_untrusted(webhook: Webhook, payload: Mapping[str, Any]) -> bool:
 def relevant_payload(webhook: Webhook, payload: bytes) -> str:
     """The part of a JSON payload that the webhook's inputs and conditions use.
 
-    PistageError `invalid` if it is not a JSON object.
+    PistageError `invalid` if it is not a JSON object, or repeats a key that is used.
     """
     of_strangers = () if isinstance(webhook.untrusted, bool) else webhook.untrusted
     texts = (*webhook.inputs.values(), *webhook.when, *of_strangers)
     paths = [parse_expression(text).path for text in texts]
     try:
         return prune(payload, paths).decode()
+    except RepeatedKeyError as error:
+        message = f"the payload has the key '{shortened(str(error))}' twice"
+        raise PistageError(Code.INVALID, message, hint="send it once") from None
     except ValueError:
         raise not_an_object() from None
 

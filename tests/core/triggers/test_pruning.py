@@ -56,7 +56,6 @@ def test_pruning_removes_everything_else() -> None:
     assert prune(text, [("commits",), ("commits", 0)]) == json.dumps({"commits": payload["commits"]}).encode().replace(
         b'{"commits": ', b'{"commits":', 1
     )
-    assert prune(b'{"a": 1, "a": 2, "\\u0061": 3}', [("a",)]) == b'{"a":3}'  # the last, as everywhere
 
 
 @pytest.mark.parametrize(

@@ -127,3 +127,10 @@ def test_random_payloads_give_values_or_are_refused(seed: int) -> None:
     else:
         assert set(values) <= {"one", "two", "three"}
         assert not any(isinstance(value, dict) for value in values.values())
+
+
+def test_a_payload_that_repeats_a_key_that_is_used_is_refused() -> None:
+    webhook = Webhook(inputs={"publish": "a"})
+    assert relevant_payload(webhook, b'{"a": false, "b": 1, "b": 2}') == '{"a":false}'
+    with pytest.raises(PistageError, match="has the key 'a' twice"):
+        relevant_payload(webhook, b'{"a": false, "\\u0061": true}')

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from pistage.core.definition.keys import (
+    AFTER,
     ARTIFACT,
     CACHE,
     CONCURRENCY,
@@ -19,6 +20,7 @@ from pistage.core.definition.keys import (
     OF_RUN,
     RESOURCES,
     RETRY,
+    SCHEDULE,
     SERVICE,
     STEP,
     Level,
@@ -51,9 +53,11 @@ def explain_unknown_key(key: str, level: Level, value: str = "") -> UnknownKey:
         return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[_plain(key)].hint, "error")
     if key in ELSEWHERE:
         message = f"'{key}' has no effect in {level.what}: it belongs to {ELSEWHERE[key]}"
+        order = "dependencies" if level.is_pipeline else "needs"
+        way = f"move it there to run after other runs; a task waits for others by '{order}'" if key == "after" else ""
         # Without `priority` or `queue` a run is only late, and without `workspace` a step says which file it lacks;
         # without the other keys a run may overlap, be killed or wait wrongly.
-        return UnknownKey("misplaced-key", message, "move it there", "warning" if key in _MINOR else "error")
+        return UnknownKey("misplaced-key", message, way or "move it there", "warning" if key in _MINOR else "error")
     if key.lower() in level.keys:
         return _misspelt_key(key, level)
     advice = _OWN.get(level.what, {}).get(_plain(key))
@@ -135,14 +139,16 @@ STARTS: Final = "a time starts runs by 'schedule', the end of others by 'after',
 #: The key here, its names in other tools, and a hint. The tools are GitHub and GitLab, Woodpecker and Drone, Argo and
 #: Tekton, Compose, Airflow, Dagu, CircleCI and Azure. Keys that are mere notes there (`id`, `version`) are left out.
 _TABLE: Final = (
-    ("when", "if condition rules only branches filters precondition preconditions profiles enabled changes",
+    ("when", "when if condition rules only branches filters precondition preconditions profiles enabled changes"
+             " run_if only_if if_changed branch event",
      "write for example when: .branch == 'main'"),
-    ("when", "unless except skip disabled suspend", "write what must hold: when: .branch != 'main'"),
+    ("when", "unless except skip skip_if disabled suspend paused", "write what must hold: when: .branch != 'main'"),
     ("when", "always finally on_failure on_success on_error on_exit handler_on trigger_rule",
      "write when: failure, or when: always, on a step or a group"),
-    ("needs", "needs depends_on depends deps dependencies requires run_after upstream stage stages",
+    ("needs", "needs depends_on depends deps dependencies requires run_after wait_for upstream stage stages",
      "write needs: [build], with the names of groups; the steps of a group run in order"),
-    ("agent", "runs_on runner host hosts node node_selector pool worker_selector agents platform affinity executor",
+    ("agent", "runs_on runner host hosts node node_selector pool worker_selector agents platform affinity executor"
+              " run_on os arch machine vm_image constraint tolerations",
      "'image' says what it runs in; for a choice of machines write for example agent: gpu=true, with their labels"),
     ("agent", "tags labels", "for an agent with a label write agent: gpu=true; a note of your own begins with 'x-'"),
     ("uses", "jobs tasks pipelines workflows", "write uses: {build: […]}, with groups of steps by name"),
@@ -156,18 +162,22 @@ _TABLE: Final = (
     ("with", "params parameters arguments", "write with: {name: value}"),
     ("settings", "settings", "write it in the step whose image reads PLUGIN_ variables; parameters are 'with'"),
     ("env", "environment", "write env: {NAME: value}; where to deploy to is a parameter, in 'with'"),
-    ("env", "variables vars env_file dotenv", "write env: {NAME: value}"),
-    ("image", "container docker", "write for example image: alpine"),
-    ("workdir", "working_directory working_dir directory dir cwd", "write for example workdir: /src"),
+    ("env", "env variables vars env_file dotenv", "write env: {NAME: value}"),
+    ("image", "image container docker", "write for example image: alpine"),
+    ("workdir", "workdir working_directory working_dir directory dir cwd", "write for example workdir: /src"),
     ("timeout", "timeout_minutes timeout_in_minutes timeout_sec timeout_seconds max_time execution_timeout"
                 " active_deadline_seconds", "write for example timeout: 10m"),
     ("retry", "retries attempts restart retry_policy retry_strategy retry_delay", "write for example retry: 2"),
     ("resources", "cpu cpus memory gpus mem_limit resource_class", "write for example resources: {memory: 1g}"),
     ("async", "detach background", "write async: true"),
-    ("concurrency", "max_active_runs resource_group concurrency_group concurrency_policy parallelism",
+    ("concurrency", "max_active_runs resource_group concurrency_group concurrency_policy parallelism"
+                    " concurrency_limit lock mutex synchronization",
      "write for example concurrency: 1"),
     ("schedule", "cron crontab schedules schedule_interval repeat_policy start_in start_date",
      "write for example schedule: '30 2 * * *'"),
+    ("schedule", "timezone", "write schedule: {cron: '30 2 * * *', timezone: Europe/Berlin}"),
+    ("schedule", "run_once", "write schedule: {cron: '30 2 * * *', once: true}"),
+    ("", "start_node", "give it when the run is started: pistage run --from TASK"),
     ("schedule", "catchup depends_on_past", "write schedule: {cron: '30 2 * * *', catch_up: last}"),
     ("", "on trigger triggers events workflow", STARTS),
     ("may_fail", "continue_on_error continue_on allow_failure allow_failures soft_fail failure",
@@ -211,9 +221,23 @@ _LONG: Final = tuple(
     name for _, names, _ in _TABLE for name in names.split() if len(_plain(name)) > 6 and name != "commands"
 )
 
+_CONDITIONS: Final = "when if condition only except branch branches"
+_ONLY_IF: Final = "a condition is 'when' of the definition, a group or a step: when: .branch == 'main'"
 #: Advice for one kind of place only.
 _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "on": _rows(("", "push pull_request merge_request release tag schedule workflow_dispatch workflow_call", STARTS)),
+    SCHEDULE.what: _rows(
+        ("timezone", "tz zone", "write for example timezone: Europe/Berlin"),
+        ("enabled", "paused disabled suspend suspended active", "write enabled: false to pause it"),
+        ("overlap", "concurrency concurrency_policy prohibit_overlap", "write overlap: skip, queue or cancel-old"),
+        ("with", "params parameters arguments inputs variables", "write with: {name: value}"),
+        ("", "start_date end_date expires_at", "it runs from when it is set until pistage cron pause or rm"),
+        ("", _CONDITIONS, _ONLY_IF),
+    ),
+    AFTER.what: _rows(
+        ("state", "status conclusion result on when types", "write state: succeeded, failed or ended"),
+        ("", _CONDITIONS.removeprefix("when "), _ONLY_IF),
+    ),
     CONCURRENCY.what: _rows(("overflow", "cancel_in_progress", "write overflow: cancel-old")),
     RETRY.what: _rows(
         ("limit", "max attempts max_attempts count times max_retries", "write for example limit: 2"),

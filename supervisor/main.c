@@ -6,6 +6,31 @@
 
 #include "supervisor.h"
 
+/* rename COUNT NAME… WORD…: becomes a command whose only variables are V0, V1, …, under these names.
+ *
+ * So the variables of a step pass what makes its sandbox without being heeded there, and no command line has a value.
+ */
+static int rename_variables(int count, char **words) {
+    size_t names = count ? number_in(words[0]) : 0, size = 1, found = 0;
+    if (names + 2 > (size_t)count) return 2;
+    for (size_t at = 1; at <= names; at++) size += length_of(words[at]);
+    for (char **one = environ; *one; one++) size += length_of(*one);
+    char texts[size], *free = texts, *renamed[names + 1];
+    for (char **one = environ; *one && found < names; one++) {
+        const char *rest = *one + 1;
+        if (**one != 'V' || *rest < '0' || *rest > '9') continue;
+        size_t number = next_number(&rest);
+        if (number >= names || *rest != '=') continue;
+        renamed[found++] = free;
+        free += join(free, texts + size - free, (const char *const[]){words[1 + number], rest, NULL}) + 1;
+    }
+    renamed[found] = NULL;
+    environ = renamed;
+    int cause = turn_into(words + 1 + names);
+    SAY(2, words[1 + names], ": ", error_text(cause), "\n");
+    return cause == ENOENT ? 127 : 126;
+}
+
 /* feed FILE WORD…: becomes a command that reads a file. */
 static int feed(int count, char **words) {
     if (count < 2) return 2;
@@ -22,7 +47,7 @@ int main(int count, char **words) {
         int (*verb)(int, char **);
     } verbs[] = {
         {"init", init}, {"run", run}, {"spool", spool}, {"drain", drain}, {"tell", tell}, {"guard", guard}, {"feed", feed},
-        {"list", list}, {"contents", contents}, {"who", who},
+        {"list", list}, {"contents", contents}, {"who", who}, {"rename", rename_variables},
     };
     for (size_t at = 0; count > 1 && at < sizeof verbs / sizeof *verbs; at++)
         if (is_same(words[1], verbs[at].name)) return verbs[at].verb(count - 2, words + 2);

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.interpreters import Interpreters
-from pistage.agent.runtimes import output_files
+from pistage.agent.runtimes import output_files, supervisor
 from pistage.agent.runtimes.base import SETS_BIND_PATHS, Executor, FetchLogin, Notebook, StepCommand, no_login
 from pistage.agent.runtimes.namespaces import SYSTEM, SandboxMounts, Wrapper, bubblewrapped, unshared
 from pistage.agent.runtimes.open_directories import Place
@@ -98,10 +98,15 @@ class SandboxExecutor(ProcessExecutor):
         )
 
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
-        env = _ENVIRONMENT | dict(command.env)
+        # What makes the sandbox runs outside of it, and must not heed the step's PATH or LD_PRELOAD. So the variables
+        # pass under numbers, and get their names inside.
+        variables = _ENVIRONMENT | {"PWD": command.workdir} | dict(command.env)
+        env = {"PATH": PATH} | {f"V{number}": value for number, value in enumerate(variables.values())}
         # The working directory is created inside the sandbox, where no link leads out of the workspace.
         words = ["/bin/sh", "-c", 'mkdir -p -- "$1" && cd -- "$1" && shift && exec "$@"', "sh", command.workdir]
+        words += [supervisor.PATH, "rename", str(len(variables)), *variables]
         binds = [(source, target, True) for source, target in command.binds]
+        binds.append((supervisor.of_this_machine(), supervisor.PATH, True))
         if command.outputs is not None:
             binds.append((command.outputs, output_files.DIRECTORY, False))
         room = SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds])

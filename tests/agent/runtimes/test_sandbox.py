@@ -12,7 +12,7 @@ from pistage.agent.runtimes.process import PATH
 from pistage.agent.runtimes.sandbox import find_wrapper, wrapper_problem
 from pistage.agent.service import AgentService
 from pistage.core.model import State
-from pistage.core.plan import FailureClass, Mount, Resources, Service, Volume
+from pistage.core.plan import FailureClass, Mount, Resources, Service, Step, Volume
 from pistage.errors import PistageError
 from pistage.wire import Cancel, Release, new_id
 from tests import nightly
@@ -70,6 +70,18 @@ async def test_a_sandbox_cannot_reach_the_host(
 async def test_a_sandbox_sees_the_hosts_programs(master: FakeMaster) -> None:
     end = await master.run(task(script("ls /usr/bin/env; test -c /dev/null; echo > /dev/null; echo $HOME; pwd")))
     assert master.stdout(end.attempt_id) == b"/usr/bin/env\n/workspace\n/workspace\n"
+
+
+@pytest.mark.usefixtures("agent")
+async def test_only_the_command_heeds_the_variables_of_its_step(master: FakeMaster, tmp_path: Path) -> None:
+    env = {"PATH": "/nowhere", "spring.datasource.url": "x y", "V0": "", "LD_DEBUG": "files"}
+    env["LD_DEBUG_OUTPUT"] = str(tmp_path / "loaded")  # only a program outside of the sandbox could write there
+    step = Step(id="1", name="1", context="c1", entrypoint=("/usr/bin/env",), env=env, workdir="/workspace/new")
+    end = await master.run(task(step))
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    printed = master.stdout(end.attempt_id).decode().splitlines()
+    assert {f"{name}={value}" for name, value in env.items()} <= set(printed)
+    assert not list(tmp_path.glob("loaded*"))
 
 
 @pytest.mark.usefixtures("agent")

@@ -296,6 +296,7 @@ class Webhook(_With, total=False):
     name: str
     project: str
     path: str
+    definition: str | None
     action: str | None
     owner: str
     inputs: dict[str, str]

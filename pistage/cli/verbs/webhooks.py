@@ -42,7 +42,7 @@ def list_webhooks(*, fmt: str, config: Config[ClientConfig]) -> None:
 
     columns: dict[str, stdio.Cell] = {
         "WEBHOOK": lambda one: str(one["name"]),
-        "RUNS": lambda one: str(one["action"] or "a definition"),
+        "RUNS": lambda one: str(one["action"] or one.get("definition") or "a definition"),
         "EVENTS": lambda one: ", ".join(one["events"]) or "any",
         "PATH": lambda one: str(one["path"]),
     }

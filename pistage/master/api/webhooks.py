@@ -16,7 +16,7 @@ from pydantic import Field
 from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import DeleteWebhook, PutWebhook, versions
-from pistage.core.definition import check_inputs, declared_inputs
+from pistage.core.definition import check_inputs, declared_inputs, name_and_notify
 from pistage.core.definition.inputs import Inputs
 from pistage.core.definition.names import problem_of_name
 from pistage.core.triggers.settings import Webhook
@@ -137,10 +137,10 @@ class WebhookRoutes:
                     Code.NOT_FOUND, f"no webhook {name[:100]!r}", hint="pistage webhook ls lists them"
                 )  # fmt: skip
             deliveries = await snapshot.rows(_DELIVERIES, (row["id"], _DELIVERIES_SHOWN))
-        return _view(row) | {"deliveries": [_delivery(one) for one in deliveries]}
+        return await _view(row) | {"deliveries": [_delivery(one) for one in deliveries]}
 
 
-_WEBHOOKS: Final = "SELECT id, project, name, owner, created_at, at, spec, action FROM webhook"
+_WEBHOOKS: Final = "SELECT id, project, name, owner, created_at, at, spec, action, source FROM webhook"
 _DELIVERIES: Final = """
 SELECT DISTINCT delivery.at, delivery.run_id, run.name, run.number, run.state
 FROM webhook_delivery AS delivery JOIN run ON run.id = delivery.run_id WHERE delivery.webhook_id = ?
@@ -161,16 +161,18 @@ def _refusal(message: str, hint: str | None, findings: Iterable[dict[str, Any]])
 
 
 async def _listed(_: Snapshot, row: Row) -> dict[str, Any]:
-    return _view(row)
+    return await _view(row)
 
 
-def _view(row: Row) -> dict[str, Any]:
+async def _view(row: Row) -> dict[str, Any]:
     webhook: Webhook = codec.from_json(Webhook, row["spec"])
+    definition = (await asyncio.to_thread(name_and_notify, row["source"]))[0] if row["action"] is None else None
     return {
         "id": row["id"],
         "name": row["name"],
         "project": row["project"],
         "path": f"/hooks/{quote(row['name'], safe='')}",
+        "definition": definition,
         "action": row["action"],
         "owner": row["owner"],
         "inputs": dict(webhook.inputs),

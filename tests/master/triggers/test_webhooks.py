@@ -75,7 +75,7 @@ async def runs(api: Api) -> int:
 
 async def test_a_signed_delivery_makes_a_run_of_what_the_payload_says(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
-        await put(api)
+        assert (await put(api))["definition"] == "Build"
         status, made = await send(api)
         assert (status, made["is_new"], made["run"]["name"], made["run"]["number"]) == (201, True, "Build", 1)
         run = await api.run(made["run"]["id"])

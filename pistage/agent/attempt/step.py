@@ -122,7 +122,7 @@ class StepRunner:
         if reason is not None:
             return await self._finish(step, results.skipped(reason), None)
         if self._brake.is_over(cases) and step.id not in self._resumed:
-            await self._finish(step, results.skipped(self.note_stop().reason), None)
+            await self._finish(step, results.skipped(self.note_stop().result(cases).reason), None)
             return False
         is_new = step.id not in self._started
         if is_new:
@@ -150,7 +150,7 @@ class StepRunner:
         try:
             result = await self._tries(step, output, cases)
         except StoppedError as interruption:
-            result = self._interrupted(step, interruption)
+            result = self._interrupted(step, interruption, cases)
         except ExecutionError as failure:
             result = results.failed(failure.failure, failure.reason, failure.exit_code)
             if failure.failure is FailureClass.LOST:
@@ -183,9 +183,9 @@ class StepRunner:
                 return results.failed(failure.failure, failure.reason)
         return result
 
-    def _interrupted(self, step: Step, interruption: StoppedError) -> Result:
+    def _interrupted(self, step: Step, interruption: StoppedError, cases: Cases = NO_CASES) -> Result:
         if interruption.stop is not None:
-            return self.note_stop().result()
+            return self.note_stop().result(cases)
         assert step.timeout_s is not None, "only a step with a timeout has a deadline"
         return results.failed(FailureClass.TIMEOUT, f"exceeded its timeout of {results.seconds(step.timeout_s)}")
 

@@ -29,9 +29,10 @@ class Stop:
     #: Steps that run in one of these cases are cleanup: they may continue or start for as long as the stop allows.
     spares: Cases = NO_CASES
 
-    def result(self) -> Result:
-        """The result of a step or attempt that this ended."""
-        return Result(state=self.state, failure=self.failure, reason=self.reason)
+    def result(self, cases: Cases = NO_CASES) -> Result:
+        """The result of an attempt that this ended, or of a step that runs in `cases`."""
+        more = ", and the time for clean-up is over" if cases & self.spares else ""
+        return Result(state=self.state, failure=self.failure, reason=self.reason + more)
 
 
 class StopConditions(NamedTuple):

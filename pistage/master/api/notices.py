@@ -20,13 +20,13 @@ from pistage.core.notices import (
     ENDS_DEFAULT,
     End,
     NoticeState,
+    Notify,
     Receiver,
     problem_of_headers,
     problem_of_secret,
     problem_of_url,
     redacted_url,
 )
-from pistage.core.plan import Plan
 from pistage.errors import Code, PistageError
 from pistage.master.api import dependents, views
 from pistage.master.api.context import ApiContext
@@ -144,9 +144,9 @@ class NoticeRoutes:
         return http.answer({"items": items, "next": None, "applied_index": applied_index})
 
 
-async def missing_receivers(context: ApiContext, plan: Plan, project: str) -> Sequence[dict[str, Any]]:
-    """A warning for each receiver that the plan names and that does not exist. It may exist once the run ends."""
-    named = {notify.to for notify in plan.notify if notify.to}
+async def missing_receivers(context: ApiContext, notify: Sequence[Notify], project: str) -> Sequence[dict[str, Any]]:
+    """A warning for each receiver that `notify` names and that does not exist. It may exist once the run ends."""
+    named = {one.to for one in notify if one.to}
     if not named:
         return []
     async with context.replica.reader.single() as snapshot:

@@ -130,7 +130,7 @@ class RunRoutes:
         outcome = await context.replica.propose(command)
         warnings = [view(finding) for finding in planned.findings]
         warnings += await missing_secrets(context, [planned.plan], sent.project)
-        warnings += await missing_receivers(context, planned.plan, sent.project)
+        warnings += await missing_receivers(context, planned.plan.notify, sent.project)
         return await self._answer_run(
             str(outcome.value["run_id"]), warnings, status=201 if outcome.value["is_new"] else 200
         )

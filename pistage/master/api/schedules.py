@@ -23,6 +23,7 @@ from pistage.core.values.parameters import to_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.afters import AfterRoutes
 from pistage.master.api.context import ApiContext
+from pistage.master.api.notices import missing_receivers
 from pistage.master.api.pagination import page_by_name
 from pistage.master.api.secrets import missing_secrets
 from pistage.master.planning.planner import Submission, finding_view
@@ -115,6 +116,7 @@ class ScheduleRoutes:
         await context.replica.propose(command)
         warnings = _odd_steps(schedule) + [finding_view(finding) for finding in planned.findings]
         warnings += await missing_secrets(context, [planned.plan], project)
+        warnings += await missing_receivers(context, planned.plan.notify, project)
         return http.answer(await self._shown(project, name, 10) | {"warnings": warnings})
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -168,6 +170,7 @@ class ScheduleRoutes:
             planned.append(await context.planner.plan(submission, project))
         warnings = [finding_view(finding) for finding in found.findings]
         warnings += await missing_secrets(context, [one.plan for one, _ in planned], project)
+        warnings += await missing_receivers(context, planned[0][0].plan.notify, project)
         after = await self._afters.put(request, found.name, found.afters, text, submission.parameters)
         schedules = found.schedules
         if not schedules and not await self._has_schedules(project, found.name):

@@ -24,6 +24,7 @@ from pistage.core.triggers.webhooks import parse_webhook
 from pistage.core.values.parameters import to_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.context import ApiContext
+from pistage.master.api.notices import missing_receivers
 from pistage.master.api.pagination import page_by_name
 from pistage.master.planning.planner import Submission, finding_view
 from pistage.master.state.database import Snapshot
@@ -127,7 +128,8 @@ class WebhookRoutes:
             raise _refusal(
                 f"nothing gives the parameter {lacking[0]!r}", "map it in 'inputs', or give it in 'with'", []
             )
-        return [finding_view(finding) for finding in found.findings]
+        _, notify = await asyncio.to_thread(name_and_notify, text or "")
+        return [*map(finding_view, found.findings), *await missing_receivers(self._context, notify, project)]
 
     async def _shown(self, project: str, name: str) -> dict[str, Any]:
         async with self._context.replica.reader.snapshot() as snapshot:

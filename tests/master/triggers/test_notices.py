@@ -115,6 +115,13 @@ notify:
             "no-receiver",
             "there is no receiver 'nobody' for the notice of its end",
         )
+        unattended = f"{HELLO_YAML}\nnotify: nobody\n"
+        for method, path, body in (
+            ("PUT", "schedules/s", {"definition": unattended, "schedule": {"cron": "@yearly"}}),
+            ("PUT", "webhooks/w", {"definition": unattended}),
+            ("POST", "runs", {"definition": f"{unattended}after: Other\n"}),
+        ):
+            assert (await api.call(method, f"/api/v1/{path}", json=body))[1]["warnings"] == [warning]
         assert status == 200 and "/inline" not in repr(plan) and f"{receiver.url}/…" in repr(plan)
 
 

@@ -94,6 +94,14 @@ def test_a_bound_that_is_none_is_refused(pistage: Pistage, master: KeepingMaster
     assert master.requests == []
 
 
+def test_no_runs_are_removed_by_an_age_without_its_unit(
+    pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert pistage("retention", "set", "*", "--history", "30") == 2
+    assert "30d" in capsys.readouterr().err
+    assert master.requests == []
+
+
 def test_a_run_is_pinned_and_unpinned_and_show_tells(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -63,6 +63,13 @@ def _age(value: str) -> float:
     return seconds
 
 
+def _history(value: str) -> float:
+    """An age with its unit: who writes 30 means days, and would lose all runs that are older than half a minute."""
+    if value.strip().replace(".", "", 1).isdigit():
+        raise ValueError(f"expected a unit, as in {value.strip()}d; a number of runs is --history-runs")
+    return _age(value)
+
+
 def _size(value: str) -> int:
     from pistage.core.definition.units import bytes_of
 
@@ -89,7 +96,7 @@ def _number(value: str) -> int:
 )
 @verb.option("--size", convert=_size, metavar="SIZE|none", help="Keep at most this much output, such as 10Gi.")
 @verb.option("--runs", convert=_number, metavar="N|none", help="Keep output of this many of the newest runs.")
-@verb.option("--history", convert=_age, metavar="DURATION|none", help="Remove the runs themselves after this time.")
+@verb.option("--history", convert=_history, metavar="DURATION|none", help="Remove the runs themselves after this time.")
 @verb.option("--history-runs", convert=_number, metavar="N|none", help="Keep at most this many runs.")
 @options.client_options
 def set_retention(*, name: str, config: Config[ClientConfig], **bounds: float | None) -> None:

@@ -232,7 +232,7 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     for key in found[: limits.FINDINGS_MAX]:
         value = node.entries[key]
         said = explain_unknown_key(key, level, value.text if isinstance(value, ScalarNode) else "")
-        is_absent = said.severity == "slip" and node.get(key) is None
+        is_absent = said.severity == "slip" and node.get(key) is None and not said.holds_value
         notes["warning" if is_absent else said.severity](node.keys[key], said.code, said.message, said.hint)
 
 

@@ -6,6 +6,7 @@ a way that its author did not intend.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final, Literal
@@ -39,6 +40,7 @@ class UnknownKey:
     hint: str
     severity: Literal["error", "slip", "warning"] = "slip"
     called: str = ""  # what the key is called here, where another tool has it
+    holds_value: bool = False  # a known key and its value were read as one key
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +71,16 @@ def explain_unknown_key(key: str, level: Level, value: str = "") -> UnknownKey:
         if advice.called == "when" and (hint := hint_for_condition(value)):
             advice = replace(advice, hint=hint)
         return _key_of_another_tool(key, advice, level)
-    return _misspelt_key(key, level)
+    return _mistyped_sign(key, level) or _misspelt_key(key, level)
+
+
+def _mistyped_sign(key: str, level: Level) -> UnknownKey | None:
+    if (joined := re.match(_JOINED, key)) and (head := joined["colon"] or joined["blank"]) in level.keys:
+        message = f"'{shortened(key)}' is read as one key, which means nothing in {level.what}"
+        return UnknownKey("unknown-key", message, f"write '{head}: ', with its colon and a blank", holds_value=True)
+    if key in {"<", "<<<", ">>"}:
+        return UnknownKey("unknown-key", f"the key '{key}' means nothing in {level.what}", "did you mean '<<'?")
+    return None
 
 
 def _misspelt_key(key: str, level: Level) -> UnknownKey:
@@ -118,6 +129,8 @@ ELSEWHERE: Final[Mapping[str, str]] = (
     | dict.fromkeys(("cleanup_timeout", "on_partition", "queue_timeout", "workspace"), _TASK)
     | dict.fromkeys(("script", "requirements"), _STEP)
 )
+#: A key with its value, as in `{when:false}` and `{needs build}`. Other words before a blank may begin a note.
+_JOINED: Final = r"(?P<colon>\w+):|(?P<blank>when|needs) +\S"
 _MINOR: Final = frozenset({"priority", "queue", "workspace"})
 _IN_JSON: Final[Mapping[str, str]] = {
     "needs": "dependencies", "env": "environment", "workdir": "workingDir", "entrypoint": "entryPoint",
@@ -140,8 +153,9 @@ STARTS: Final = "a time starts runs by 'schedule', the end of others by 'after',
 #: Tekton, Compose, Airflow, Dagu, CircleCI and Azure. Keys that are mere notes there (`id`, `version`) are left out.
 _TABLE: Final = (
     ("when", "when if condition rules only branches filters precondition preconditions profiles enabled changes"
-             " run_if only_if if_changed branch event",
+             " run_if only_if if_changed",
      "write for example when: .branch == 'main'"),
+    ("", "branch event", "a condition is when: .branch == 'main'; a parameter stands in 'with'"),
     ("when", "unless except skip skip_if disabled suspend paused", "write what must hold: when: .branch != 'main'"),
     ("when", "always finally on_failure on_success on_error on_exit handler_on trigger_rule",
      "write when: failure, or when: always, on a step or a group"),

@@ -98,6 +98,18 @@ def test_unknown_keys_that_are_notes_do_not_stop_a_document(key: str) -> None:
         assert [(one.severity, one.code) for one in findings] == [("warning", "unknown-key")] * (key[:2] != "x-")
 
 
+@pytest.mark.parametrize(
+    ("keys", "hint"),
+    [("when:false", "write 'when: '"), ("needs:a", "write 'needs: '"), ("needs a", "write 'needs: '"),
+     ("<: {when: false}", "did you mean '<<'?")],
+)  # fmt: skip
+def test_a_slip_between_a_key_and_its_value_is_refused(keys: str, hint: str) -> None:
+    text = f"name: a\nimage: i\nuses:\n  a: {{run: x}}\n  b: {{run: deploy, {keys}}}\n"
+    (finding,) = lint(text, actions=None).errors
+    assert hint in str(finding.hint)
+    assert lint(text, actions=None, is_stored=True).is_ok
+
+
 def test_a_misspelt_key_without_a_value_is_only_a_warning() -> None:
     assert {one.severity for one in planned(in_step("if", "")).findings} == {"warning"}
 

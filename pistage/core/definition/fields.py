@@ -30,7 +30,7 @@ from pistage.core.values.nodes import (
     is_true,
     shortened,
 )
-from pistage.core.values.scalars import ScalarKind
+from pistage.core.values.scalars import ScalarKind, kind_of
 from pistage.errors import closest_match
 
 T = TypeVar("T")
@@ -93,7 +93,9 @@ def boolean_field(report: DocumentReport, node: Node | None, label: str, default
     if node is None or _is_unknown(node):
         return default
     if not isinstance(node, ScalarNode) or node.kind is not ScalarKind.BOOLEAN:
-        wrong_kind(report, node, label, "true or false", "write it without quotes")
+        is_quoted = isinstance(node, ScalarNode) and kind_of(node.text) is ScalarKind.BOOLEAN
+        hint = "write it without quotes" if is_quoted else "write true or false"
+        wrong_kind(report, node, label, "true or false", hint)
         return default
     return is_true(node)
 

@@ -231,3 +231,8 @@ def test_a_key_in_capitals_gets_the_right_spelling_as_a_suggestion(key: str, nea
 def test_quotes_around_a_value_with_the_filter_q_get_a_warning(run: str, is_warned: bool) -> None:
     text = f"name: X\nimage: busybox\nwith: {{by: ada}}\nrun: |\n  true\n  {run}\n"
     assert ("quoted-twice" in [one.code for one in lint(text, actions=None).findings]) is is_warned
+
+
+def test_yes_is_not_told_to_lose_quotes_that_it_has_not() -> None:
+    assert said(in_step("may_fail", "yes")).endswith("| write true or false")
+    assert said(in_step("may_fail", "'true'")).endswith("| write it without quotes")

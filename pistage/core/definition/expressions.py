@@ -14,7 +14,7 @@ from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from pistage.core.definition.filters import FILTERS, TESTS
-from pistage.core.definition.values import Expression, Fuel, TemplateError
+from pistage.core.definition.values import RAW_HINT, Expression, Fuel, TemplateError
 
 _TOKENS_MAX = 200  # more than anybody reads, and few enough for the parser's recursion
 _NESTING_MAX = 16
@@ -71,9 +71,9 @@ def parse_expression(source: str, fuel: Fuel) -> Expression:
         parser = Parser(_ENVIRONMENT, python, state="variable")
         tree = parser.parse_expression()
         if not parser.stream.eos:
-            raise TemplateError(f"the template '{source.strip()[:60]}' is not one expression", _BRACES_HINT)
+            raise TemplateError(f"the template '{source.strip()[:60]}' is not one expression", RAW_HINT)
     except TemplateSyntaxError as error:
-        raise TemplateError(f"the template '{source.strip()[:60]}' is wrong: {error.message}", _BRACES_HINT) from None
+        raise TemplateError(f"the template '{source.strip()[:60]}' is wrong: {error.message}", RAW_HINT) from None
     _check_allowed(tree)
     return Expression(tree, _names(tree), _guarded(tree))
 
@@ -104,9 +104,6 @@ def _plain_name(parts: list[str]) -> Expression:
     for part in parts[1:]:
         tree = nodes.Getattr(tree, part, "load")
     return Expression(tree, frozenset(parts[:1]), frozenset())
-
-
-_BRACES_HINT = "to keep braces as they are, write {% raw %}…{% endraw %} around them"
 
 
 def _without_dots(source: str) -> str:

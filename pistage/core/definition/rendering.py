@@ -22,7 +22,7 @@ from pistage.core.definition.parameter_checks import check_names
 from pistage.core.definition.scope import Scope, ScopedParameter, secret_texts_in
 from pistage.core.definition.secret_values import FROM_SECRET, SecretNames, SecretText, shown, stored_secret
 from pistage.core.definition.templates import Template, is_template, parse_template, render, value_of_expression
-from pistage.core.definition.values import Expression, Fuel, TemplateError, Value, scalar_value, text_of
+from pistage.core.definition.values import RAW_HINT, Expression, Fuel, TemplateError, Value, scalar_value, text_of
 from pistage.core.environment import variable_of
 from pistage.core.plan import Parameter, Step
 from pistage.core.values.nodes import (
@@ -50,6 +50,7 @@ class Special(Flag):
 #: Settings whose values may be late.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
 _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET}
+_GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters after a dot, texts in straight quotes"
 _NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
 
 
@@ -169,6 +170,12 @@ class Renderer:
     def condition(self, source: ScalarNode, scope: Scope, report: DocumentReport) -> Value:
         """The value of an expression without braces; True after an error, or if the value is not known yet."""
         wrapped = replace(source, text="{{" + source.text + "}}")
+        try:
+            self._template(wrapped.text)
+        except TemplateError as error:
+            if error.hint == RAW_HINT:  # its author wrote no braces
+                report.error(source, error.code, error.message.replace("the template", "the condition", 1), _GRAMMAR)
+                return True
         value, is_known = self._lone_value(wrapped, scope, report)
         return value if is_known else True
 

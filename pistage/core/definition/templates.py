@@ -11,7 +11,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from pistage.core import limits
-from pistage.core.definition.values import Expression, Fuel, MissingParameter, TemplateError, Value, is_truthy, text_of
+from pistage.core.definition.values import (
+    RAW_HINT,
+    Expression,
+    Fuel,
+    MissingParameter,
+    TemplateError,
+    Value,
+    is_truthy,
+    text_of,
+)
 
 #: Words that make a tag of `{%`. They are Jinja2's; only `if`, `elif`, `else`, `endif` and `raw` are allowed.
 _TAGS = "if|elif|else|import|from|include|extends|(?:end)?(?:if|raw|for|set|macro|call|filter|block|with|autoescape)"
@@ -19,7 +28,6 @@ _OPEN = re.compile(r"\{\{|\{%(?=[-+]?\s*(?:" + _TAGS + r")\b)")
 _PART = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^'"%}]+|[%}]""", re.DOTALL)
 _ENDRAW = re.compile(r"\{%(-?)\s*endraw\s*(-?)%\}")
 _BRANCHES_MAX = 16
-_RAW_HINT = "to keep braces as they are, write {% raw %}…{% endraw %} around them"
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +167,7 @@ class _Parser:
                 break
             at = found.end()
         begun = self.text[start - 2 : start + 30].split("\n")[0]
-        raise TemplateError(f"the template that begins with '{begun}' does not end with '{closer}'", _RAW_HINT)
+        raise TemplateError(f"the template that begins with '{begun}' does not end with '{closer}'", RAW_HINT)
 
     def _raw(self, start: int, eats_blanks: bool) -> tuple[int, bool]:
         end = _ENDRAW.search(self.text, start)
@@ -192,7 +200,7 @@ class _Parser:
             case _:
                 raise TemplateError(
                     f"'{{% {word} %}}' is not allowed in templates: there are only 'if', 'elif', 'else' and 'raw'",
-                    _RAW_HINT,
+                    RAW_HINT,
                     "template-not-allowed",
                 )
 
@@ -203,7 +211,7 @@ class _Parser:
 
     def _expression(self, source: str, where: str) -> Expression:
         if not source.strip():
-            raise TemplateError(f"a '{where}' is empty", _RAW_HINT)
+            raise TemplateError(f"a '{where}' is empty", RAW_HINT)
         from pistage.core.definition.expressions import parse_expression  # noqa: PLC0415 - see `_evaluated`
 
         expression = parse_expression(source, self.fuel)

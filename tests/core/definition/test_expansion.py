@@ -227,6 +227,13 @@ def test_false_is_false_with_blanks_or_a_line_end_around_it(when: str, given: st
     assert only_task(f"name: a\nimage: i\nrun: x\nwhen: {when}\n", publish=given).skip_reason is not None
 
 
+@pytest.mark.parametrize("when", [".a == 1 && .b == 2", "$BRANCH == 'main'", ".a = 1", ".a == \u2018main\u2019"])
+def test_a_condition_that_cannot_be_read_is_shown_how_to_write_one(when: str) -> None:
+    (finding,) = refused(f"name: a\nimage: i\nrun: x\nwhen: {when}\n")
+    assert str(finding["message"]).startswith("the condition")
+    assert ".branch == 'main' and not .dry" in str(finding["hint"])
+
+
 def test_skipped_steps_need_no_parameters() -> None:
     text = "name: a\nuses:\n  main:\n    - image: i\n      run: echo {{ .token }}\n      when: false\n"
     assert only_step(text).skip_reason == "its condition is false: false"

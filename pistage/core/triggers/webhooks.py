@@ -102,12 +102,10 @@ def relevant_payload(webhook: Webhook, payload: bytes) -> str:
         raise not_an_object() from None
 
 
-def not_an_object() -> PistageError:
+def not_an_object(cause: str = "") -> PistageError:
     """The error for a body that is not a JSON object."""
-    return PistageError(
-        Code.INVALID, "the body is no JSON object",
-        hint="send {…} as application/json, or as `payload` of a form, as GitHub does",
-    )  # fmt: skip
+    hint = "send {…} as application/json, or as `payload` of a form, as GitHub does"
+    return PistageError(Code.INVALID, "the body is no JSON object", hint=f"{cause}; {hint}" if cause else hint)
 
 
 def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 from aiohttp import web
 
 from pistage.core import limits
-from pistage.core.text import NoTextError, decode_text, encoding_of
+from pistage.core.text import NoTextError, decode_text, describe_character, encoding_of
 from pistage.core.triggers.webhooks import not_an_object
 from pistage.errors import Code, PistageError
 
@@ -100,7 +100,11 @@ class Delivery:
                 decoded = decode_text(text)
                 json.loads(decoded, parse_constant=_refuse_constant)
                 text = decoded.encode("utf-8", "surrogatepass")
-        except (NoTextError, ValueError, RecursionError):
+        except json.JSONDecodeError as error:
+            raise not_an_object(_cause_of(error)) from None
+        except NoTextError as error:
+            raise not_an_object(f"line {error.line}, column {error.column}: it {error.message}") from None
+        except (ValueError, RecursionError):
             raise not_an_object() from None
         if not text.lstrip().startswith(b"{"):
             raise not_an_object()
@@ -168,6 +172,16 @@ def _event_in(headers: Mapping[str, str], proof: Proof) -> str | None:
         return None
     text = _bytes_of(event).decode("utf-8", "replace")
     return text.removesuffix(" Hook").replace(" ", "_").lower() if proof.is_secret else text
+
+
+def _cause_of(error: json.JSONDecodeError) -> str:
+    """What is wrong with a payload, and where; with no more of it than one character."""
+    came, before = error.doc[error.pos : error.pos + 1], error.doc[: error.pos].rstrip()
+    if "trailing comma" in error.msg or (came in {"}", "]"} and before.endswith(",")):
+        cause = "a ',' stands before a closing bracket"
+    else:
+        cause = f"JSON cannot have {describe_character(came)} there" if came else "it ends too early"
+    return f"line {error.lineno}, column {error.colno}: {cause}"
 
 
 def _form_payload(body: bytes) -> bytes:

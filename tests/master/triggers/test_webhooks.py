@@ -19,6 +19,8 @@ from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.environment import environment_of
+from pistage.errors import PistageError
+from pistage.master.api.webhook_delivery import Delivery, Proof
 from tests import manual
 from tests.claims import each
 from tests.master.fakes import Api, a_master, an_agent
@@ -282,6 +284,18 @@ async def test_a_delivery_that_is_no_json_object_is_refused(api: Api, body: byte
     await put(api)
     status, problem = await send(api, body)
     assert (status, problem["detail"]) == (422, "the body is no JSON object")
+
+
+@pytest.mark.parametrize(
+    ("body", "cause"),
+    [(b'{"a": 1,}', "a ',' stands before"), ('{\n"a":\u00a01}'.encode(), "line 2, column 5: JSON cannot have a no-"),
+     (b'{"a": 1', "ends too early"), (b'{"a": "\xe9"}', "is not UTF-8")],
+)  # fmt: skip
+def test_the_refusal_of_a_payload_names_the_cause(body: bytes, cause: str) -> None:
+    delivery = Delivery(proof=Proof(text=b""), name="", event=None, content_type="application/json", body=body)
+    with pytest.raises(PistageError) as caught:
+        delivery.payload()
+    assert cause in str(caught.value.hint)
 
 
 async def test_a_webhook_accepts_githubs_form_encoding(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pistage.cli.screen import stdio
+from pistage.config.texts import expand_home
 from pistage.errors import Code, PistageError
 from pistage.files import display_name, read_mapping, read_text
 
@@ -28,7 +29,7 @@ def submission(
     `target` is a file with a definition or a script, if there is one of that name, else a registered action.
     """
     body: dict[str, Any] = {}
-    if target == "-" or Path(target).is_file():
+    if target == "-" or Path(target).is_file() or Path(target).is_fifo():  # `<(…)` and /dev/stdin are pipes
         body["definition"] = _definition_in(target)
     elif Path(target).suffix in _SUFFIXES or target.startswith(("/", "./", "../", "~")) or target in {".", ".."}:
         what = "is a directory, not a file" if Path(target).is_dir() else "does not exist"
@@ -65,7 +66,7 @@ def mount(text: str) -> dict[str, object]:
     source, colon, target = text.removesuffix(":ro").removesuffix(":rw").rpartition(":")
     if not colon or not source or not target.startswith("/") or target == "/":
         raise ValueError(f"expected PATH:/WHERE or PATH:/WHERE:ro, such as .:/src, got {text!r}")
-    path = Path(source).expanduser().resolve()
+    path = expand_home(Path(source)).resolve()
     if not path.exists():
         raise ValueError(f"{path} does not exist")
     return {"source": str(path), "target": posixpath.normpath(target), "read_only": is_read_only}

@@ -1,6 +1,7 @@
 """`lint` and `plan` from the shell: no server needed, the file and line named, 0 with warnings, 2 with errors."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -74,6 +75,15 @@ def test_plan_takes_parameters_from_the_line_over_those_of_a_file(
     assert plan["tasks"][0]["body"]["children"][0]["script"] == "git clone from line"
     assert execute([*argv, "--with", "repo"]) == 2
     assert "expected NAME=VALUE" in capsys.readouterr().err
+
+
+def test_a_definition_may_come_through_a_pipe_that_has_a_path(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end) as pipe:
+        os.write(write_end, b"name: Made\nrun: echo made\n")
+        os.close(write_end)
+        assert execute(["plan", f"/dev/fd/{pipe.fileno()}"]) == 0
+    assert "$ echo made" in capsys.readouterr().out
 
 
 INPUTS = """name: Scale

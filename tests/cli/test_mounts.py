@@ -20,7 +20,7 @@ def test_a_relative_path_is_sent_as_what_it_is_here(
     ]
 
 
-@pytest.mark.parametrize("text", [".", ".:src", ":/src", ".:/", "nowhere:/src"])
+@pytest.mark.parametrize("text", [".", ".:src", ":/src", ".:/", "nowhere:/src", "~nobody-at-all/x:/src"])
 def test_an_invalid_mount_is_refused_before_anything_is_sent(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], text: str
 ) -> None:

@@ -16,6 +16,7 @@ from pistage.core.plan import Attachment, Mount, Network, Volume
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
+_OWN_FILES = "for files of this machine say pistage run --mount .:/src; a path of the agent's machine begins with '/'"
 _NAME_RULE = "letters, digits, '_', '.' and '-', at most 100 of them"
 _MOUNT = "name:/path, /host/path:/path, each with an optional :ro"
 _PATH_CHARS_MAX = 4096
@@ -152,7 +153,7 @@ def _mount(report: DocumentReport, at: SourcePosition, source: str, target: str,
             at,
             "bad-volume",
             f"'{shortened(source)}' is neither the name of a volume nor an absolute path",
-            f"a name has {_NAME_RULE}; a path begins with '/'",
+            _OWN_FILES if source.startswith((".", "~", "$")) else f"a name has {_NAME_RULE}; a path begins with '/'",
         )
         return None
     paths = [source, target] if is_bind else [target]

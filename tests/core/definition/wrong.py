@@ -1950,7 +1950,7 @@ WRONG = (
                 11,
                 "volumes[0]",
                 "'../cache' is neither the name of a volume nor an absolute path",
-                "a name has letters, digits, '_', '.' and '-', at most 100 of them; a path begins with '/'",
+                "for files of this machine say pistage run --mount .:/src; a path of the agent's machine begins with '/'",
             ),
         ),
     ),

@@ -29,8 +29,9 @@ from pistage.core.definition.findings import Finding
 from pistage.core.definition.inputs import Checked, InputFault, Inputs, check_inputs
 from pistage.core.definition.interface import about, declared_inputs, form_schema, inputs_schema, name_and_notify
 from pistage.core.definition.library import Actions, ActionText, Catalogue, meant_action
-from pistage.core.definition.planning import GIVEN_TO_RUN, Lint, Planned, document_name, lint, make_plan
+from pistage.core.definition.planning import Lint, Planned, document_name, lint, make_plan
 from pistage.core.definition.schedules import parse_schedule
+from pistage.core.definition.scope import GIVEN_TO_RUN
 from pistage.core.definition.scripts import script_document
 
 __all__ = [

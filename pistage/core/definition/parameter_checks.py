@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from math import isfinite
-from typing import TYPE_CHECKING
 
 from pistage.core import limits
 from pistage.core.definition.findings import DocumentReport
 from pistage.core.definition.names import problem_of_name
+from pistage.core.definition.scope import GIVEN_TO_RUN, Scope
 from pistage.core.definition.values import Boolean, Number, TemplateError, Value
 from pistage.core.environment import variable_of
 from pistage.core.values.nodes import MapNode, SourcePosition, shortened
-
-if TYPE_CHECKING:
-    from pistage.core.definition.scope import Scope
 
 
 def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> frozenset[str]:
@@ -38,11 +35,12 @@ def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> f
             report.error(at, "bad-parameter", problem, "a parameter's name is one short line")
             unusable.add(name)
         elif variable in seen and name.isascii() and seen[variable].isascii():  # else only templates tell them apart
+            is_given = scope.entries[seen[variable]].origin == GIVEN_TO_RUN != scope.entries[name].origin
             report.error(
                 at,
                 "parameter-collision",
                 f"the parameters '{seen[variable]}' and '{name}' are both {variable} in the environment",
-                "rename one of them",
+                f"did you mean to give '{name}'?" if is_given else "rename one of them",
             )
             unusable.add(name)
         seen.setdefault(variable, name)

@@ -24,7 +24,7 @@ from pistage.core.definition.pistages import parse_pistages
 from pistage.core.definition.plan_parts import PlanParts
 from pistage.core.definition.rendering import Renderer
 from pistage.core.definition.schedules import Schedules, schedules_field
-from pistage.core.definition.scope import Scope, ScopedParameter
+from pistage.core.definition.scope import GIVEN_TO_RUN, Scope, ScopedParameter
 from pistage.core.definition.secret_values import stored_secret
 from pistage.core.definition.storage import is_name
 from pistage.core.definition.unused_parameters import check_given, check_schedules
@@ -36,7 +36,6 @@ from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePositi
 
 _QUEUE_DEFAULT = "default"
 #: The origin of parameters that whoever made the run gave to it.
-GIVEN_TO_RUN = "given to the run"
 _PRIORITY_MAX = 1000
 
 

@@ -84,3 +84,10 @@ def test_the_refusal_of_a_given_parameter_names_no_line() -> None:
     with pytest.raises(PistageError) as caught:
         planned("name: a\nimage: i\nrun: echo {{ .who }}\nwith: {who: me}\n", parameters={"whoo": "you"})
     assert caught.value.message == "with.whoo: nothing uses the parameter 'whoo'"
+
+
+@pytest.mark.parametrize("given", ["dry-run", "DRY_RUN"])
+def test_a_parameter_in_another_spelling_is_refused_with_the_right_one(given: str) -> None:
+    with pytest.raises(PistageError) as caught:
+        planned("name: a\nimage: i\nrun: x\nwhen: not .dry_run\nwith: {dry_run: false}\n", parameters={given: True})
+    assert caught.value.hint == "did you mean to give 'dry_run'?"

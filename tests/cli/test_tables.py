@@ -33,3 +33,19 @@ def test_runs_have_few_columns_on_a_terminal_and_all_where_they_are_asked_for(
     assert capsys.readouterr().out.split("\n")[0].split() == [*every.split(), "REASON"]
     assert pistage("ps", "-o", "wide") == 0
     assert "OWNER" in capsys.readouterr().out
+
+
+def test_runs_with_long_names_fit_the_terminal(
+    pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "夜间构建 " + "n" * 70
+    run = master.run() | {"name": name, "reason": "why " * 30}
+    monkeypatch.setattr(master, "run", lambda: run)
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("NO_COLOR", "1")
+    assert pistage("ps") == 0
+    row = capsys.readouterr().out.splitlines()[1]
+    assert terminal.width(row) <= 80 and "n…#1" in row
+    assert pistage("ps", "-o", "wide") == 0
+    assert f"{name}#1" in capsys.readouterr().out

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from pistage.cli import references
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from pistage.config import ClientConfig, Config
 
 _OUTPUT_CHARS_MAX = 200
+_BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
+_NAME_WIDTH_MIN = 12
 
 
 @verb.command("ps", short_help="List runs, newest first.")
@@ -41,7 +44,7 @@ def ps_verb(
     fmt: str,
     config: Config[ClientConfig],
 ) -> None:
-    """List runs, newest first. On a terminal `-o wide` adds queue, owner and id."""
+    """List runs, newest first. On a terminal `-o wide` adds queue, owner and id, and cuts no names."""
 
     async def fetch() -> Page:
         async with connect(config) as connection:
@@ -49,7 +52,7 @@ def ps_verb(
 
     page = signals.run(fetch())
     columns: dict[str, stdio.Cell] = {
-        "RUN": lambda run: f"{run['name']}#{run['number']}",
+        "RUN": lambda run: _title_within(run, math.inf if fmt == "wide" else terminal.columns() - _BESIDE_RUN),
         "STATE": stdio.state_of,
         "ELAPSED": stdio.elapsed_of,
         "CREATED": stdio.age_of("created_at"),
@@ -262,3 +265,9 @@ def _line(name: str, state: str, elapsed: str, reason: str) -> str:
     indent = name[: len(name) - len(name.lstrip())]
     about = ended(state, elapsed.replace("-", ""), terminal.one_line(reason))
     return f"{indent}{terminal.one_line(name)}  {terminal.styled(about, fg=stdio.STATE_COLOURS.get(state))}"
+
+
+def _title_within(run: Mapping[str, Any], room: float) -> str:
+    """`name#number`, with the name cut so that it takes at most `room` cells."""
+    number = f"#{run['number']}"
+    return terminal.fitted(terminal.one_line(run["name"]), max(room - len(number), _NAME_WIDTH_MIN)) + number

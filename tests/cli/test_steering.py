@@ -154,6 +154,7 @@ def test_retry_asks_for_what_is_wanted_and_follows_the_new_run(
         assert ("POST", "/runs/01hq/retry", body) in master.requests
         out, err = capsys.readouterr()
         assert "demo#2 retries demo#1: 1 of 2 tasks are kept" in err
+        assert ("had succeeded and will run again: volumes" in err) is (argv == ["--failed"])
         assert "hello" in out
     assert all("kept=0" in query for path, query in master.asked_for if path.endswith("/logs"))
     assert pistage("retry", "demo#1", "--detach") == 0

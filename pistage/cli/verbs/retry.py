@@ -16,6 +16,9 @@ if TYPE_CHECKING:
     from pistage.client import Run
     from pistage.config import ClientConfig, Config
 
+_NAMED_MAX = 5
+_WHY_AGAIN = "volumes and networks are made anew for all tasks that share them, and what needs a task runs after it"
+
 
 @verb.command("retry", short_help="Run an ended run again, all of it or what failed.")
 @verb.argument("run")
@@ -48,6 +51,8 @@ async def _retry(
         old = await connection.client.fetch_run(name)
         run = await connection.client.retry_run(old["id"], is_failed_only=is_failed_only, start=start)
         stdio.say(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
+        if is_failed_only and (again := _done_again(old, run)):
+            stdio.say(f"{again} had succeeded and will run again: {_WHY_AGAIN}")
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
@@ -57,3 +62,11 @@ def _kept(run: Run) -> str:
     tasks = run.get("tasks") or []
     count = sum(task.get("kept_from") is not None for task in tasks)
     return f": {count} of {len(tasks)} tasks are kept" if count else ""
+
+
+def _done_again(old: Run, run: Run) -> str:
+    """The names of the tasks that succeeded in `old`, and that its retry `run` does not keep."""
+    kept = {task["name"] for task in run.get("tasks") or [] if task.get("kept_from") is not None}
+    names = [task["name"] for task in old.get("tasks") or [] if task["state"] == "succeeded"]
+    again = [repr(name) for name in names if name not in kept]
+    return ", ".join(again[:_NAMED_MAX]) + (", …" if len(again) > _NAMED_MAX else "")

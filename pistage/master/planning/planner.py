@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import logging
 import posixpath
+import re
 import sqlite3
 import time
 from collections import deque
@@ -42,7 +43,7 @@ from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
-from pistage.master.web.bodies import Parameters, RunSource, problem_of
+from pistage.master.web.bodies import Parameters, RunSource, problem_of, unreadable
 from pistage.predefined import predefined_actions
 
 T = TypeVar("T")
@@ -52,6 +53,8 @@ _THREADS = 2  # planning takes only CPU time, at most a fraction of a second for
 _SMALL_BYTES = 16 * limits.KIB  # planning such a document takes milliseconds, unless its templates produce a lot
 _JOBS_PER_THREAD_MAX = 32
 _NAMES_MAX = 1_000  # of actions to compare with a misspelled name
+_REQUEST = '{"action": name, "with": {…}} or {"definition": text}'
+_REQUEST_START = r"""\s*\{\s*["']?(?:action|definition)["']?\s*:"""
 _UNATTENDED = "pistage"  # the owner of secret values that a trigger gave
 _SLICE_S = 0.005  # after that a thread returns its results, and the remaining jobs queue again
 
@@ -125,7 +128,9 @@ def parse_submission(body: bytes, content_type: str) -> Submission:
     if content_type == "application/json" or text.lstrip()[:1] == "{":
         try:
             loaded = loads(text)
-        except UnreadableError:
+        except UnreadableError as error:
+            if re.match(_REQUEST_START, text):
+                raise unreadable(error, _REQUEST) from None
             loaded = None  # the reader of definitions reports where and why
         if isinstance(loaded, dict) and ("action" in loaded or "definition" in loaded):
             return _submission_from(loaded)
@@ -147,8 +152,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
     try:
         sent = SubmissionBody.model_validate(loaded)
     except ValidationError as error:
-        hint = 'send {"action": name, "with": {…}} or {"definition": text}'
-        raise PistageError(Code.INVALID, problem_of(error, SubmissionBody), hint=hint) from None
+        raise PistageError(Code.INVALID, problem_of(error, SubmissionBody), hint=f"send {_REQUEST}") from None
     sent.refuse_unless_one()
     mounts = tuple(
         Mount(kind="bind", source=one.source, target=one.target, is_read_only=one.read_only) for one in sent.mounts

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pistage.errors import Code, PistageError
-from pistage.master.planning.planner import Planner, Submission
+from pistage.master.planning.planner import Planner, Submission, parse_submission
 
 
 class CountedPlanner(Planner):
@@ -65,3 +65,9 @@ async def test_a_failed_action_look_up_is_reported_to_its_own_request() -> None:
     planner = CountedPlanner()
     with pytest.raises(Exception, match="unable to open"):
         await planner.find_action("anything", "")
+
+
+@pytest.mark.parametrize("body", [b'{"action": "A", "with": {"publish": False}}', b"{'action': 'A'}"])
+def test_a_request_that_is_no_json_is_not_taken_for_a_definition(body: bytes) -> None:
+    with pytest.raises(PistageError, match="not valid JSON"):
+        parse_submission(body, "application/json")

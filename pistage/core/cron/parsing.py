@@ -95,6 +95,7 @@ def parse_cron(text: str) -> Cron:
             raise CronError(f"the crontab macro '{_shown(written)}' is not known", f"there are {', '.join(_MACROS)}")
         expression = macro
     parts = [part for part in re.split(f"[{_BLANK}]+", expression) if part]
+    _check_that_it_is_only_a_time(written, parts)
     if len(parts) not in (5, 6, 7):
         macro = f"@{expression.lower()}"
         raise CronError(
@@ -120,6 +121,14 @@ def parse_cron(text: str) -> Cron:
         raise CronError(error.message, instead_of(parts, error.place, error.step) or error.hint) from None
     _check_that_it_fires(cron, parts)
     return cron
+
+
+def _check_that_it_is_only_a_time(written: str, parts: list[str]) -> None:
+    """CronError for what else the lines of a crontab have: a zone before the time, or a command behind it."""
+    if parts and parts[0].startswith(("TZ=", "CRON_TZ=")):
+        raise CronError(f"'{_shown(written)}' begins with a time zone", "give that as 'timezone', or by --timezone")
+    if any(part.startswith(("/", "./", "~")) for part in parts[5:]):
+        raise CronError(f"'{_shown(written)}' has a command behind its five fields", "write only these fields here")
 
 
 def _shown(text: str) -> str:

@@ -239,3 +239,11 @@ def test_fields_are_separated_by_spaces_tabs_and_line_ends() -> None:
     assert parse_cron("  0\t2  * * *\n").hours.values == {2}
     with pytest.raises(CronError, match="has 4"):
         parse_cron("0\u00a02 * * *")
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"), [("CRON_TZ=Europe/Berlin 0 3 * * *", "a time zone"), ("0 3 * * * /bin/job", "has a command")]
+)
+def test_the_rest_of_a_line_of_a_crontab_is_called_what_it_is(line: str, cause: str) -> None:
+    with pytest.raises(CronError, match=cause):
+        parse_cron(line)

@@ -120,17 +120,36 @@ static int ends_by(pid_t pid, int signal) {
     return 1;
 }
 
-static int was_told(const struct list *told, const struct process *one) {
-    for (size_t at = 0; at < told->count; at++)
-        if (told->all[at].pid == one->pid && told->all[at].started == one->started) return 1;
+static int is_among(const struct list *list, const struct process *one) {
+    for (size_t at = 0; at < list->count; at++)
+        if (list->all[at].pid == one->pid && list->all[at].started == one->started) return 1;
     return 0;
 }
 
-static void note_told(struct list *told, const struct process *one) {
-    if (has_room(told)) told->all[told->count++] = *one;
+static int is_beside(const struct process *one, pid_t command) {
+    return one->is_meant && one->pid != command && one->state != 'Z' && one->state != 'X';
 }
 
-/* SIGTERM to every process of the command, also to those that come meanwhile; returns when they have ended. */
+/* Holds still what is below `above`, but for the command, and lists it: once none is new, none can start another. */
+static void hold_still(struct list *list, struct list *held, const struct tree *tree, pid_t above, pid_t command) {
+    for (int tries = 0, has_new = 1; has_new && tries < 20; tries++) {
+        has_new = 0;
+        look(list);
+        mean_below(list, tree, above);
+        for (size_t at = 0; at < list->count; at++) {
+            const struct process *one = &list->all[at];
+            if (!is_beside(one, command) || is_among(held, one) || !has_room(held)) continue;
+            kill(one->pid, SIGSTOP);
+            held->all[held->count++] = *one;
+            has_new = 1;
+        }
+    }
+}
+
+/* SIGTERM to the processes that the command has at this moment; returns when the command has it, too.
+ *
+ * What they start afterwards gets none: that is how a trap cleans up.
+ */
 void stop_tree(const struct tree *tree) {
     struct list list = {0}, told = {0};
     pid_t command = tree->root, above = tree->root;
@@ -139,29 +158,20 @@ void stop_tree(const struct tree *tree) {
         above = command;
         if (!(command = first_child(&list, tree, above))) return;
     }
+    kill(command, SIGSTOP);
     int is_held = command != 1 && ends_by(command, SIGTERM);
-    if (is_held) kill(command, SIGSTOP);
-    else kill(command, SIGTERM);
-    for (int wait_ms = 5;; wait_ms = wait_ms < 80 ? 2 * wait_ms : wait_ms) {
-        int are_left = command == 1;    /* then this ends with the container */
-        mean_below(&list, tree, above);
-        for (size_t at = 0; at < list.count; at++) {
-            struct process *one = &list.all[at];
-            if (!one->is_meant || one->pid == command || one->state == 'Z' || one->state == 'X') continue;
-            are_left = 1;
-            if (was_told(&told, one)) continue;
-            kill(one->pid, SIGTERM);
-            if (one->state == 'T') kill(one->pid, SIGCONT);
-            note_told(&told, one);
-        }
-        if (!are_left) break;
-        poll(NULL, 0, wait_ms);
+    hold_still(&list, &told, tree, above, command);
+    for (size_t at = 0; at < told.count; at++) kill(told.all[at].pid, SIGTERM);
+    for (size_t at = told.count; at--;) kill(told.all[at].pid, SIGCONT);    /* children first: no shell sees one stand */
+    for (int wait_ms = 5, are_left = is_held; are_left; wait_ms = wait_ms < 80 ? 2 * wait_ms : wait_ms) {
+        are_left = 0;
         look(&list);
+        mean_below(&list, tree, above);
+        for (size_t at = 0; at < list.count; at++) are_left |= is_beside(&list.all[at], command);
+        if (are_left) poll(NULL, 0, wait_ms);
     }
-    if (is_held) {
-        kill(command, SIGTERM);
-        kill(command, SIGCONT);
-    }
+    kill(command, SIGTERM);
+    kill(command, SIGCONT);
 }
 
 /* SIGKILL to everything below the root, until nothing of it is left that can be killed. */

@@ -175,6 +175,18 @@ def test_a_shell_gets_the_stop_signal_after_its_children(inside: Inside) -> None
     assert inside(script) == "143\non\nsaved\n\x01nonce:143\n"
 
 
+@pytest.mark.parametrize("command", ["sh tool", "sh -c 'sh tool; echo never'"])
+def test_what_a_trap_starts_gets_no_stop_signal(inside: Inside, command: str) -> None:
+    script = f"""
+        : >/.pistage/ready
+        echo 'trap "sleep 0.2 && echo cleaned; exit" TERM; echo on; while :; do sleep 0.01; done' >tool
+        "$@" run key nonce /data /dev/null {command} >out 2>err &
+        until grep -qs on out; do sleep 0.01; done
+        "$@" tell TERM key; wait $!; grep -c cleaned out
+    """
+    assert inside(script) == "1\n"
+
+
 @pytest.mark.slow
 def test_all_of_many_processes_are_killed(inside: Inside) -> None:
     script = """

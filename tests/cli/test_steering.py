@@ -7,6 +7,7 @@ import pytest
 from aiohttp import web
 
 from pistage.cli import run_follower
+from pistage.cli.screen.progress import cleaning
 from tests.cli.conftest import AT, FakeMaster, Pistage
 
 WAITING = {
@@ -183,6 +184,11 @@ def test_cancel_names_cleanup_steps_and_a_second_cancel_ends_them(
     assert pistage("cancel", "demo#1", *(["--now"] if how == "--now" else [])) == 0
     assert master.asked_for[-1] == ("/runs/01hq/cancel", "" if how == "first" else "now=1")
     assert "is being cancelled; tidy may clean up for " in capsys.readouterr().err
+
+
+def test_no_clean_up_is_promised_once_its_time_is_over() -> None:
+    run: Any = {"tasks": [{"name": "tidy", "cleanup_until": "2020-01-01T00:00:00Z"}]}
+    assert cleaning(run) == ""
 
 
 def test_a_priority_is_set_and_one_that_cannot_be_is_refused(

@@ -228,7 +228,7 @@ def awaited(background_steps: Sequence[str]) -> str:
 def cleaning(run: Run, task: str | None = None, *, ending: str = "cancel again to stop that too") -> str:
     """The steps that may still clean up after a cancel of the run or `task`, and for how long; "" if none."""
     tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until") and task in {None, one["name"]}]
-    if not tasks:
+    if cleanup_left_s(tasks) <= 0:
         return ""
     names = ", ".join(shortened(one["name"]) for one in tasks[:_CLEANING_NAMED_MAX])
     more = ", …" if len(tasks) > _CLEANING_NAMED_MAX else ""

@@ -8,7 +8,8 @@ from pathlib import PurePosixPath
 from pistage.core.plan import Context, Step, Task
 
 _MISSING = re.compile(
-    r"""['"]?(?P<before>[^\s:'"]+)['"]?:\ (?:\[Errno\ 2\]\ )?No\ such\ file\ or\ directory(?!:)
+    r"""exec\ (?P<started>\S+)\ failed:\ No\ such\ file\ or\ directory
+    | ['"]?(?P<before>[^\s:'"]+)['"]?:\ (?:\[Errno\ 2\]\ )?No\ such\ file\ or\ directory(?!:)
     | No\ such\ file\ or\ directory:\ ['"]?(?P<behind>[^\s'"]+)
     | Cannot\ find\ module\ '(?P<module>[^']+)'
     | (?P<program>[^\s:]*/[^\s:]+):\ not\ found""",
@@ -23,11 +24,11 @@ _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users
 def of_missing_file(task: Task, step: Step, last_words: str) -> str:
     """A hint if the missing file is one of the machine, or one that an earlier step made elsewhere; else ""."""
     found = list(_MISSING.finditer(last_words))
-    if not found:
+    if not found or "/" not in (found[-1]["started"] or "/"):  # a program that is looked for in PATH
         return ""
     path = PurePosixPath(step.workdir, found[-1][found[-1].lastgroup or 0])
     is_in_workspace = path.is_relative_to(_WORKSPACE)
-    if hint := _of_file_of_machine(task, step, path):
+    if hint := _of_shell(step, path) or _of_file_of_machine(task, step, path):
         return hint
     if is_in_workspace and task.shares_workspace:
         return ""
@@ -45,6 +46,12 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
             remedy = "write `workspace: shared`" if is_in_workspace else "share a volume"
             return f"{place}: each `image` starts a container with its own files; leave `image` out, or {remedy}"
     return ""
+
+
+def _of_shell(step: Step, path: PurePosixPath) -> str:
+    """A hint if the missing file is the shell that was to run the step's script."""
+    is_shell = str(path) == "/bin/sh" and step.script is not None
+    return "its image has no shell for 'run': write 'command' and 'entrypoint' instead" if is_shell else ""
 
 
 def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:

@@ -71,3 +71,11 @@ def test_the_first_step_of_a_task_is_told_that_its_workspace_is_empty() -> None:
     assert of_missing_file(task(step), step, said).startswith("/workspace is empty at first")
     own = replace(step, workdir="/src")
     assert of_missing_file(task(own), own, said) == ""
+
+
+def test_a_program_that_the_image_lacks_is_not_taken_for_a_file_of_the_workspace() -> None:
+    step = script("make")
+    said = "[FATAL tini (7)] exec {} failed: No such file or directory\n"
+    assert of_missing_file(task(step), step, said.format("/bin/sh")).startswith("its image has no shell")
+    assert of_missing_file(task(step), step, said.format("make")) == ""
+    assert of_missing_file(task(step), step, said.format("./make")).startswith("/workspace is empty")

@@ -353,7 +353,7 @@ class ExecProcess:
                 number, data = message.stream, message.data
                 head = heads.get(number, word.encode())
                 if not data.startswith(head) and not head.startswith(data):
-                    raise EngineGoneError(f"it says: {data[:200].decode('utf-8', 'replace')}")
+                    raise _error_of(data)
                 heads[number], data = head[len(data) :], data[len(head) :]
                 if text := self._scanners[number].feed(data):
                     await sink.write(number, offsets[number], text)
@@ -383,3 +383,11 @@ class ExecProcess:
         """See `Running`."""
         with contextlib.suppress(EngineGoneError, EngineError):
             await self._engine.detach_exec(await self._helper("tell", name, self._key))
+
+
+def _error_of(said: bytes) -> ExecutionError | EngineGoneError:
+    """The error for what the engine said in place of a helper. Without the supervisor, no later try can succeed."""
+    if supervisor.PATH.encode() in said and b"no such file" in said.lower():
+        reason = f"a step has removed {supervisor.PATH}, without which nothing more runs in its container"
+        return ExecutionError(FailureClass.FAILURE, f"{reason}; give the next step an 'image'")
+    return EngineGoneError(f"it says: {said[:200].decode('utf-8', 'replace')}")

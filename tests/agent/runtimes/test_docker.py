@@ -107,6 +107,12 @@ async def test_volumes_of_the_run_and_the_workspace_belong_to_the_steps_user(mas
     assert master.stdout(end.attempt_id, "2") == b"1000\n1000\n"
 
 
+async def test_a_step_fails_if_the_one_before_has_wiped_their_container(master: FakeMaster) -> None:
+    end = await master.run(task(script("rm -rf /.pistage/*"), script("true", id="2")))
+    assert end.result.failure is FailureClass.FAILURE
+    assert "has removed /.pistage/supervisor" in end.result.reason
+
+
 async def test_steps_share_the_container_of_an_image_without_a_shell(master: FakeMaster) -> None:
     """Nor does anything of ours there heed the environment of a step, or lose a part of it."""
     env = {"PATH": "/nowhere", "LD_PRELOAD": "/nowhere.so", "spring.datasource.url": "x y"}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 import sys
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -38,8 +38,7 @@ pytestmark = pytest.mark.slow  # up to three masters each, as processes
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """For all tests here, of which the first looks at what nobody has changed yet."""
     tmp_path = tmp_path_factory.mktemp("released")
-    with tarfile.open(request.param) as archive:
-        archive.extractall(tmp_path, filter="data")
+    subprocess.run(["tar", "-xzf", request.param, "--no-same-owner"], cwd=tmp_path, check=True)
     kind = Group if request.param.name.startswith("group-") else Cluster
     opened = kind([sys.executable, "-m", "pistage"], tmp_path)
     try:

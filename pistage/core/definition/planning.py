@@ -35,7 +35,6 @@ from pistage.core.triggers.settings import After
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePosition, shortened
 
 _QUEUE_DEFAULT = "default"
-#: The origin of parameters that whoever made the run gave to it.
 _PRIORITY_MAX = 1000
 
 

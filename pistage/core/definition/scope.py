@@ -14,7 +14,8 @@ from pistage.core.definition.late_templates import LATE_NAMES, LateNames, LateSt
 from pistage.core.definition.secret_values import SecretText
 from pistage.core.definition.values import Value
 
-GIVEN_TO_RUN = "given to the run"  # the origin of such a parameter
+#: The origin of parameters that whoever made the run gave to it.
+GIVEN_TO_RUN = "given to the run"
 
 
 @dataclass(frozen=True, slots=True)

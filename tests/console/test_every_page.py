@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 import pytest
-from axe_playwright_python.async_playwright import Axe
-from playwright.async_api import Browser, expect
+from playwright.async_api import Browser, Page, expect
 
 from pistage.master.web.console import PAGES
+from tests.claims import assert_none
+from tests.console.barriers import barriers_of
 from tests.console.conftest import Served, Settling, a_page
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
+#: Of the page, once it has drawn itself for the size of its window.
+WIDTH = """async () => {
+  for (const _ of [1, 2]) await new Promise(requestAnimationFrame)
+  return document.documentElement.scrollWidth
+}"""
 FAILING = """
 name: Failing
 retry: 0
@@ -37,29 +42,17 @@ async def pages_of(cluster: Served) -> list[str]:
     return [*(re.sub(r"{\w+}", names.get(path, "Build"), path) for path in PAGES), *forms]
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-async def test_no_page_has_what_keeps_somebody_out(browser: Browser, cluster: Served, scheme: Any) -> None:
-    found = {}
-    async with a_page(browser, cluster, color_scheme=scheme) as page:
-        settling = Settling(page)
-        for path in await pages_of(cluster):
-            await settling.open(path)
-            results = await Axe().run(page)
-            if results.violations_count:
-                found[path] = results.generate_report()
-    assert not found, "\n".join(f"{path}\n{report}" for path, report in found.items())
-
-
-@pytest.mark.parametrize("width", [360, 1280, 2560])
-async def test_no_page_is_wider_than_the_window(browser: Browser, cluster: Served, width: int) -> None:
-    wide = {}
-    async with a_page(browser, cluster, viewport={"width": width, "height": 800}) as page:
-        settling = Settling(page)
-        for path in await pages_of(cluster):
-            await settling.open(path)
-            if (needed := await page.evaluate("document.documentElement.scrollWidth")) > width:
-                wide[path] = needed
-    assert not wide
+async def test_no_page_keeps_somebody_out_or_is_wider_than_the_window(cluster: Served, page: Page) -> None:
+    wrong = []
+    settling = Settling(page)
+    for path in await pages_of(cluster):
+        await settling.open(path)
+        wrong += [f"{path}: {one}" for one in await barriers_of(page)]
+        for width in (360, 2560, 1280):
+            await page.set_viewport_size({"width": width, "height": 800})
+            if (needed := await page.evaluate(WIDTH)) > width:
+                wrong.append(f"{path}: {needed} px wide in a window of {width}")
+    assert_none(wrong)
 
 
 async def test_a_narrow_screen_shows_where_one_is(browser: Browser, cluster: Served) -> None:

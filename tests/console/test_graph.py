@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 Tasks = Sequence[dict[str, Any]]
 
-_LAYOUT = """async ([graphs, isDown]) => {
+_LAYOUT = """async (graphs, isDown) => {
   const { fold } = await import('/console/graph/fold.js')
   const { layout } = await import('/console/graph/layout.js')
   return graphs.map((tasks) => {
@@ -28,6 +28,12 @@ _FOLD = """async (graphs) => {
   const { fold } = await import('/console/graph/fold.js')
   return graphs.map((tasks) => fold(tasks))
 }"""
+
+
+async def _made_of(page: Page, function: str, *given: Any) -> Any:
+    """What a function of the page returns. Values travel as JSON: Playwright takes seconds for large ones."""
+    call = f"async (given) => JSON.stringify(await ({function})(...JSON.parse(given)))"
+    return json.loads(await page.evaluate(call, json.dumps(given)))
 
 
 def _graphs() -> list[Tasks]:
@@ -43,7 +49,7 @@ def _graphs() -> list[Tasks]:
 async def test_boxes_never_overlap_and_stand_after_what_they_need(page: Page, is_down: bool) -> None:
     await page.goto("/runs")
     graphs = _graphs()
-    for tasks, made in zip(graphs, await page.evaluate(_LAYOUT, [graphs, is_down]), strict=True):
+    for tasks, made in zip(graphs, await _made_of(page, _LAYOUT, graphs, is_down), strict=True):
         places = [(*_corner(at), *_size(size)) for at, size in zip(made["boxes"], made["sizes"], strict=True)]
         for at, one in enumerate(places):
             assert one[0] >= -0.01 and one[1] >= -0.01
@@ -59,7 +65,7 @@ async def test_boxes_never_overlap_and_stand_after_what_they_need(page: Page, is
 async def test_folding_keeps_every_task_and_every_need(page: Page) -> None:
     await page.goto("/runs")
     graphs = _graphs()
-    for tasks, made in zip(graphs, await page.evaluate(_FOLD, graphs), strict=True):
+    for tasks, made in zip(graphs, await _made_of(page, _FOLD, graphs), strict=True):
         assert sorted(at for box in made["boxes"] for at in box["tasks"]) == list(range(len(tasks)))
         assert len({box["id"] for box in made["boxes"]}) == len(made["boxes"])
         box_of = {tasks[at]["name"]: number for number, box in enumerate(made["boxes"]) for at in box["tasks"]}
@@ -82,7 +88,7 @@ async def test_what_repeats_is_one_box_and_a_chain_is_another(page: Page) -> Non
     alike += [made_task("sales", [f"store_{table}" for table in tables]), made_task("mail", ["sales"])]
     chain = [made_task(f"step{at}", [f"step{at - 1}"] if at else []) for at in range(500)]
     few = [made_task("build:a"), made_task("build:b"), made_task("test", ["build:a", "build:b"])]
-    folded = await page.evaluate(_FOLD, [matrix, alike, chain, few])
+    folded = await _made_of(page, _FOLD, [matrix, alike, chain, few])
     names = [[(box["name"], len(box["tasks"])) for box in made["boxes"]] for made in folded]
     assert names[0] == [("fetch", 1), ("load", 500), ("report", 1)]
     assert names[1] == [("fetch", 1), ("extract_…", 5), ("store_…", 5), ("sales", 1), ("mail", 1)]

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Browser, Page, Route, expect
 
+from tests.console.barriers import barriers_of
 from tests.console.conftest import PATIENCE_MS, Served, a_page
 from tests.e2e.processes import TOKEN, a_cluster, until
 
@@ -183,17 +183,15 @@ async def test_text_is_text_with_its_colours_whatever_it_holds(cluster: Served, 
     assert await page.locator(".log b").count() == 0
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-async def test_colours_of_programs_can_be_read(cluster: Served, browser: Browser, scheme: Any) -> None:
+async def test_colours_of_programs_can_be_read(cluster: Served, browser: Browser) -> None:
     codes = [*range(30, 38), *range(40, 48), *range(90, 98), *range(100, 108), 2, 7, "38;5;52", "48;5;196"]
     printed = "\\n".join(f"\\033[{code}mcolour {code}\\033[0m" for code in codes)
     run = await cluster.ended(json.dumps({"name": "Palette", "run": f"printf '{printed}'"}))
-    async with a_page(browser, cluster, color_scheme=scheme, viewport={"width": 1280, "height": 1200}) as page:
+    async with a_page(browser, cluster, viewport={"width": 1280, "height": 1200}) as page:
         await page.goto(f"/runs/{run['id']}/log?grep=colour+3#L2-L20")
         await expect(line(page, len(codes))).to_be_in_viewport()
         await expect(page.locator("mark").first).to_be_visible()
-        results = await Axe().run(page, ".log")
-        assert not results.violations_count, results.generate_report()
+        assert await barriers_of(page, ".log") == []
 
 
 async def test_streams_are_shown_apart_and_times_in_the_chosen_zone(cluster: Served, page: Page) -> None:

@@ -6,10 +6,10 @@ import re
 from typing import Any
 
 import pytest
-from axe_playwright_python.async_playwright import Axe
-from playwright.async_api import Browser, Page, expect
+from playwright.async_api import Page, expect
 
-from tests.console.conftest import Served, a_page
+from tests.console.barriers import barriers_of
+from tests.console.conftest import Served
 from tests.console.made_runs import made_run, made_task, show_run
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
@@ -179,19 +179,16 @@ async def test_nothing_is_wider_than_a_small_screen(page: Page) -> None:
         assert await page.evaluate("document.documentElement.scrollWidth") <= 360
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-async def test_no_view_of_a_run_has_what_keeps_somebody_out(browser: Browser, cluster: Served, scheme: Any) -> None:
+async def test_no_view_of_a_run_has_what_keeps_somebody_out(page: Page) -> None:
     legs = [made_task(f"load:{at}", ["fetch"], "failed" if at == 7 else "succeeded") for at in range(20)]
     states = ["running", "queued", "pending", "cancelled", "skipped", "lost"]
     run = made_run([made_task("fetch"), *legs, *(made_task(f"{state} one", ["load:1"], state) for state in states)])
-    async with a_page(browser, cluster, color_scheme=scheme) as page:
-        await show_run(page, run)
-        for view in ("Timeline", "Steps", "Graph"):
-            button = page.get_by_role("button", name=view, exact=True)
-            await button.click()
-            await expect(button).to_have_attribute("aria-pressed", "true")
-            results = await Axe().run(page)
-            assert not results.violations_count, results.generate_report()
+    await show_run(page, run)
+    for view in ("Timeline", "Steps", "Graph"):
+        button = page.get_by_role("button", name=view, exact=True)
+        await button.click()
+        await expect(button).to_have_attribute("aria-pressed", "true")
+        assert await barriers_of(page) == []
 
 
 async def test_time_is_told_apart_into_waiting_and_running(page: Page) -> None:

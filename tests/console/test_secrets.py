@@ -1,9 +1,9 @@
 """The page of secrets: they are set and removed there, and never shown."""
 
 import pytest
-from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Page, expect
 
+from tests.console.barriers import barriers_of
 from tests.console.conftest import Served
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
@@ -19,8 +19,7 @@ async def test_a_secret_is_set_changed_and_removed_and_its_value_is_nowhere(clus
     await value.fill(KEY)
     await expect(value).to_have_css("-webkit-text-security", "disc")
     await page.get_by_label("Only for steps of these actions").fill("Release <b>\n")
-    results = await Axe().run(page)
-    assert not results.violations_count, results.generate_report()
+    assert await barriers_of(page) == []
     await page.get_by_role("button", name="Save").click()
     await expect(page.get_by_role("alert")).to_contain_text("'DEPLOY KEY' cannot be the name of a secret")
     await page.get_by_label("Name").fill("DEPLOY_KEY")

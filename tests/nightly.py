@@ -20,6 +20,11 @@ def only(*cases: Any) -> tuple[Any, ...]:
     return cases if IS_NIGHTLY else ()
 
 
+def sample(cases: Iterable[Any], *, every: int) -> list[Any]:
+    """All cases by night, and else the first and each that is `every` places behind another."""
+    return list(cases)[:: 1 if IS_NIGHTLY else every]
+
+
 def first_is_fast(cases: Iterable[Any]) -> list[Any]:
     """Cases for `parametrize`, of which `scripts/check` tries the first alone."""
     return [pytest.param(case, marks=[pytest.mark.slow] * (number > 0)) for number, case in enumerate(cases)]

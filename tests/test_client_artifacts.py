@@ -48,14 +48,14 @@ async def test_files_arrive_whole_however_often_the_connection_breaks(tmp_path: 
 
 @pytest.mark.slow
 async def test_very_many_small_files_are_stored_listed_and_downloaded(tmp_path: Path) -> None:
-    count = nightly.seeds(30_000, 100_000)
+    count = nightly.seeds(12_000, 100_000)
     files = {f"{number // 1000}/{number}": b"%d" % number for number in range(count)}
     async with a_master(tmp_path / "m") as api, Client([api.url], TOKEN) as client:
         run = await a_run_with(api, {"many": await store_bundle(api, files)})
         saved = await client.save_artifact(run, "main", "many", tmp_path / "out")
         assert saved.files == count
-        one = await api.call("GET", f"/api/v1/runs/{run}/artifacts/main/many/29/29999")
-        assert one == (200, "29999")
+        one = await api.call("GET", f"/api/v1/runs/{run}/artifacts/main/many/11/11999")
+        assert one == (200, "11999")
     assert {path: what for path, what in seen(tmp_path / "out").items() if what is not None} == files
 
 

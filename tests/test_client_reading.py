@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from pistage.client import Client, Pattern, Selection
+from tests import nightly
 from tests.master import printed
 from tests.master.fakes import TOKEN, Api, a_master, an_agent
 
@@ -125,7 +126,7 @@ def some_cuts(chance: random.Random) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(nightly.seeds(2, 5)))
 async def test_what_is_read_over_a_line_that_breaks_is_what_is_there(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
@@ -141,7 +142,7 @@ async def test_what_is_read_over_a_line_that_breaks_is_what_is_there(tmp_path: P
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(nightly.seeds(2, 3)))
 async def test_what_is_followed_over_a_line_that_breaks_is_what_was_printed(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     frames = printed.some_frames(chance, 300)
@@ -182,7 +183,7 @@ async def test_what_is_followed_over_a_line_that_breaks_is_what_was_printed(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(nightly.seeds(2, 3)))
 async def test_a_search_over_a_line_that_breaks_finds_what_is_there(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):

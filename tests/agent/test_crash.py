@@ -215,7 +215,7 @@ async def test_an_agent_killed_while_a_step_starts_runs_it_once(
     master: FakeMaster, docker: AgentProcess, is_shared: bool
 ) -> None:
     await master.until(lambda: bool(master.sockets))
-    moments = nightly.seeds(5, 8)
+    moments = nightly.seeds(3, 8)
     for number in range(moments):
         assign = await master.assign(task(script("echo once"), *([script("true", id="2")] if is_shared else [])))
         await asyncio.sleep(number * 0.32 / moments)  # the moment is what is tested

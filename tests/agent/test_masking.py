@@ -172,7 +172,7 @@ def test_masking_does_not_depend_on_how_the_stream_is_cut() -> None:
         assert masked([SECRET, KEY], cut(text, border)) == expected
 
 
-@pytest.mark.parametrize("seed", nightly.first_is_fast(range(60)))
+@pytest.mark.parametrize("seed", nightly.first_is_fast(range(nightly.seeds(20, 60))))
 def test_random_text_is_masked_as_the_definition_of_masking_says(seed: int) -> None:
     chance = random.Random(seed)
     letters = chance.choice(["ab", "abc", "a'%=", "ö-\n"])

@@ -51,7 +51,7 @@ PROGRAMS = [
     printing.last_words(),
 ]
 #: A gigabyte by night, and where all output is tested.
-LARGE = 1_000 * MB if IS_FULL else nightly.seeds(80, 1_000) * MB
+LARGE = 1_000 * MB if IS_FULL else nightly.seeds(40, 1_000) * MB
 LARGE_ONES = [
     pytest.param(kind, where, marks=marks_of(where))
     for kind in ("text", "one_line", "noise")

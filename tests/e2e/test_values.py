@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests import forks
+from tests import forks, nightly
 from tests.e2e.conftest import Engine
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
@@ -243,7 +243,13 @@ async def test_a_model_is_published_if_it_is_good(here: Here, accuracy: str, sta
 
 
 @pytest.mark.parametrize(
-    "legs", [[], ["orders"], ['my "odd" one', "  b", "it's $HOME"], [f"table_{number}" for number in range(25)]]
+    "legs",
+    [
+        [],
+        ["orders"],
+        ['my "odd" one', "  b", "it's $HOME"],
+        [f"table_{number}" for number in range(nightly.seeds(11, 25))],
+    ],
 )
 async def test_a_task_runs_for_each_line_that_another_printed(here: Here, legs: list[str]) -> None:
     lines = "".join(f"{leg}\n" for leg in legs)

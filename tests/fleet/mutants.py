@@ -126,6 +126,3 @@ SHOWN_BY: dict[str, int] = {
     "gangs-stay-with-the-lost": 9,
     "room-is-forgotten": 20,
 }
-
-#: Shown by one seed of forty or so: minutes, which only a nightly run has.
-RARE: frozenset[str] = frozenset({"old-epochs-take-work"})

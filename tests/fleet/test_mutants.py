@@ -42,7 +42,7 @@ def test_there_are_enough_of_them_and_each_has_a_name() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in mutants.BY_NAME if nightly.IS_NIGHTLY or name not in mutants.RARE])
+@pytest.mark.parametrize("name", nightly.sample(mutants.BY_NAME, every=10))
 def test_every_mutant_is_killed(name: str) -> None:
     found = fleet("--mutant", name)
     print(found)

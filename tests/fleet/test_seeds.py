@@ -16,7 +16,7 @@ from tests.fleet.world import World
 pytestmark = pytest.mark.usefixtures("in_background")
 
 FEW = (1, 4, 10)
-MANY = nightly.seeds(7, 60)
+MANY = nightly.seeds(3, 60)
 #: What sixty seeds must reach, less than half of what they do: seeds in which nothing happens prove nothing.
 REACHED_BY_SIXTY = {
     "run": 3_000,
@@ -147,8 +147,8 @@ def test_many_seeds_hold_and_reach_what_they_are_for() -> None:
 
 
 @pytest.mark.slow
-def test_thousands_of_agents() -> None:
-    agents = nightly.seeds(1_000, 2_000)
+def test_very_many_agents() -> None:
+    agents = nightly.seeds(400, 2_000)
     report = runs.run((2,), storm_s=40.0, agents=agents)
     print(report)
     assert not report.failures, str(report)
@@ -159,7 +159,7 @@ def test_thousands_of_agents() -> None:
 
 @pytest.mark.slow
 def test_shares_and_ageing_in_many_worlds() -> None:
-    for seed in range(nightly.seeds(3, 10)):
+    for seed in range(nightly.seeds(1, 10)):
         gap, looks = fairness.widest_gap(seed)
         assert looks > 30
         assert gap <= 1, f"seed {seed}"

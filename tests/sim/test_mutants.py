@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import nightly
 from tests.sim import mutants, mutating
 
 pytestmark = pytest.mark.usefixtures("in_background")
@@ -69,7 +70,7 @@ def test_a_seed_that_fails_is_shrunk() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", mutants.BY_NAME)
+@pytest.mark.parametrize("name", nightly.sample(mutants.BY_NAME, every=6))
 def test_every_mutant_is_killed_within_500_seeds(name: str) -> None:
     found = sim("run", "0:500", "--events", "5000", "--mutant", name)
     print(found)

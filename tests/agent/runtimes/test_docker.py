@@ -423,7 +423,7 @@ async def test_a_command_that_ends_while_nobody_takes_its_output_loses_none(
 
 async def test_a_cancel_at_any_moment_of_the_start_leaves_nothing(master: FakeMaster) -> None:
     steps = [script("sleep 100"), script("true", id="2")]
-    moments = nightly.seeds(10, 16)
+    moments = nightly.seeds(6, 16)
     for number in range(moments):
         assign = await master.assign(task(*steps[: 1 + number % 2]))
         await asyncio.sleep(number * 0.32 / moments)  # the moment is what is tested

@@ -16,6 +16,7 @@ from pistage.core.commands import StepStarted
 from pistage.core.model import State
 from pistage.core.plan import FailureClass
 from pistage.wire import Assign, GapReason
+from tests import nightly
 from tests.agent.agent_process import agent_process
 from tests.agent.conftest import StartAgent, nothing_left
 from tests.agent.fake_master import FakeMaster, script, task
@@ -213,7 +214,7 @@ async def test_output_around_an_absence_is_exact_and_the_absence_is_a_gap(
     await nothing_left(f"unix://{live_engine.socket}", agent.agent_id)
 
 
-@pytest.mark.parametrize("text", [SLOW, FAST], ids=["slow", "fast"])
+@pytest.mark.parametrize("text", [pytest.param(SLOW, id="slow"), *nightly.only(pytest.param(FAST, id="fast"))])
 async def test_an_agent_that_comes_after_the_absence_knows_of_it(
     master: FakeMaster, live_engine: OwnEngine, tmp_path: Path, text: str
 ) -> None:
@@ -238,7 +239,7 @@ async def test_an_agent_that_comes_after_the_absence_knows_of_it(
         await nothing_left(address, master.hellos[-1].info.id)
 
 
-@pytest.mark.parametrize("user", [None, "1000"])
+@pytest.mark.parametrize("user", ["1000", *nightly.only(None)])
 async def test_a_step_in_a_shared_container_prints_on_after_an_absence_and_all_of_it_is_kept(
     master: FakeMaster, start_agent: StartAgent, live_engine: OwnEngine, user: str | None
 ) -> None:

@@ -106,11 +106,11 @@ def test_six_fields_fire_when_cronsim_says_where_no_clock_changes() -> None:
 
 @pytest.mark.slow
 def test_thousands_of_random_expressions_fire_when_cronsim_says() -> None:
-    compare_with_cronsim(random.Random(7), nightly.seeds(1_500, 6_000), 25)
+    compare_with_cronsim(random.Random(7), nightly.seeds(1_000, 6_000), 25)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "year"), [*PLACES[:5], *nightly.only(*PLACES[5:])])
+@pytest.mark.parametrize(("name", "year"), nightly.sample(PLACES, every=4))
 def test_years_of_every_minute_fire_as_a_daemon_would(name: str, year: int) -> None:
     zone, rng = zone_named(name), random.Random(f"{name} of {year}")
     start, end = datetime(year, 1, 1, tzinfo=UTC), datetime(year + nightly.seeds(1, 4), 1, 1, tzinfo=UTC)

@@ -87,7 +87,7 @@ def test_two_thousand_broken_expressions_parse_or_raise_a_cron_error() -> None:
 
 @pytest.mark.slow
 def test_many_broken_expressions_parse_or_raise_a_cron_error() -> None:
-    rounds = nightly.seeds(20_000, 100_000)
+    rounds = nightly.seeds(8_000, 100_000)
     taken, refused = survives(random.Random(2), rounds)
     assert taken > rounds / 5
     assert refused > rounds / 5

@@ -183,7 +183,7 @@ def survives(text: str | bytes) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", range(0, nightly.seeds(3_000, 10_000), 1000))
+@pytest.mark.parametrize("start", range(0, nightly.seeds(1_000, 10_000), 1000))
 def test_a_thousand_random_documents_are_planned_or_refused(start: int) -> None:
     planned = sum(survives(document_of(number)) for number in range(start, start + 1000))
     assert planned > 20, "the mutations break everything: nothing beyond reading is tested"

@@ -615,7 +615,7 @@ def test_checking_random_values_never_raises(start: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("start", "end"), [(10_000, 10_300), (20_000, 20_000 + nightly.seeds(1_000, 5_000))])
+@pytest.mark.parametrize(("start", "end"), [(10_000, 10_300), (20_000, 20_000 + nightly.seeds(300, 5_000))])
 def test_values_that_the_schema_accepts_pass_the_check(start: int, end: int) -> None:
     jsonschema = pytest.importorskip("jsonschema")
     seen = {True: 0, False: 0}

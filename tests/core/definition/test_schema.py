@@ -166,7 +166,7 @@ def edited(document: Any, rng: random.Random) -> Any:
     return copy
 
 
-@pytest.mark.parametrize("seed", nightly.first_is_fast(range(nightly.seeds(10, 1000))))
+@pytest.mark.parametrize("seed", nightly.first_is_fast(range(nightly.seeds(4, 1000))))
 def test_the_schema_agrees_with_lint_after_random_edits(seed: int) -> None:
     rng = random.Random(seed)
     bases = [plain(read_document(text, LintReport()).root) for text in sound().values()]

@@ -93,7 +93,7 @@ def expected_line(told: ExpectedLine) -> tuple[Any, ...]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(nightly.seeds(2, 6)))
+@pytest.mark.parametrize("seed", range(nightly.seeds(1, 6)))
 async def test_any_query_returns_what_a_full_scan_returns(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     # Blocks are of 1,024 records: one run has none, one has a few.
@@ -158,7 +158,7 @@ async def test_a_search_finds_the_same_lines_as_a_full_scan(
         monkeypatch.setattr(search, "_AT_ONCE_BYTES", 64 * 300)
         monkeypatch.setattr(search, "_FOUND_AT_ONCE", 40)
     async with printed_runs(tmp_path, *runs) as (api, made, _):
-        for _ in range(120):
+        for _ in range(nightly.seeds(60, 120)):
             run = chance.choice(made)
             newlines = sum(frame.data.count(b"\n") for frame in run.frames)
             text, is_regex = chance.choice(SEARCHED)

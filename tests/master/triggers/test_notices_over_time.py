@@ -114,7 +114,7 @@ def group_of() -> Iterator[Callable[..., Group]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(nightly.seeds(4, 12)))
+@pytest.mark.parametrize("seed", range(nightly.seeds(1, 12)))
 def test_each_notice_is_delivered_or_given_up_under_one_id_whoever_leads(
     group_of: Callable[..., Group], seed: int
 ) -> None:

@@ -23,10 +23,12 @@ MINUTE = 60_000
 #: Across midnight of the places, on the nights in which their clocks change.
 NIGHTS = [
     ("Europe/Berlin", "2026-10-24T22:00", 8),
-    ("Europe/Berlin", "2026-03-28T22:00", 8),
-    *nightly.only(("America/New_York", "2026-11-01T03:00", 8)),
-    ("Australia/Lord_Howe", "2026-04-04T13:00", 6),
     ("America/Sao_Paulo", "2018-11-04T01:00", 6),
+    *nightly.only(
+        ("Europe/Berlin", "2026-03-28T22:00", 8),
+        ("America/New_York", "2026-11-01T03:00", 8),
+        ("Australia/Lord_Howe", "2026-04-04T13:00", 6),
+    ),
 ]
 CRONS = [
     "* * * * *", "*/5 * * * *", "0 * * * *", "30 2 * * *", "0,30 1-3 * * *", "15 0-4 * * *", "*/20 1,2 * * *",

@@ -3,7 +3,7 @@
 import { h } from '../dom.js'
 import { address, goWith, link } from '../router.js'
 import { nameOf, textOf } from '../run/name.js'
-import { startedBy } from '../run/words.js'
+import { startedBy } from '../run/starter.js'
 import { colourOf, isOver, stateMark, wordOf } from '../states.js'
 import { duration, taken, time } from '../time.js'
 import { historyBars, msOf } from './history.js'

@@ -282,6 +282,28 @@ async def has_printed(page: Page, run_id: str, last: str) -> bool:
     return (await printed.text()).endswith(f"\n{last}\n")
 
 
+#: A list at its end gets more room and more lines within one frame, as when a master is back and its note goes away.
+FOLLOWS_WHILE_GROWING = """async () => {
+  const { lineList } = await import('/console/log/list.js')
+  const frames = async () => { for (let left = 4; left; left -= 1) await new Promise(requestAnimationFrame) }
+  const log = document.body.appendChild(Object.assign(document.createElement('div'), { className: 'log' }))
+  const scroller = log.appendChild(Object.assign(document.createElement('div'), { className: 'lines' }))
+  let count = 100
+  log.style.height = '300px'
+  const list = lineList(scroller, {
+    count: () => count, rows: (line) => (line < count ? 1 : 0), want() {}, changed() {},
+    view: (line) => ({ tag: 'div', props: {}, children: [line] }),
+  })
+  list.toEnd()
+  await frames()
+  log.style.height = '340px'
+  scroller.getBoundingClientRect()
+  count += 50
+  await frames()
+  return list.seen.last === count - 1
+}"""
+
+
 async def test_it_follows_while_the_end_is_seen_and_tells_of_new_lines_otherwise(
     cluster: Served, page: Page, tmp_path: Path
 ) -> None:
@@ -303,6 +325,7 @@ async def test_it_follows_while_the_end_is_seen_and_tells_of_new_lines_otherwise
     assert await seen(page) == before
     await news.click()
     await expect(line(page, 400)).to_be_in_viewport()
+    assert await page.evaluate(FOLLOWS_WHILE_GROWING)
 
 
 async def test_dropped_output_says_so(cluster: Served, page: Page) -> None:

@@ -18,6 +18,8 @@ export function scaledScroll(scroller, space, { move, jump, rest }) {
   }
 
   scroller.addEventListener('scroll', () => {
+    // When the lines get more room, the browser itself pulls the bar back to its new end.
+    if (last > most() && scroller.scrollTop >= most() - 1) last = scroller.scrollTop
     const by = scroller.scrollTop - last
     if (Math.abs(by) < 0.5) return // by `show`
     last = scroller.scrollTop

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 from playwright.async_api import Browser, Page, expect
 
+from pistage.predefined import example
 from tests.console.conftest import PATIENCE_MS, Served, a_page
 from tests.e2e.fleets import a_fleet, connected
 from tests.e2e.processes import TOKEN, until
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
+FAILS_ONCE = "test -e MARK || { touch MARK; echo 'assert 1 == 2' >&2; exit 1; }"
 #: Its test fails the first time, and never again.
 SHAKY = """name: Shaky
 retry: 0
@@ -26,28 +29,45 @@ uses:
 """
 
 
-async def test_a_newcomer_starts_a_run_finds_its_failure_and_retries_only_that(
+async def test_a_newcomer_starts_the_demo_finds_a_failure_and_retries_only_that(
     cluster: Served, browser: Browser, tmp_path: Path
 ) -> None:
-    link = await cluster.client.make_login_link("/start")
+    (agent,) = (await cluster.client.fetch_agents())["items"]
+    await cluster.client.drain_agent(agent["id"])  # so that even a slow browser sees the run begin
+    await cluster.client.cancel_run((await cluster.run(example("demo").text))["id"])  # scripts/quickstart leaves one
+    link = await cluster.client.make_login_link()  # as `pistage dev` does
     context = await browser.new_context()
     context.set_default_timeout(PATIENCE_MS)
     page = await context.new_page()
     await page.goto(link["url"])
-    await page.get_by_role("link", name="Write a definition").click()
-    await page.get_by_role("textbox", name="Definition").fill(SHAKY.replace("MARK", str(tmp_path / "mark")))
+    await page.get_by_role("link", name="Start a run").click()
+    await expect(page.get_by_role("button", name="Start Demo")).to_be_in_viewport()
+    await page.get_by_role("button", name="Start Demo").click()
+
+    graph = page.get_by_role("list", name="Tasks of the graph")
+    await expect(graph).to_contain_text("prepare: queued")
+    await cluster.client.resume_agent(agent["id"])
+    await expect(graph).to_contain_text("report: succeeded")
+
+    await page.get_by_role("link", name="Start again with changes").click()
+    editor = page.get_by_role("textbox", name="Definition")
+    quick = re.sub(r" *sleep .*\n", "", await editor.input_value())
+    broken = quick.replace(
+        'echo "a line of warning, on stderr" >&2', FAILS_ONCE.replace("MARK", str(tmp_path / "mark"))
+    )
+    await editor.fill(f"{broken}retry: 0\n")
     await page.get_by_role("button", name="Start", exact=True).click()
 
-    await expect(page.get_by_role("heading", name="Shaky#1")).to_contain_text("failed")
-    await expect(page.get_by_label("test", exact=True)).to_contain_text("assert 1 == 2")
+    await expect(page.get_by_role("heading", name="Demo#3")).to_contain_text("failed")
+    await expect(graph).to_contain_text("test: failed")
     await page.get_by_role("link", name="Log at the error").click()
-    await expect(page.locator(".log")).to_contain_text("assert 1 == 2")
+    await expect(page.locator(".log-page .row").filter(has_text="assert 1 == 2")).to_be_in_viewport()
     await page.go_back()
 
     await page.get_by_role("button", name="Retry what failed").click()
-    await expect(page.get_by_role("heading", name="Shaky#2")).to_contain_text("succeeded")
-    retried = await cluster.client.fetch_run("Shaky#2")
-    assert [task["name"] for task in retried["tasks"] if task["kept_from"]] == ["build"]
+    await expect(page.get_by_role("heading", name="Demo#4")).to_contain_text("succeeded")
+    retried = await cluster.client.fetch_run("Demo#4")
+    assert [task["name"] for task in retried["tasks"] if task["kept_from"]] == ["prepare", "build"]
     await context.close()
 
 

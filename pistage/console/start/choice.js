@@ -8,12 +8,15 @@ import { address, go, link } from '../router.js'
 import { watched } from '../watched.js'
 import { addressOfText } from './draft.js'
 
+const RECENT = 20 // runs that tell whether somebody has got beyond the examples
+
 export function choice(frame) {
   let busy = ''
   const known = watched(frame, async (signal) => {
-    const [actions, examples, runs] = await Promise.all([get('/actions', {}, { signal }), get('/examples', {}, { signal }), get('/runs', { limit: 1 }, { signal })])
+    const [actions, examples, runs] = await Promise.all([get('/actions', {}, { signal }), get('/examples', {}, { signal }), get('/runs', { limit: RECENT }, { signal })])
     const shipped = [...examples.items].sort((one, other) => (other.name === 'demo') - (one.name === 'demo'))
-    return { actions: actions.items, examples: shipped, isEmpty: runs.items.length === 0 }
+    const titles = shipped.map(titleOf)
+    return { actions: actions.items, examples: shipped, isNew: runs.items.every(({ name }) => titles.includes(name)) }
   }, ['action'])
   const find = finder(frame, 'Find an action', () => {
     const [first] = find.among(known.value.actions)
@@ -34,12 +37,12 @@ export function choice(frame) {
     frame.draw()
   }
 
-  const exampleList = ({ examples, isEmpty }) => h('section', { key: 'examples', 'aria-label': 'Examples' },
-    h('h2', {}, isEmpty ? 'Try an example' : 'Examples'),
+  const exampleList = ({ examples, isNew }) => h('section', { key: 'examples', 'aria-label': 'Examples' },
+    h('h2', {}, isNew ? 'Try an example' : 'Examples'),
     h('ul', { class: 'examples' }, examples.map((one) => h('li', { class: 'sheet', key: one.name },
       h('h3', {}, titleOf(one)), h('p', {}, withCode(one.about)),
       h('p', { class: 'actions' },
-        h('button', { class: [isEmpty && one.name === 'demo' && 'main'], disabled: busy !== '', 'aria-label': `Start ${titleOf(one)}`, on: { click: () => begin(one) } }, busy === one.name ? 'Starting …' : 'Start'),
+        h('button', { class: [isNew && one.name === 'demo' && 'main'], disabled: busy !== '', 'aria-label': `Start ${titleOf(one)}`, on: { click: () => begin(one) } }, busy === one.name ? 'Starting …' : 'Start'),
         link(address('start', { example: one.name }), 'Look and change', { class: 'button', 'aria-label': `Look at ${titleOf(one)} and change it` }))))))
 
   const actionList = ({ actions }) => {
@@ -62,7 +65,7 @@ export function choice(frame) {
           h('label', { class: 'button file' }, 'Open a file', h('input', { type: 'file', accept: '.yaml,.yml,.json,text/*', on: { change: openFile } }))),
         h('p', { class: 'hint' }, 'or paste or drop one anywhere on this page')),
       !known.isKnown ? h('p', { class: 'quiet' }, 'One moment …')
-        : known.value.isEmpty ? [exampleList(known.value), actionList(known.value)] : [actionList(known.value), exampleList(known.value)],
+        : known.value.isNew ? [exampleList(known.value), actionList(known.value)] : [actionList(known.value), exampleList(known.value)],
     ],
   }
 }

@@ -37,7 +37,11 @@ async def test_a_failed_run_opens_at_its_failure_with_the_last_lines_in_view(clu
     await expect(last).to_be_in_viewport()
     await expect(page.locator(".cell[aria-current]")).to_have_attribute("aria-label", "unit, failed")
     await expect(page).to_have_title("Release#1 failed · Pistage")
+    icon = page.locator("link[rel=icon]")
+    failed = await icon.get_attribute("href")
     await task.get_by_role("link", name="Log at the error").click()
+    await expect(page).to_have_title("Release#1 failed, output · Pistage")
+    await expect(icon).to_have_attribute("href", failed or "")
     await expect(page).to_have_url(re.compile(rf"/runs/{run['id']}/log\?task=unit&step=1&attempt=1#end"))
 
 

@@ -11,7 +11,8 @@ import { openLog } from '../log/view.js'
 import { address, go, goWith, link } from '../router.js'
 import { nameOf, textOf } from '../run/name.js'
 import { settings } from '../settings.js'
-import { isOver, stateMark } from '../states.js'
+import { isOver, stateMark, wordOf } from '../states.js'
+import { showInTab } from '../tab.js'
 
 const SELECTION = ['task', 'step', 'attempt', 'stream', 'kept']
 
@@ -22,6 +23,7 @@ export function open(place, frame) {
   let log = null
   let isListOpen = false
   let isLoading = false
+  let isClosed = false
   let beginsAtEnd = false // the lines of a run that goes on, once they are in the page
   const selection = () => Object.fromEntries(SELECTION.map((name) => [name, here.query.get(name)]).filter(([, value]) => value))
 
@@ -31,6 +33,7 @@ export function open(place, frame) {
     try {
       const isFirst = run === null
       run = await get(`/runs/${encodeURIComponent(id)}`)
+      if (!isClosed) showInTab(run.state)
       const isFollowed = isFirst && !isOver(run.state) && !here.hash
       if (isFollowed && log?.state.seen.first === 0) log.toEnd()
       beginsAtEnd = isFollowed && !log
@@ -73,7 +76,7 @@ export function open(place, frame) {
   }
 
   return {
-    get title() { return run ? `Output of ${textOf(run)}` : 'Output' },
+    get title() { return run ? `${textOf(run)} ${wordOf(run.state)}, output` : 'Output' },
     get keys() {
       return {
         '/': { does: 'search this output', run: search.focus },
@@ -96,6 +99,8 @@ export function open(place, frame) {
       return true
     },
     close() {
+      isClosed = true
+      showInTab(null)
       search.close()
       for (const end of ends) end()
     },

@@ -1,18 +1,20 @@
-// A field that finds things by a few letters of their name or of what they say of themselves.
+// A field that finds things by a few letters of their name or of what they say of themselves. The letters stand in
+// the address, so a page with such a field needs a `move`.
 
 import { h } from './dom.js'
+import { goWith, here } from './router.js'
 
-export function finder(frame, label, enter = () => {}) {
-  let typed = ''
+export function finder(label, enter = () => {}) {
+  const typed = () => here().query.get('find') ?? ''
   return {
     keys: { '/': { does: label.toLowerCase(), run: () => document.getElementById('find').focus() } },
     among(things) {
-      const words = typed.toLowerCase().split(/\s+/).filter(Boolean)
+      const words = typed().toLowerCase().split(/\s+/).filter(Boolean)
       return things.filter(({ name, about }) => words.every((word) => `${name} ${about}`.toLowerCase().includes(word)))
     },
     view: () => h('input', {
-      id: 'find', type: 'search', 'aria-label': label, placeholder: label, value: typed,
-      on: { input: ({ target }) => { typed = target.value; frame.draw() }, keydown: ({ key }) => { if (key === 'Enter') enter() } },
+      id: 'find', type: 'search', 'aria-label': label, placeholder: label, value: typed(),
+      on: { input: ({ target }) => goWith({ find: target.value }), keydown: ({ key }) => { if (key === 'Enter') enter() } },
     }),
   }
 }

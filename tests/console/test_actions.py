@@ -51,5 +51,7 @@ async def test_the_question_before_a_deletion_names_what_uses_the_action(cluster
 async def test_the_list_follows_what_others_register(cluster: Served, page: Page) -> None:
     await page.goto("/actions")
     await expect(page.get_by_role("link", name="Clone Repository", exact=True)).to_be_visible()
+    await page.get_by_label("Find an action").press_sequentially("build")
+    await expect(page).to_have_url("/actions?find=build")
     await cluster.client.put_action("Build", BUILD)
     await expect(page.get_by_role("link", name="Build", exact=True)).to_be_visible()

@@ -42,6 +42,9 @@ async def test_of_many_agents_some_are_shown_and_each_is_found(cluster: Served, 
     await expect(cards).to_have_count(100)
     await page.get_by_label("Find an agent").fill("rack=r149")
     await expect(cards).to_have_count(2)
+    await page.reload()
+    await expect(page.get_by_label("Find an agent")).to_have_value("rack=r149")
+    await expect(cards).to_have_count(2)
 
 
 async def test_what_takes_long_to_read_is_shown_however_often_it_changes(cluster: Served, page: Page) -> None:

@@ -32,10 +32,11 @@ function fresh(frame) {
 }
 
 function list(frame) {
-  const find = finder(frame, 'Find an action')
+  const find = finder('Find an action')
   const known = watched(frame, (signal) => get('/actions', {}, { signal }), ['action'])
   return {
     title: 'Actions',
+    move: (to) => to.path[1] === undefined && !to.query.has('new'),
     close: known.close,
     keys: find.keys,
     view() {

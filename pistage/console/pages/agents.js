@@ -19,7 +19,7 @@ const SHOWN = 100 // until more are asked for
 export function open(place, frame) {
   let chosen = place.path[1]
   let count = SHOWN
-  const find = finder(frame, 'Find an agent')
+  const find = finder('Find an agent')
   const agents = watched(frame, async (signal) => {
     const { items } = await get('/agents', {}, { signal })
     return items.map((agent) => ({ ...agent, about: [stateOf(agent)[1], ...labelsOf(agent)].join(' ') }))

@@ -16,8 +16,10 @@ import { time } from '../time.js'
 const MISSING = ['missing-input', 'missing-parameter']
 const SOURCES = ['action', 'run', 'schedule', 'example', 'new']
 
+const hasSource = ({ query }) => SOURCES.some((name) => query.has(name))
+
 export function open(place, frame) {
-  const isChoice = !SOURCES.some((name) => place.query.has(name))
+  const isChoice = !hasSource(place)
   const page = isChoice ? choice(frame) : sheet(place.query, frame)
   const drop = (event) => {
     event.preventDefault()
@@ -35,6 +37,7 @@ export function open(place, frame) {
   return {
     title: 'Start a run',
     keys: page.keys,
+    move: (to) => isChoice && !hasSource(to),
     close() {
       removeEventListener('paste', paste)
       page.close()

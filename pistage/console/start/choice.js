@@ -18,7 +18,7 @@ export function choice(frame) {
     const titles = shipped.map(titleOf)
     return { actions: actions.items, examples: shipped, isNew: runs.items.every(({ name }) => titles.includes(name)) }
   }, ['action'])
-  const find = finder(frame, 'Find an action', () => {
+  const find = finder('Find an action', () => {
     const [first] = find.among(known.value.actions)
     if (first) go(address('start', { action: first.name }))
   })

@@ -7,13 +7,12 @@ import { goWith, here } from './router.js'
 export function finder(label, enter = () => {}) {
   const typed = () => here().query.get('find') ?? ''
   return {
-    keys: { '/': { does: label.toLowerCase(), run: () => document.getElementById('find').focus() } },
     among(things) {
       const words = typed().toLowerCase().split(/\s+/).filter(Boolean)
       return things.filter(({ name, about }) => words.every((word) => `${name} ${about}`.toLowerCase().includes(word)))
     },
     view: () => h('input', {
-      id: 'find', type: 'search', 'aria-label': label, placeholder: label, value: typed(),
+      type: 'search', 'aria-label': label, placeholder: label, value: typed(),
       on: { input: ({ target }) => goWith({ find: target.value }), keydown: ({ key }) => { if (key === 'Enter') enter() } },
     }),
   }

@@ -9,7 +9,7 @@ import { navigation } from './navigation.js'
 import { openPalette } from './palette.js'
 import { notices } from './notices.js'
 import { reads, send } from './api.js'
-import { go, here, onMove } from './router.js'
+import { address, go, here, onMove } from './router.js'
 import { settings } from './settings.js'
 import { clock } from './time.js'
 import { catchUp, check, wake } from './session.js'
@@ -37,6 +37,7 @@ let module = null
 let opening = 0
 let isDue = false
 let isDrawn = false
+let isSearchDue = false
 
 const frame = {
   draw() {
@@ -82,6 +83,7 @@ function drawNow() {
     // An open dialog covers the page and makes it inert, so messages stand in it then.
     dialog.isOpen() ? dialog.view(notices.view()) : notices.view(),
   ])
+  if (isSearchDue) isSearchDue = !focusSearch()
   if (!isDrawn) (globalThis.requestIdleCallback ?? setTimeout)(loadOthers)
   isDrawn = true
 }
@@ -92,6 +94,20 @@ const loadOthers = () => import('./pages/run.js').catch(() => {}) // whoever ope
 function skip(event) {
   event.preventDefault()
   document.getElementById('main').focus()
+}
+
+// A page without a field for it leads to one that has: a run to its output, others to the output of all runs.
+function search() {
+  const [kind, id] = here().path
+  isSearchDue = !focusSearch()
+  if (isSearchDue) go(address(kind === 'runs' && id ? [kind, id, 'log'] : 'search'))
+}
+
+function focusSearch() {
+  const field = root.querySelector('main input[type="search"]')
+  field?.focus()
+  field?.select()
+  return field !== null
 }
 
 function connection() {
@@ -127,6 +143,7 @@ async function move(place) {
 
 onKey(() => page?.keys ?? {}, {
   '?': { does: 'show the keys', run: () => keyList(frame) },
+  '/': { does: 'search', run: search },
   'Control+k': { does: 'go anywhere', run: () => openPalette(frame) },
   'g r': { does: 'go to runs', run: () => go('/runs') },
   'g s': { does: 'go to start a run', run: () => go('/start') },

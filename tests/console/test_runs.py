@@ -8,22 +8,32 @@ from tests.console.conftest import Served
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 
-async def test_the_list_shows_runs_with_their_states_as_text(cluster: Served, page: Page) -> None:
+async def test_the_list_shows_states_as_text_and_keys_walk_through_it(cluster: Served, page: Page) -> None:
     run = await cluster.ended('name: "<b>Bold</b>"\nrun: exit 3\nretry: 0\n')
     assert run["state"] == "failed"
+    await cluster.run("name: Waiting\nagent: no=such\nrun: echo\n")
     await page.goto("/runs")
     row = page.get_by_role("row").filter(has_text="<b>Bold</b>#1")
     await expect(row).to_contain_text("failed")
     assert await page.locator("main b").count() == 0
+    for key, name in (("f", "Bold"), ("k", "Waiting"), ("j", "Bold")):
+        await page.keyboard.press(key)
+        await expect(page.get_by_role("link", name=name)).to_be_focused()
     await row.get_by_role("link").click()
     await expect(page).to_have_url(f"{cluster.url}/runs/{run['id']}")
+    await expect(page.get_by_role("heading", level=1)).to_contain_text("Bold")
+    await page.keyboard.press("/")
+    await expect(page.get_by_label("Search this output")).to_be_focused()
 
 
 async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(cluster: Served, page: Page) -> None:
     for name in ("Build", "Rebuild", "Deploy"):
         await cluster.ended(f"name: {name}\nrun: echo\n")
     await page.goto("/runs")
-    await page.get_by_label("Name").fill("BUILD")
+    await expect(page.get_by_role("row")).to_have_count(4)
+    await page.keyboard.press("/")
+    await page.keyboard.type("BUILD")
+    await expect(page.get_by_label("Name")).to_have_value("BUILD")
     await expect(page.get_by_role("row")).to_have_count(3)  # with the heads
     assert page.url.endswith("/runs?part=BUILD")
     await cluster.ended("name: Deploy\nrun: echo\n")

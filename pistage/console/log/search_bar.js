@@ -82,7 +82,6 @@ export function searchBar(frame, { run, selection, log, place, show }) {
   return {
     begin,
     walk,
-    focus: () => { input.focus(); input.select() },
     close: () => search?.stop(),
     view: () => h('form', { class: 'log-search', role: 'search', on: { submit } },
       h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search this output',

@@ -38,7 +38,6 @@ function list(frame) {
     title: 'Actions',
     move: (to) => to.path[1] === undefined && !to.query.has('new'),
     close: known.close,
-    keys: find.keys,
     view() {
       const shown = find.among(known.value?.items ?? [])
       return [

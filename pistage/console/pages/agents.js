@@ -38,9 +38,6 @@ export function open(place, frame) {
     get title() {
       return agents.value?.find(({ id }) => id === chosen)?.name ?? 'Agents'
     },
-    get keys() {
-      return chosen ? {} : find.keys
-    },
     move(to) {
       chosen = to.path[1]
       return true

@@ -79,7 +79,6 @@ export function open(place, frame) {
     get title() { return run ? `${textOf(run)} ${wordOf(run.state)}, output` : 'Output' },
     get keys() {
       return {
-        '/': { does: 'search this output', run: search.focus },
         n: { does: 'next hit', run: () => search.walk(1) },
         N: { does: 'previous hit', run: () => search.walk(-1) },
         ...(document.activeElement.matches('.lines') && { Enter: { does: 'next hit', run: () => search.walk(1) } }),

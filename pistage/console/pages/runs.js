@@ -96,6 +96,11 @@ export function open(place, frame) {
 
   return {
     title: 'Runs',
+    keys: {
+      j: { does: 'next run', run: () => focusNext(1) },
+      k: { does: 'run before', run: () => focusNext(-1) },
+      f: { does: 'next run that failed', run: () => focusNext(1, '.state.is-failed') || frame.say('No run in the list has failed') },
+    },
     move(to) {
       filters = to.query
       load()
@@ -127,6 +132,16 @@ export function open(place, frame) {
       ]
     },
   }
+}
+
+// Focus the link of the next row that has such a `mark`, around the end of the list. Says whether there is one.
+function focusNext(by, mark = 'a') {
+  const rows = [...document.querySelectorAll('main tbody tr')]
+  if (by < 0) rows.reverse()
+  const after = rows.findIndex((row) => row.contains(document.activeElement)) + 1
+  const next = [...rows.slice(after), ...rows.slice(0, after)].find((row) => row.querySelector(mark))
+  next?.querySelector('.name a').focus()
+  return next !== undefined
 }
 
 const nothing = () => h('div', { class: 'empty' }, h('h2', {}, 'Nothing has run yet'),

@@ -36,7 +36,6 @@ export function open(place, frame) {
   if (isChoice) addEventListener('paste', paste)
   return {
     title: 'Start a run',
-    keys: page.keys,
     move: (to) => isChoice && !hasSource(to),
     close() {
       removeEventListener('paste', paste)

@@ -57,7 +57,6 @@ export function choice(frame) {
 
   return {
     close: known.close,
-    keys: find.keys,
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Start a run')),
       h('section', { class: 'sheet own', 'aria-label': 'Your own' },

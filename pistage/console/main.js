@@ -145,9 +145,9 @@ onKey(() => page?.keys ?? {}, {
   '?': { does: 'show the keys', run: () => keyList(frame) },
   '/': { does: 'search', run: search },
   'Control+k': { does: 'go anywhere', run: () => openPalette(frame) },
-  'g r': { does: 'go to runs', run: () => go('/runs') },
-  'g s': { does: 'go to start a run', run: () => go('/start') },
-  'g a': { does: 'go to agents', run: () => go('/agents') },
+  'g r': { does: 'go to runs', run: () => go(address('runs')) },
+  'g s': { does: 'go to start a run', run: () => go(address('start')) },
+  'g a': { does: 'go to agents', run: () => go(address('agents')) },
 })
 onMove(move)
 notices.onChange(frame.draw)

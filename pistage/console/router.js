@@ -34,6 +34,10 @@ export function address(path, query = {}, hash = '') {
 export function go(to, { replace = false } = {}) {
   const url = new URL(to, location.href)
   if (url.origin !== location.origin) return
+  if ((url.searchParams.get('project') ?? 'default') !== (project() ?? 'default')) {
+    location[replace ? 'replace' : 'assign'](url) // a document hears the events of one project
+    return
+  }
   if (url.href !== location.href) history[replace ? 'replaceState' : 'pushState'](null, '', url)
   for (const listener of listeners) listener(here())
 }

@@ -3,6 +3,8 @@
 import pytest
 from playwright.async_api import Page, expect
 
+from pistage.cli.local import embedded
+from pistage.config import MasterConfig
 from tests.console.conftest import Served
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
@@ -26,6 +28,15 @@ async def test_the_list_shows_states_as_text_and_keys_walk_through_it(cluster: S
     await expect(page.get_by_label("Search this output")).to_be_focused()
 
 
+@pytest.fixture
+def two_projects(monkeypatch: pytest.MonkeyPatch) -> None:
+    class WithShop(MasterConfig):
+        projects: tuple[str, ...] = ("default", "shop")
+
+    monkeypatch.setattr(embedded, "MasterConfig", WithShop)
+
+
+@pytest.mark.usefixtures("two_projects")
 async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(cluster: Served, page: Page) -> None:
     for name in ("Build", "Rebuild", "Deploy"):
         await cluster.ended(f"name: {name}\nrun: echo\n")
@@ -43,6 +54,16 @@ async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(clu
     await expect(page.get_by_role("row")).to_have_count(4)
     await page.get_by_role("button", name="failed").click()
     await expect(page.get_by_text("No run is like that.")).to_be_visible()
+
+    await page.get_by_label("Project").select_option("shop")
+    await page.wait_for_url("**project=shop")
+    await expect(page.get_by_label("Project")).to_have_value("shop")
+    await page.keyboard.type("gr")
+    await expect(page).to_have_url("/runs?project=shop")
+    await expect(page.get_by_text("Nothing has run yet")).to_be_visible()
+    sent = {"definition": "name: Sell\nrun: echo\n"}
+    assert (await page.request.post("/api/v1/runs?project=shop", data=sent, headers={"Origin": cluster.url})).ok
+    await expect(page.get_by_role("row").filter(has_text="Sell#1")).to_contain_text("succeeded")
 
 
 async def test_a_list_that_is_left_open_does_not_grow(cluster: Served, page: Page) -> None:

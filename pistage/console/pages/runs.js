@@ -20,6 +20,7 @@ export function open(place, frame) {
   let filters = place.query
   let runs = new Map() // by id
   let history = new Map() // by name of the pipeline
+  let projects = []
   let next = null
   let room = PAGE
   let isKnown = false
@@ -43,6 +44,15 @@ export function open(place, frame) {
       frame.draw()
       history = await historyOf([...new Set([...runs.values()].map((run) => run.name))], signal).finally(() => { isWhole = true })
       frame.draw()
+    } catch (error) {
+      frame.miss(error)
+    }
+    if (!projects.length && !signal.aborted) await loadProjects(signal)
+  }
+  const loadProjects = async (signal) => {
+    try {
+      projects = (await get('/cluster', {}, { signal })).projects ?? []
+      if (projects.length > 1) frame.draw()
     } catch (error) {
       frame.miss(error)
     }
@@ -120,7 +130,8 @@ export function open(place, frame) {
       const isNewest = ({ name }) => !named.has(name) && named.add(name)
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Runs'), !isNothing && link(address('start'), 'Start a run', { class: 'button main' })),
-        isNothing ? nothing() : filterBar(filters),
+        (!isNothing || projects.length > 1) && filterBar(filters, projects),
+        isNothing && nothing(),
         chosen.size > 0 && h('p', { class: 'selection' }, `${chosen.size} chosen`,
           h('button', { disabled: !picked(false).length, on: { click: cancel } }, 'Cancel'),
           h('button', { disabled: !picked(true).length, on: { click: () => each('retried', 'retry', picked(true)) } }, 'Retry')),

@@ -1,6 +1,7 @@
-// Which runs the list shows: by state, name, queue, who started them, and time. Each is part of the address.
+// Which runs the list shows: by state, name, queue, project, who started them, and time. Each is part of the address.
 
 import { h, inParts } from '../dom.js'
+import { inText } from '../marks.js'
 import { goWith } from '../router.js'
 
 const STATES = ['running', 'queued', 'failed', 'succeeded', 'cancelled']
@@ -26,7 +27,8 @@ export function fits(run, filters) {
     (!by || by === (run.retry_of ? 'retry' : run.started_by.kind))
 }
 
-export function filterBar(filters) {
+// `projects` are those of the cluster.
+export function filterBar(filters, projects) {
   const choice = (key, label, none, options) => h('select', { 'aria-label': label, on: { change: ({ target }) => goWith({ [key]: target.value }) } },
     h('option', { value: '', selected: !filters.get(key) }, none),
     Object.entries(options).map(([value, text]) => h('option', { value, selected: filters.get(key) === value }, text)))
@@ -39,6 +41,8 @@ export function filterBar(filters) {
       type: 'button', 'aria-pressed': filters.get('state') === state, on: { click: () => goWith({ state }) },
     }, state ?? 'all'))),
     search('part', 'Name'), search('queue', 'Queue'),
+    projects.length > 1 && h('select', { key: 'project', 'aria-label': 'Project', on: { change: ({ target }) => goWith({ project: target.value }, { replace: false }) } },
+      projects.map((name) => h('option', { value: name, selected: name === (filters.get('project') ?? 'default') }, inText`project ${name}`))),
     choice('by', 'Started by', 'started by anybody', STARTERS),
     choice('span', 'Time', 'at any time', Object.fromEntries(Object.entries(SPANS).map(([key, [text]]) => [key, text]))),
     filters.get('name') && h('button', { type: 'button', class: 'long', on: { click: () => goWith({ name: null }) } }, inParts`only ${filters.get('name')} ×`))

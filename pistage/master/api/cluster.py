@@ -64,6 +64,7 @@ class ClusterRoutes:
             "is_open_without_tls": _is_open_without_tls(context.settings),
             "is_disk_full": replica.node.writes.is_disk_full,
             "disk_free_bytes": shutil.disk_usage(context.settings.data_dir).free,
+            "projects": list(context.settings.projects),
             "masters": [self._master(node_id) for node_id in replica.membership.members],
         }
         return http.answer(body, headers=freshness(context))

@@ -233,6 +233,7 @@ class ClusterAnswer(TypedDict, total=False):
     is_open_without_tls: bool  # whether other machines can speak plain HTTP to this master
     is_disk_full: bool
     disk_free_bytes: int
+    projects: list[str]
     masters: list[MasterOfGroup]
 
 

@@ -16,14 +16,22 @@ from tests.console.conftest import Served
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
 
-async def test_an_agent_is_drained_and_takes_work_again(cluster: Served, page: Page) -> None:
+async def test_an_agent_shows_its_tasks_is_drained_and_takes_work_again(cluster: Served, page: Page) -> None:
     await page.goto("/agents")
     (agent,) = (await cluster.client.fetch_agents())["items"]
     card = page.get_by_role("region", name=agent["name"])
     await expect(card).to_contain_text("ready")
+    await cluster.run("name: Old\nrun: sleep 600\n")
+    await expect(card.get_by_role("link", name="Old#1 main")).to_be_visible()
     await card.get_by_role("button", name="Drain").click()
     await expect(card).to_contain_text("takes nothing new")
     assert (await cluster.client.fetch_agents())["items"][0]["is_draining"]
+    (busy,) = (await (await page.request.get("/api/v1/agents?tasks=1")).json())["items"]
+    assert [(task["project"], task["run"]["name"], task["name"]) for task in busy["tasks"]] == [
+        ("default", "Old", "main")
+    ]
+    await cluster.client.cancel_run("Old#1")
+    await expect(card.get_by_role("listitem")).to_have_count(0)
     await card.get_by_role("button", name="Give it work again").click()
     await expect(card).to_contain_text("ready")
 

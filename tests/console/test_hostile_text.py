@@ -93,7 +93,7 @@ async def test_text_is_text_in_its_place_on_every_page(browser: Browser, cluster
         settling = Settling(page)
         await page.add_init_script("globalThis.hack = () => { globalThis.isHacked = true }")
         for kind in ("agents", "queues"):
-            await page.route(f"**/api/v1/{kind}", renamed)
+            await page.route(f"**/api/v1/{kind}*", renamed)
         for path in paths:
             await settling.open(path)
             if path != "/masters":  # where nothing is anybody's

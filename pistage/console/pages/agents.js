@@ -21,10 +21,9 @@ export function open(place, frame) {
   let count = SHOWN
   const find = finder('Find an agent')
   const agents = watched(frame, async (signal) => {
-    const { items } = await get('/agents', {}, { signal })
+    const { items } = await get('/agents', { tasks: 1 }, { signal })
     return items.map((agent) => ({ ...agent, about: [stateOf(agent)[1], ...labelsOf(agent)].join(' ') }))
   }, ['agent', 'drained', 'run'], { everyMs: LOOK_MS })
-  const running = watched(frame, (signal) => runningTasks(signal), ['run'])
 
   const change = async (agent, path, said, body) => {
     const where = `/agents/${agent.id}${path && `/${path}`}`
@@ -42,10 +41,7 @@ export function open(place, frame) {
       chosen = to.path[1]
       return true
     },
-    close() {
-      agents.close()
-      running.close()
-    },
+    close: agents.close,
     view() {
       const items = agents.value ?? []
       const shown = chosen ? items.filter(({ id, name }) => id === chosen || name === chosen) : find.among(items)
@@ -54,7 +50,7 @@ export function open(place, frame) {
           chosen ? link(address('agents'), 'All agents') : h('button', { on: { click: invite } }, 'Add an agent')),
         !chosen && items.length > 0 && h('p', {}, find.view()),
         agents.isKnown && !shown.length && (items.length ? h('p', {}, 'There is no such agent.') : none()),
-        h('div', { class: 'cards' }, shown.slice(0, count).map((agent) => card(agent, running.value?.get(agent.id) ?? [], change))),
+        h('div', { class: 'cards' }, shown.slice(0, count).map((agent) => card(agent, change))),
         shown.length > count && h('p', {}, `${count} of ${shown.length} agents. `, h('button', { on: { click: () => { count += SHOWN; frame.draw() } } }, 'Show more')),
       ]
     },
@@ -77,21 +73,6 @@ function joining({ line, expires_at: end }, frame) {
   ]
 }
 
-// What runs where: agent → tasks.
-async function runningTasks(signal) {
-  const { items } = await get('/runs', { state: 'running', limit: 100 }, { signal })
-  const runs = await Promise.all(items.slice(0, 20).map(({ id }) => get(`/runs/${id}`, {}, { signal }).catch(() => null)))
-  const found = new Map()
-  for (const run of runs.filter(Boolean)) {
-    for (const task of run.tasks) {
-      const attempt = task.attempts.at(-1)
-      if (task.state !== 'running' || !attempt) continue
-      found.set(attempt.agent_id, [...(found.get(attempt.agent_id) ?? []), { run, task, since: attempt.started_at }])
-    }
-  }
-  return found
-}
-
 const labelsOf = ({ labels }) => Object.entries(labels).map(([name, value]) => inText`${name}=${value}`)
 
 function stateOf(agent) {
@@ -101,8 +82,8 @@ function stateOf(agent) {
   return agent.refusal ? ['lost', 'takes no work'] : ['succeeded', 'ready']
 }
 
-function card(agent, tasks, change) {
-  const { capacity, used } = agent
+function card(agent, change) {
+  const { capacity, used, tasks = [] } = agent
   const drain = () => change(agent, 'drain', 'takes nothing new', {})
   const revoke = () => confirm(inText`Revoke ${agent.name}`, 'It is let in no more, nor are others by the line with which it joined. What it runs is tried again elsewhere.', 'Revoke it', () => change(agent, 'revoke', 'is let in no more'))
   const remove = () => confirm(inText`Remove ${agent.name}`, 'It is forgotten. If it comes back, it registers anew.', 'Remove it', () => change(agent, '', 'is removed'))
@@ -113,8 +94,8 @@ function card(agent, tasks, change) {
     meter('CPUs', used.cpus_milli, capacity.cpus_milli, cpus),
     meter('Memory', used.memory_bytes, capacity.memory_bytes, bytes),
     meter('GPUs', used.gpus, capacity.gpus),
-    tasks.length > 0 && h('ul', { class: 'plain' }, tasks.map(({ run, task, since }) => h('li', { key: `${run.id} ${task.name}` },
-      link(address(['runs', run.id], { task: task.name }), [nameOf(run), ' ', h('bdi', {}, task.name)]), ' ', h('span', { class: 'quiet' }, taken(since))))),
+    tasks.length > 0 && h('ul', { class: 'plain' }, tasks.map(({ project, run, name, started_at: since }) => h('li', { key: `${run.id} ${name}` },
+      link(address(['runs', run.id], { project: project === 'default' ? null : project, task: name }), [nameOf(run), ' ', h('bdi', {}, name)]), ' ', h('span', { class: 'quiet' }, taken(since))))),
     facts([
       ['Runs steps by', agent.runtimes.join(', ')],
       ['Labels', labelsOf(agent).map((label) => h('span', { class: 'label' }, label))],

@@ -37,6 +37,9 @@ class AgentRoutes:
         """List every agent that has registered and was not removed: state, labels, capacity, reserved resources."""
         async with self._context.replica.reader.snapshot() as snapshot:
             items = await list_agents(snapshot, self._presence_of)
+            if http.is_set(request, "tasks"):
+                tasks = await _tasks_by_agent(snapshot)
+                items = [item | {"tasks": tasks.get(item["id"], [])} for item in items]
             applied_index = await snapshot.applied_index()
         return http.answer({"items": items, "next": None, "applied_index": applied_index})
 
@@ -122,6 +125,27 @@ FROM agent
 LEFT JOIN attempt ON attempt.agent_id = agent.id AND attempt.state IN ('queued', 'running')
 LEFT JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 GROUP BY agent.id ORDER BY agent.name, agent.id
+"""
+
+
+async def _tasks_by_agent(snapshot: Snapshot) -> dict[str, list[dict[str, Any]]]:
+    """The tasks that hold the slots of each agent, of all projects, the oldest first."""
+    found: dict[str, list[dict[str, Any]]] = {}
+    for row in await snapshot.rows(_TASKS):
+        run = {key: row[key] for key in ("id", "name", "number")}
+        task = {"project": row["project"], "run": run, "name": row["task"], "started_at": rfc3339(row["started_at"])}
+        found.setdefault(row["agent_id"], []).append(task)
+    return found
+
+
+#: CROSS JOIN keeps this order of the tables: by the index of each agent, not through all attempts there ever were.
+_TASKS = """
+SELECT attempt.agent_id, attempt.started_at, task.name AS task, run.project, run.id, run.name, run.number
+FROM agent
+CROSS JOIN attempt ON attempt.agent_id = agent.id AND attempt.state IN ('queued', 'running')
+CROSS JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
+CROSS JOIN run ON run.id = attempt.run_id
+ORDER BY attempt.assigned_at, attempt.id
 """
 
 

@@ -11,10 +11,12 @@ const name = `pistage.events.${project() ?? 'default'}`
 const channel = new BroadcastChannel(name)
 let lastId = null
 let source = null
+let status = null // the last one, for tabs that are opened later
 let isStarted = false
 
 export const live = {
   isConnected: false,
+  isStale: false, // the master knows of no leader
   asOf: null, // when the state that is shown was last known to be the newest
   on(kind, listener) {
     listeners.get(kind).add(listener)
@@ -67,13 +69,18 @@ function disconnect() {
 
 function receive({ kind, id, data }) {
   if (kind === 'hello') {
-    if (source && live.isConnected) channel.postMessage({ kind: 'open' })
+    if (source && live.isConnected) channel.postMessage(status ? { kind: 'status', data: status } : { kind: 'open' })
     return
   }
   if (id) lastId = id
   live.isConnected = kind !== 'lost'
-  if (live.isConnected) live.asOf = Date.now()
-  if (kind === 'status' && !data.is_stale) hasLeader()
+  if (kind === 'status') {
+    status = data
+    live.isStale = data.is_stale
+    if (live.isStale) live.asOf = Date.parse(data.at)
+    else hasLeader()
+  }
+  if (live.isConnected && !live.isStale) live.asOf = Date.now()
   const told = kind === 'open' || kind === 'lost' ? 'status' : kind
   for (const listener of listeners.get(told)) listener(data ?? {})
 }

@@ -112,7 +112,7 @@ function focusSearch() {
 
 function connection() {
   const isLogin = here().path[0] === 'login'
-  if (isLogin || (live.isConnected && !reads.isStale) || live.asOf === null) return null
+  if (isLogin || (live.isConnected && !live.isStale && !reads.isStale) || live.asOf === null) return null
   const as = `as of ${clock(live.asOf)}`
   const text = live.isConnected
     ? `The masters have no leader: this is the state ${as}, and nothing can be changed until they have elected one.`

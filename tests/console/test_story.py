@@ -138,3 +138,21 @@ async def test_pages_show_each_line_once_while_the_leader_dies(browser: Browser,
                 await page.set_viewport_size({"width": 1280, "height": 30 * len(printed)})  # all lines at once
                 await expect(page.locator(".row .text")).to_have_text(printed)
                 assert not await page.evaluate("wrong")
+
+            await one.set_viewport_size({"width": 1280, "height": 800})
+            fleet.kill(next(name for name, url in fleet.urls.items() if url == masters[1].url))
+            await says_since_when_there_is_no_leader(one)
+
+
+async def says_since_when_there_is_no_leader(page: Page) -> None:
+    """A page that asks for nothing says so by itself, and one that is opened later names the same time."""
+    said = "The masters have no leader"
+    await expect(page.get_by_text(said)).to_be_visible()
+    later = await page.context.new_page()
+    await later.clock.set_fixed_time("2040-01-01T00:00:00Z")
+    await later.goto("/masters")
+
+    async def do_agree() -> bool:
+        return await later.get_by_text(said).inner_text() == await page.get_by_text(said).inner_text()
+
+    await until(do_agree)

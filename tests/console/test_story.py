@@ -140,8 +140,18 @@ async def test_pages_show_each_line_once_while_the_leader_dies(browser: Browser,
                 assert not await page.evaluate("wrong")
 
             await one.set_viewport_size({"width": 1280, "height": 800})
+            await shows_each_master(one, [master.url for master in masters], dead=leader)
             fleet.kill(next(name for name, url in fleet.urls.items() if url == masters[1].url))
             await says_since_when_there_is_no_leader(one)
+
+
+async def shows_each_master(page: Page, living: list[str], *, dead: str) -> None:
+    """Whether or not the page is that of the leader."""
+    await page.goto("/masters")
+    for url in living:
+        await expect(page.get_by_role("region", name=url)).to_contain_text(re.compile(r"up to date\s*Disk\s*\d.* free"))
+    await expect(page.get_by_role("region", name=dead)).to_contain_text("does not answer")
+    await expect(page.get_by_text("If a master fails, nothing can be changed")).to_be_visible()
 
 
 async def says_since_when_there_is_no_leader(page: Page) -> None:

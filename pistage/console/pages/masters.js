@@ -1,4 +1,4 @@
-// The masters: who leads, and how far each of them is.
+// The masters: who leads, how far each of them is, and what room it has.
 
 import { get } from '../api.js'
 import { confirm } from '../dialog.js'
@@ -12,7 +12,7 @@ const LOOK_MS = 3000
 const FAR_BEHIND = 1000 // entries of the log
 
 export function open(place, frame) {
-  const cluster = watched(frame, (signal) => get('/cluster', {}, { signal }), ['master'], { everyMs: LOOK_MS })
+  const cluster = watched(frame, (signal) => get('/cluster', { each: 1 }, { signal }), ['master'], { everyMs: LOOK_MS })
   const change = async (path, master, said) => {
     if (await frame.act(said, 'POST', `/cluster/${path}`, { master: master.id })) cluster.refresh()
   }
@@ -30,23 +30,31 @@ export function open(place, frame) {
   }
 }
 
-function summary({ masters, leader, disk_free_bytes: free, is_disk_full: isFull }) {
-  const voters = masters.filter((one) => one.is_voter).length
-  const spare = Math.floor((voters - 1) / 2)
-  const group = spare ? `${voters} masters vote: ${spare} may fail.` : 'If a master fails, nothing can be changed until it is back.'
-  return [!leader && 'They have no leader now. ', group, ` This one has ${bytes(free)} free`, isFull ? ', too little to take new runs.' : '.']
+function summary({ masters, leader }) {
+  const voters = masters.filter((one) => one.is_voter)
+  const silent = voters.filter(isSilent).length
+  const spare = Math.floor((voters.length - 1) / 2) - silent
+  return [
+    !leader && 'They have no leader now. ',
+    voters.length > 1 && `${voters.length} masters vote${silent ? `, ${silent} of them without an answer` : ''}. `,
+    spare > 0 ? `${spare} may fail.` : spare === 0 && 'If a master fails, nothing can be changed until it is back.',
+  ]
 }
 
-function card(master, { last_index: last, masters }, change) {
+const isSilent = ({ own }) => own === null
+
+function card(master, { masters }, change) {
+  const { own } = master
   const isLeader = master.role === 'leader'
-  const behind = master.match_index === null || master.match_index === undefined ? null : last - master.match_index
-  const isAway = master.last_heard_ms > 5000
+  const behind = own && Math.max(...masters.map((one) => one.own?.applied_index ?? 0)) - own.applied_index
+  const trouble = isSilent(master) ? 'does not answer' : master.last_heard_ms > 5000 && 'not heard'
   const remove = () => confirm(`Remove ${master.url}`, 'It no longer votes, and stops. Its data stays on its disk.', 'Remove it',
     () => change('remove', master, `${master.url} is removed`))
   return h('section', { key: master.id, class: 'sheet card', 'aria-label': master.url },
-    h('h2', {}, h('bdi', {}, master.url), ' ', stateMark(isAway ? 'lost' : 'succeeded', isAway ? 'not heard' : master.role || 'follower')),
+    h('h2', {}, h('bdi', {}, master.url), ' ', stateMark(trouble ? 'lost' : 'succeeded', trouble || master.role || 'follower')),
     facts([
-      ['State', behind !== null && (behind < FAR_BEHIND ? 'up to date' : `${behind} changes behind`)],
+      ['State', own && (behind < FAR_BEHIND ? 'up to date' : `${behind} changes behind`)],
+      ['Disk', own && `${bytes(own.disk_free_bytes)} free${own.is_disk_full ? ', too little to take new runs' : ''}`],
       ['Vote', !master.is_voter && 'not yet: it still catches up'],
       ['Last heard', master.last_heard_ms > 0 && `${(master.last_heard_ms / 1000).toFixed(1)} s ago`],
       ['Its clock', Math.abs(master.clock_offset_ms ?? 0) > 500 && `${master.clock_offset_ms / 1000} s off`],

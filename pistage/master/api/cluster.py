@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import json
 import shutil
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -18,7 +18,7 @@ from pistage.core import ids, limits
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from pistage.master.api.context import ApiContext
-from pistage.master.api.leader_proxy import forward
+from pistage.master.api.leader_proxy import FORWARDED, fetch_from_master, forward
 from pistage.master.api.read_consistency import freshness
 from pistage.master.state import queries
 from pistage.master.web import http
@@ -45,7 +45,7 @@ class ClusterRoutes:
         async with replica.reader.snapshot() as snapshot:
             cluster_id = await queries.cluster_id(snapshot)
             cluster_keys = await snapshot.rows("SELECT DISTINCT wrapped_by FROM data_key ORDER BY wrapped_by")
-        body = {
+        body: dict[str, Any] = {
             "cluster_id": cluster_id,
             "group_id": replica.identity.group_id,
             "node": replica.node_id,
@@ -67,7 +67,21 @@ class ClusterRoutes:
             "projects": list(context.settings.projects),
             "masters": [self._master(node_id) for node_id in replica.membership.members],
         }
+        if http.is_set(request, "each") and FORWARDED not in request.headers:
+            async with asyncio.TaskGroup() as group:
+                asked = [group.create_task(self._with_own_state(request, one, body)) for one in body["masters"]]
+            body["masters"] = [one.result() for one in asked]
         return http.answer(body, headers=freshness(context))
+
+    async def _with_own_state(
+        self, request: web.Request, master: dict[str, Any], here: dict[str, Any]
+    ) -> dict[str, Any]:
+        """`master` with what it says of itself, as `own`: None if it does not answer. This one says `here`."""
+        is_here = master["id"] == here["node"]
+        said = here if is_here else master["url"] and await fetch_from_master(self._context, request, master["url"])
+        if not isinstance(said, dict) or said.get("node") != master["id"]:  # another one may have its address
+            return master | {"own": None}
+        return master | {"own": {key: said.get(key) for key in ("applied_index", "disk_free_bytes", "is_disk_full")}}
 
     def _master(self, node_id: str) -> dict[str, object]:
         replica, registered = self._context.replica, self._context.members.registered.get(node_id)

@@ -157,6 +157,11 @@ async def fetch_from_leader(context: ApiContext, request: web.Request) -> Any:
     url = context.leader_elsewhere()
     if not url or FORWARDED in request.headers or http.is_set(request, "stale"):
         return None
+    return await fetch_from_master(context, request, url)
+
+
+async def fetch_from_master(context: ApiContext, request: web.Request, url: str) -> Any:
+    """The JSON answer of the master at `url` to the same request; None if it does not answer soon."""
     try:
         unconditional = _HOP_BY_HOP | {"if-none-match"}
         async with (

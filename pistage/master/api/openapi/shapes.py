@@ -214,6 +214,14 @@ class RemovedAgent(TypedDict, total=False):
     attempts_lost: list[str]
 
 
+class OwnState(TypedDict, total=False):
+    """What a master says of itself."""
+
+    applied_index: int
+    disk_free_bytes: int
+    is_disk_full: bool
+
+
 class MasterOfGroup(TypedDict, total=False):
     """A master, as the answering one sees it."""
 
@@ -225,6 +233,7 @@ class MasterOfGroup(TypedDict, total=False):
     match_index: int | None
     last_heard_ms: float | None
     clock_offset_ms: float | None
+    own: NotRequired[OwnState | None]  # with ?each=1; null if it does not answer
 
 
 class ClusterAnswer(TypedDict, total=False):

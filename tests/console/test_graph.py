@@ -132,6 +132,7 @@ async def test_two_hundred_tasks_are_readable_on_a_laptop(page: Page) -> None:
             await expect(page.locator(".cell").filter(has_text=name)).to_be_in_viewport(ratio=0.99)
     await show_run(page, made_run(tangled(200, 10, seed=3)))
     await _is_readable(page)
+    assert await page.locator(".cell bdi").evaluate_all(cut) == []
 
 
 async def _is_readable(page: Page) -> None:

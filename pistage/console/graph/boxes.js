@@ -7,7 +7,9 @@ export const HEAD = 44
 const HEAD_MIN = 190 // so that its counts are read
 const PAD = 4
 const [WIDTH_MIN, WIDTH_MAX] = [72, 180]
-const CHARACTER = 7.2 // of a name, about
+export const SIZE = 13 // of a name
+const CHARACTER_MIN = 7.2 // on average: names are bold once they fail, and larger when seen from afar
+const LONGER = 1.25 // than most: such a name still gets its room
 const BESIDE = 42 // the icon
 const TIME = 44
 const MANY = 60 // tasks: in a larger graph names need the room of the times
@@ -44,10 +46,11 @@ const rank = ({ state }) => (hasFailed(state) ? 0 : state === 'running' ? 1 : is
 
 export const hasTimes = (tasks) => tasks.length <= MANY
 
-// How wide a task is drawn, in the whole graph: nine of ten names are seen in full if they are not very long.
+// How wide a task is drawn, in the whole graph: at least nine of ten names are seen in full if they are not very long.
 export function widthFor(tasks) {
-  const lengths = tasks.map(({ name }) => name.length).sort((a, b) => a - b)
-  const wanted = BESIDE + CHARACTER * (lengths[Math.floor(lengths.length * 0.9)] ?? 0)
+  const widths = tasks.map(({ name }) => Math.max(widthOf(name), CHARACTER_MIN * name.length)).sort((a, b) => a - b)
+  const most = widths[Math.floor(widths.length * 0.9)]
+  const wanted = BESIDE + (widths.findLast((width) => width <= most * LONGER) ?? 0)
   return Math.round(Math.min(WIDTH_MAX, Math.max(WIDTH_MIN, wanted)) + (hasTimes(tasks) ? TIME : 0))
 }
 
@@ -73,6 +76,22 @@ export function measure(box, tasks, { isOpen, wide, chosen }) {
     height: HEAD + (shown.length ? rows * ROW + PAD : 0),
     cells: shown.map((task, at) => ({ task, x: PAD + Math.floor(at / rows) * width, y: HEAD + (at % rows) * ROW, width })),
   }
+}
+
+const characters = new Map() // their widths, each measured once: a graph has thousands of names
+let ruler = null
+
+function widthOf(name) {
+  if (!ruler) {
+    ruler = document.createElement('canvas').getContext('2d')
+    ruler.font = `${SIZE}px ${getComputedStyle(document.body).fontFamily}`
+  }
+  let width = 0
+  for (const one of name) {
+    if (!characters.has(one)) characters.set(one, ruler.measureText(one).width)
+    width += characters.get(one)
+  }
+  return width
 }
 
 function noted(box, tasks, chosen) {

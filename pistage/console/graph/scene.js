@@ -1,12 +1,11 @@
 // The graph as it is drawn: boxes with their places, and the lines between them. It changes with folds, not with states.
 
-import { measure, widthFor } from './boxes.js'
+import { measure, SIZE, widthFor } from './boxes.js'
 import { layout } from './layout.js'
 
 const FULL = 0.68 // the smallest scale with everything in its usual size
 const READABLE = 0.36 // a smaller one has no room for names
 const NAME_PX = 9.5 // on the screen, at least
-const SIZE = 13 // of a name in the graph
 const TURNED_MAX = 600 // boxes; a larger graph is laid out once
 
 // `folded` as of `fold`, `opened` ids of boxes, `chosen` a task. `room` is what can be seen at once: the graph runs to the side that fits it.

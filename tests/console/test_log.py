@@ -50,7 +50,9 @@ blank 2345400; seq 9999801 10000000
 """
 
 
-async def test_of_ten_million_lines_only_those_exist_that_are_seen(cluster: Served, page: Page) -> None:
+async def test_of_ten_million_lines_only_those_exist_that_are_seen_and_all_are_searched(
+    cluster: Served, page: Page
+) -> None:
     run = await cluster.ended(json.dumps({"name": "Long", "run": LONG}))
     await page.goto(f"/runs/{run['id']}/log#L7654321")
     await expect(line(page, 7_654_321)).to_be_in_viewport()
@@ -68,6 +70,11 @@ async def test_of_ten_million_lines_only_those_exist_that_are_seen(cluster: Serv
     await expect(line(page, 5_000_000)).to_be_in_viewport()
     assert len(await seen_numbers(page)) > 20
     assert await page.locator("*").count() < 500
+    await page.keyboard.press("/")
+    await page.keyboard.type("765432")
+    await page.keyboard.press("Enter")
+    await expect(page.locator(".count")).to_have_text("1 of 10 lines")
+    await expect(line(page, 7_654_320).locator("mark")).to_be_in_viewport()
 
 
 async def test_a_colour_goes_on_until_it_is_reset(cluster: Served, page: Page) -> None:

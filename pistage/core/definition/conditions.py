@@ -11,7 +11,7 @@ from pistage.core.definition.other_tools import hint_for_condition
 from pistage.core.definition.rendering import Renderer
 from pistage.core.definition.scope import Scope
 from pistage.core.definition.templates import is_template
-from pistage.core.definition.values import Value, is_truthy
+from pistage.core.definition.values import Expression, Value, is_truthy
 from pistage.core.plan import When
 from pistage.core.values.nodes import Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
@@ -38,7 +38,7 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
     """Evaluate a `when` in its scope."""
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
         node = replace(node, text=node.text.strip())  # a block of YAML ends with a newline
-        _check_braces(node, renderer, report)
+        _check_that_it_can_be_false(node, renderer, report)
     match node:
         case None:
             return ConditionResult()
@@ -72,12 +72,23 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
             return ConditionResult()
 
 
-def _check_braces(node: ScalarNode, renderer: Renderer, report: DocumentReport) -> None:
-    """Report text beside the braces, as in `{{ .branch }} == 'main'`: the result is a text that is never empty."""
-    if is_template(node.text) and renderer.has_text_beside_values(node.text):
+def _check_that_it_can_be_false(node: ScalarNode, renderer: Renderer, report: DocumentReport) -> None:
+    """Report `{{ .branch }} == 'main'`, which is a text that is never empty, and `.branch == 'main' or 'master'`."""
+    if node.text.isidentifier():
+        return
+    from pistage.core.definition.expressions import has_lone_alternative  # noqa: PLC0415 - Jinja2 takes long to import
+
+    segments = renderer.segments_of(node.text)
+    expressions = [one for one in segments if isinstance(one, Expression)]
+    if expressions and any(isinstance(one, str) for one in segments):
         message = f"the condition {shortened(node.text)} always holds: what stands outside of its braces is mere text"
         hint = "write it without braces, as in when: .branch == 'main'"
         report.slip(node, "odd-condition", message, hint, effect="")
+    elif any(has_lone_alternative(one.tree) for one in expressions):
+        message = (
+            f"in the condition {shortened(node.text)} the value behind 'or' always holds: nothing is compared to it"
+        )
+        report.slip(node, "odd-condition", message, "write for example .branch in ['main', 'master']", effect="")
 
 
 def _suggestion(text: str) -> str:

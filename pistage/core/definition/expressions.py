@@ -15,6 +15,7 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from pistage.core.definition.filters import FILTERS, TESTS
 from pistage.core.definition.values import RAW_HINT, Expression, Fuel, TemplateError
+from pistage.core.plan import When
 
 _TOKENS_MAX = 200  # more than anybody reads, and few enough for the parser's recursion
 _NESTING_MAX = 16
@@ -96,6 +97,19 @@ def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ..
             yield (inner.name, *reversed(path))
         else:
             waiting += node.iter_child_nodes()
+
+
+def has_lone_alternative(tree: nodes.Node) -> bool:
+    """Whether a comparison is followed by `or` and a mere value, as in `.branch == 'main' or 'master'`."""
+    return any(
+        isinstance(node.left.right if isinstance(node.left, nodes.Or) else node.left, nodes.Compare)
+        for node in _walk(tree)
+        if isinstance(node, nodes.Or) and isinstance(node.right, nodes.Const) and _is_compared_value(node.right.value)
+    )
+
+
+def _is_compared_value(value: object) -> bool:
+    return bool(value) and value is not True and value not in set(When)
 
 
 def _plain_name(parts: list[str]) -> Expression:

@@ -21,8 +21,15 @@ from pistage.core.definition.other_tools import hint_for_template
 from pistage.core.definition.parameter_checks import check_names
 from pistage.core.definition.scope import Scope, ScopedParameter, secret_texts_in
 from pistage.core.definition.secret_values import FROM_SECRET, SecretNames, SecretText, shown, stored_secret
-from pistage.core.definition.templates import Template, is_template, parse_template, render, value_of_expression
-from pistage.core.definition.values import RAW_HINT, Expression, Fuel, TemplateError, Value, scalar_value, text_of
+from pistage.core.definition.templates import (
+    Segment,
+    Template,
+    is_template,
+    parse_template,
+    render,
+    value_of_expression,
+)
+from pistage.core.definition.values import RAW_HINT, Fuel, TemplateError, Value, scalar_value, text_of
 from pistage.core.environment import variable_of
 from pistage.core.plan import Parameter, Step
 from pistage.core.values.nodes import (
@@ -222,13 +229,12 @@ class Renderer:
             return frozenset()
         return template.names | template.optional
 
-    def has_text_beside_values(self, text: str) -> bool:
-        """Whether a template has plain text beside `{{ … }}`, outside of any `if`; False if the template is wrong."""
+    def segments_of(self, condition: str) -> Sequence[Segment]:
+        """The texts, expressions and `if` blocks of a condition, with or without braces; none if it is wrong."""
         try:
-            segments = self._template(text).segments
+            return self._template(_in_braces(condition)).segments
         except TemplateError:
-            return False
-        return any(isinstance(one, str) for one in segments) and any(isinstance(one, Expression) for one in segments)
+            return ()
 
     def parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
         """The parameters of a scope as steps carry them, sorted by name. Steps with the same scope share the result."""

@@ -202,14 +202,25 @@ def test_a_template_in_when_may_render_to_a_word() -> None:
 
 
 @pytest.mark.parametrize(
-    "when", ["{{ .branch }} == 'main'", "${{ .branch == 'main' }}", "{{ .go }} and {{ .go }}", "not {{ .branch }}"]
-)
-def test_a_condition_with_text_outside_of_its_braces_is_refused(when: str) -> None:
+    "when",
+    [
+        "{{ .branch }} == 'main'", "${{ .branch == 'main' }}", "{{ .go }} and {{ .go }}", "not {{ .branch }}",
+        ".branch == 'main' or 'master'", "{{ .go or .branch == 1 or 2 }}", ".go and (.branch == 'a' or 'b')",
+    ],
+)  # fmt: skip
+def test_a_condition_that_holds_by_a_slip_is_refused(when: str) -> None:
     text = f'name: a\nimage: i\nrun: x\nwith: {{branch: dev, go: false}}\nwhen: "{when}"\n'
     (finding,) = refused(text)
     assert "always holds" in str(finding["message"])
     (stored,) = lint(text, actions=None, is_stored=True).findings
     assert (stored.severity, stored.message) == ("warning", finding["message"])
+
+
+@pytest.mark.parametrize(
+    "when", ["(.branch or 'main') == 'main'", ".branch == 'a' or true", "{{ .branch == 'dev' or 'failure' }}"]
+)
+def test_a_value_behind_or_may_be_meant(when: str) -> None:
+    assert not lint(f'name: a\nimage: i\nrun: x\nwith: {{branch: dev}}\nwhen: "{when}"\n', actions=None).findings
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,10 @@ class AgentRoutes:
         self._context = context
 
     async def list(self, request: web.Request) -> web.Response:
-        """List every agent that has registered and was not removed: state, labels, capacity, reserved resources."""
+        """List every agent that has registered and was not removed: state, labels, capacity, reserved resources.
+
+        ?tasks=1 adds what each of them runs.
+        """
         async with self._context.replica.reader.snapshot() as snapshot:
             items = await list_agents(snapshot, self._presence_of)
             if http.is_set(request, "tasks"):

@@ -40,7 +40,10 @@ class ClusterRoutes:
         self._copying = asyncio.Lock()  # one copy at a time: the few threads also resolve the names of masters
 
     async def cluster(self, request: web.Request) -> web.Response:
-        """Show the masters as this one sees them, and its own state. Only the leader knows how far each master is."""
+        """Show the masters as this one sees them, and its own state. Only the leader knows how far each master is.
+
+        ?each=1 adds what each master says of itself, as `own`.
+        """
         context, replica = self._context, self._context.replica
         async with replica.reader.snapshot() as snapshot:
             cluster_id = await queries.cluster_id(snapshot)

@@ -95,6 +95,7 @@ async def test_tab_indents_while_one_writes_and_never_keeps_one_in(cluster: Serv
     await text.press("Control+z")
     await expect(text).not_to_have_value("uses:\n  a:")
     await text.press("Escape")
+    await expect(page.get_by_role("button", name="line 1").first).to_be_visible()  # else it may come in between
     await text.press("Tab")
     await expect(text).not_to_be_focused()
     await page.keyboard.press("Shift+Tab")

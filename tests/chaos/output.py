@@ -11,8 +11,11 @@ import shutil
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
+
+import aiohttp
 
 from tests.chaos import disks
 from tests.chaos.faults import Scene, caught_up
@@ -216,7 +219,8 @@ async def trial(scene: Scene, harm: Harm, seconds: float, todo: Sequence[Work] =
     alike_s = time.monotonic() - began
     gaps: list[Gap] = []
     for run, work in zip(runs, todo, strict=True):
-        wrong += [f"{work.title}: {what}" for what in await _wrong_with(group, run, work.program, harm.costs, gaps)]
+        look = partial(_wrong_with, group, run, work.program, harm.costs, gaps)
+        wrong += [f"{work.title}: {what}" for what in await _within_one_term(group, look)]
     for what in wrong:
         scene.fail(f"{harm.about}: {what}")
     printed = sum(printed_by(work.program, stream).length for work in todo for stream in STREAMS)
@@ -279,6 +283,22 @@ def logs_dir(group: Group, name: str, run_id: str) -> Path:
     return group.data_dir(name) / "logs" / run_id
 
 
+async def _within_one_term(group: Group, look: Callable[[], Awaitable[list[str]]]) -> list[str]:
+    """What `look` finds. An election, which a busy machine brings about by itself, breaks the answers that it reads."""
+
+    async def term() -> int | None:
+        return max((one["term"] for one in (await group.statuses()).values()), default=None)
+
+    while True:
+        before = await until(term, 240.0)
+        try:
+            return await look()
+        except aiohttp.ClientPayloadError:
+            await group.leader()
+            if await until(term, 240.0) == before:
+                raise
+
+
 async def _wrong_with(group: Group, run: dict[str, Any], program: Program, costs: str, gaps: list[Gap]) -> list[str]:
     attempts = [attempt["state"] for task in run["tasks"] for attempt in task["attempts"]]
     if attempts != ["succeeded"]:
@@ -289,8 +309,8 @@ async def _wrong_with(group: Group, run: dict[str, Any], program: Program, costs
         wrong = await asyncio.to_thread(wrong_but_for_gaps, directories, run, program, costs)
         if not wrong:
             found = await asyncio.to_thread(gaps_in, directories[group.masters[0]], run)
-            gaps += [gap for of_stream in found.values() for gap in of_stream]
             wrong += await wrong_when_shown(group.http, group.urls[group.masters[0]], run, found)
+            gaps += [gap for of_stream in found.values() for gap in of_stream]
         return wrong
     wrong = wrong_as_reported(run, program)
     wrong += await wrong_when_read(group.http, group.urls[await group.leader()], run, program)

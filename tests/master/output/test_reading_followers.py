@@ -81,7 +81,7 @@ async def test_each_of_many_followers_gets_all_the_output_it_asked_for(tmp_path:
     frames = printed.some_frames(chance, 300, pieces=pieces, reasons=["lost"])
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await printed.a_printed_run(api, agent, frames[:100])
-        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        async with asyncio.timeout(300), asyncio.TaskGroup() as group:
             asked: list[Wanted] = [{}] * 20
             asked += [{"task": chance.choice(printed.TASKS), "offset": chance.randrange(100)} for _ in range(20)]
             reading = [

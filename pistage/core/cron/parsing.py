@@ -127,7 +127,7 @@ def _check_that_it_is_only_a_time(written: str, parts: list[str]) -> None:
     """CronError for what else the lines of a crontab have: a zone before the time, or a command behind it."""
     if parts and parts[0].startswith(("TZ=", "CRON_TZ=")):
         raise CronError(f"'{_shown(written)}' begins with a time zone", "give that as 'timezone', or by --timezone")
-    if any(part.startswith(("/", "./", "~")) for part in parts[5:]):
+    if any(re.match(r"/[^\d,]|\./|~", part) for part in parts[5:]):  # `/2` is a step of Quartz
         raise CronError(f"'{_shown(written)}' has a command behind its five fields", "write only these fields here")
 
 

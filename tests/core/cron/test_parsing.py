@@ -247,3 +247,8 @@ def test_fields_are_separated_by_spaces_tabs_and_line_ends() -> None:
 def test_the_rest_of_a_line_of_a_crontab_is_called_what_it_is(line: str, cause: str) -> None:
     with pytest.raises(CronError, match=cause):
         parse_cron(line)
+
+
+@pytest.mark.parametrize("text", ["0 0 3 ? * /2", "0 0 3 * * ? /2"])
+def test_a_step_in_the_last_fields_is_no_command(text: str) -> None:
+    assert parse_cron(text).hours == parse_cron("0 3 * * *").hours

@@ -24,9 +24,13 @@ _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users
 def of_missing_file(task: Task, step: Step, last_words: str) -> str:
     """A hint if the missing file is one of the machine, or one that an earlier step made elsewhere; else ""."""
     found = list(_MISSING.finditer(last_words))
-    if not found or "/" not in (found[-1]["started"] or "/"):  # a program that is looked for in PATH
+    if not found:
         return ""
-    path = PurePosixPath(step.workdir, found[-1][found[-1].lastgroup or 0])
+    missing = found[-1][found[-1].lastgroup or 0]
+    is_program = found[-1]["started"] or (missing,) == (step.entrypoint or step.command or ())[:1]
+    if is_program and "/" not in missing:  # it is looked for in PATH
+        return ""
+    path = PurePosixPath(step.workdir, missing)
     is_in_workspace = path.is_relative_to(_WORKSPACE)
     if hint := _of_shell(step, path) or _of_file_of_machine(task, step, path):
         return hint

@@ -79,3 +79,5 @@ def test_a_program_that_the_image_lacks_is_not_taken_for_a_file_of_the_workspace
     assert of_missing_file(task(step), step, said.format("/bin/sh")).startswith("its image has no shell")
     assert of_missing_file(task(step), step, said.format("make")) == ""
     assert of_missing_file(task(step), step, said.format("./make")).startswith("/workspace is empty")
+    step = replace(step, script=None, entrypoint=("make", "all"))
+    assert of_missing_file(task(step), step, "make: No such file or directory\n") == ""

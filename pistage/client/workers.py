@@ -73,8 +73,10 @@ class Workers:
         deadline = time.monotonic() + _LEAVING_S
         for worker in self._workers:
             worker.leave()
-        while any(worker.thread.is_alive() for worker in self._workers) and time.monotonic() < deadline:
-            self._next(0.01)  # so that none waits to report
+        while not all(worker.is_over for worker in self._workers) and (left_s := deadline - time.monotonic()) > 0:
+            worker, told = self._next(left_s) or (None, None)  # so that none waits to report
+            if worker is not None and told is worker:
+                worker.is_over = True
 
     def start(self, work: Work) -> Worker:
         """Start a worker."""

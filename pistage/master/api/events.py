@@ -49,7 +49,7 @@ class EventRoutes:
                 await sender.event(str(item["id"]), item["kind"], json.dumps(item, ensure_ascii=False))
                 after = item["id"]
             await sender.flush()
-            if not items:
+            if len(items) < _EVENTS_AT_ONCE:
                 if is_over:
                     break
                 await sender.wait(changed)

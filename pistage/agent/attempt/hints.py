@@ -23,14 +23,8 @@ _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users
 
 def of_missing_file(task: Task, step: Step, last_words: str) -> str:
     """A hint if the missing file is one of the machine, or one that an earlier step made elsewhere; else ""."""
-    found = list(_MISSING.finditer(last_words))
-    if not found:
+    if (path := _missing_file(step, last_words)) is None:
         return ""
-    missing = found[-1][found[-1].lastgroup or 0]
-    is_program = found[-1]["started"] or (missing,) == (step.entrypoint or step.command or ())[:1]
-    if is_program and "/" not in missing:  # it is looked for in PATH
-        return ""
-    path = PurePosixPath(step.workdir, missing)
     is_in_workspace = path.is_relative_to(_WORKSPACE)
     if hint := _of_shell(step, path) or _of_file_of_machine(task, step, path):
         return hint
@@ -50,6 +44,16 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
             remedy = "write `workspace: shared`" if is_in_workspace else "share a volume"
             return f"{place}: each `image` starts a container with its own files; leave `image` out, or {remedy}"
     return ""
+
+
+def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
+    """The last file that the step has missed; None for a program that was looked for in PATH."""
+    found = list(_MISSING.finditer(last_words))
+    if not found:
+        return None
+    name = found[-1][found[-1].lastgroup or 0]
+    is_program = found[-1]["started"] or (name,) == (step.entrypoint or step.command or ())[:1]
+    return None if is_program and "/" not in name else PurePosixPath(step.workdir, name)
 
 
 def _of_shell(step: Step, path: PurePosixPath) -> str:

@@ -41,7 +41,7 @@ class PlainText:
             return text
         text = _SEQUENCE.sub("", self._begun + text)
         self._begun = ""
-        if (begun := _BEGUN.search(text)) is not None:
+        if (begun := _BEGUN.search(text, text.rfind("\n") + 1)) is not None:  # no sequence has a line end
             text = text[: begun.start()]
             self._begun = "" if is_last else _shortened(begun)
         text = _CONTROL.sub("", text)

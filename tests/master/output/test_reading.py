@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from pistage.core.plaintext import PlainBytes
+from pistage.master.api.output.streaming import SLICE_BYTES
 from pistage.master.output.reading import search
 from pistage.master.state.timestamps import rfc3339
 from tests import nightly
@@ -130,6 +132,15 @@ async def ask_at_random(api: Api, run: Run, chance: random.Random) -> None:
             wanted |= {"by": "line", "timestamps": "1"} | some_place(chance, newlines)
             shown = (await get(api, run_id, wanted, {})).decode()
             assert shown == printed.text(printed.lines(run, wanted), stamp), wanted
+
+
+async def test_a_large_piece_becomes_text_a_slice_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, feed = [], PlainBytes.feed
+    monkeypatch.setattr(PlainBytes, "feed", lambda *given, **more: sizes.append(len(given[1])) or feed(*given, **more))
+    frame = Frame(0, TASKS[0], "1", 1, 0, BEGIN, "\x1b[1;32mgrün\x1b[0m\r\n".encode() * 14_000 + b"!")
+    async with printed_runs(tmp_path, [frame]) as (api, (run,), _):
+        assert (await get(api, run.id, {}, {})).decode() == "grün\n" * 14_000 + "!"
+    assert max(sizes) == SLICE_BYTES
 
 
 SEARCHED = (

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final, assert_never
@@ -18,7 +19,7 @@ from pistage.master.api.output.formats import JsonFormat, TextFormat
 from pistage.master.api.output.hits import LISTED_DEFAULT, write_hits
 from pistage.master.api.output.live_run import LiveRunStatus
 from pistage.master.api.output.request import WITHOUT_LIMIT, AnswerFormat, OutputOptions
-from pistage.master.api.output.streaming import SlicedResponse
+from pistage.master.api.output.streaming import SLICE_BYTES, SlicedResponse
 from pistage.master.output.reading.fair_share import FairShare
 from pistage.master.output.reading.files import OutputFiles
 from pistage.master.output.reading.gaps import RETENTION
@@ -212,11 +213,18 @@ class OutputResponse:
         async for pieces in self._read(batches):
             for item, data in pieces:
                 if item.missing is None:
-                    await self._sender.add(text.piece(item.record, data))
+                    await self._add_in_slices(partial(text.piece, item.record), data)
                 else:
                     await self._sender.add(text.gap(item.record, item.missing))
             await self._sender.flush()
         await self._sender.add(text.rest())
+
+    async def _add_in_slices(self, text_of: Callable[[bytes], str], data: bytes) -> None:
+        """A whole piece with control sequences would keep the loop for so long that a busy leader is deposed."""
+        for start in range(0, len(data), SLICE_BYTES):
+            if start:
+                await self._sender.flush()
+            await self._sender.add(text_of(data[start : start + SLICE_BYTES]))
 
     async def _write_pieces(self, batches: AsyncIterator[PieceBatch]) -> None:
         json_format = JsonFormat(self._selection)

@@ -341,6 +341,15 @@ class Retention(TypedDict, total=False):
     output_bytes: int
 
 
+class TaskOnAgent(TypedDict, total=False):
+    """A task that holds a slot of an agent."""
+
+    project: str
+    run: RunReference
+    name: str
+    started_at: str | None
+
+
 class Agent(TypedDict, total=False):
     """An agent as the cluster knows it."""
 
@@ -364,6 +373,7 @@ class Agent(TypedDict, total=False):
     used: dict[str, int]
     last_seen: str | None
     clock_offset_ms: int | None
+    tasks: NotRequired[list[TaskOnAgent]]  # with ?tasks=1
 
 
 class AgentToken(TypedDict):

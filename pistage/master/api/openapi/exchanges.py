@@ -164,7 +164,7 @@ EXCHANGES: Final[Mapping[str, Exchange]] = {
     "GET /api/v1/retention": Exchange({200: PageOf(Retention)}),
     "PUT /api/v1/retention/{name}": Exchange({200: Retention}, RetentionBody, needs_body=False),
     "DELETE /api/v1/retention/{name}": _GONE,
-    "GET /api/v1/agents": Exchange({200: PageOf(shapes.ListedAgent)}),
+    "GET /api/v1/agents": Exchange({200: PageOf(Agent)}),
     "POST /api/v1/agents/invitations": Exchange({201: AgentToken}, InvitationBody, needs_body=False),
     "POST /api/v1/agents/{id}/revoke": Exchange({200: shapes.RevokedAgent}),
     "POST /api/v1/agents/{id}/drain": Exchange({200: Agent}, DrainBody, needs_body=False),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NotRequired, TypedDict
 
-from pistage.client.answers import Agent, Finding, RunReference, Schedule
+from pistage.client.answers import Finding, RunReference, Schedule
 from pistage.core.plan import Plan
 
 
@@ -188,21 +188,6 @@ class NoticeTried(TypedDict, total=False):
     is_delivered: bool
     status: int | None
     reason: str
-
-
-class TaskOnAgent(TypedDict, total=False):
-    """A task that holds a slot of an agent."""
-
-    project: str
-    run: RunReference
-    name: str
-    started_at: str | None
-
-
-class ListedAgent(Agent, total=False):
-    """An agent, and with ?tasks=1 what it runs."""
-
-    tasks: NotRequired[list[TaskOnAgent]]
 
 
 class RemovedAgent(TypedDict, total=False):

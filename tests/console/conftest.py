@@ -22,6 +22,7 @@ from playwright.async_api import Browser, Page, Request, async_playwright, expec
 from pistage.cli.local import embedded
 from pistage.cli.local.home import Home
 from pistage.client import Client
+from tests.e2e.processes import until
 
 #: A browser trusts loopback addresses more than others. By such a name it finds the master, and does not.
 NAMES = "--host-resolver-rules=MAP *.test 127.0.0.1"
@@ -67,7 +68,12 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
             embedded.cluster(home, choice=choice, is_lasting=True) as made,
             Client((made.url,), made.token) as client,
         ):
+            await until(lambda: _has_agent(client))
             yield Served(made.url, made.token, client)
+
+
+async def _has_agent(client: Client) -> bool:
+    return any(agent["is_connected"] for agent in (await client.fetch_agents())["items"])
 
 
 def browser_path() -> str:

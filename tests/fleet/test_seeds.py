@@ -147,8 +147,8 @@ def test_many_seeds_hold_and_reach_what_they_are_for() -> None:
 
 
 @pytest.mark.slow
-def test_very_many_agents() -> None:
-    agents = nightly.seeds(400, 2_000)
+def test_thousands_of_agents() -> None:
+    agents = nightly.seeds(1_000, 2_000)
     report = runs.run((2,), storm_s=40.0, agents=agents)
     print(report)
     assert not report.failures, str(report)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("in_background")
 
 ROOT = Path(__file__).parent.parent.parent
 FEW, FEW_EVENTS = range(1_000, 1_012), 2_000
-MANY, MANY_EVENTS = nightly.seeds(20, 2_000), 5_000
+MANY, MANY_EVENTS = nightly.seeds(40, 2_000), 5_000
 #: What a thousand seeds must reach, about half of what they do: seeds in which nothing happens prove nothing.
 REACHED_PER_THOUSAND = {
     "commit": 70_000,

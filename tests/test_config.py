@@ -37,6 +37,7 @@ def test_labels_and_lists_read_the_same_from_text_and_from_yaml(tmp_path: Path) 
     from_file = load(AgentConfig, environ={}, file=file).settings
     environ = {"PISTAGE_LABELS": "gpu, zone=a", "PISTAGE_MASTERS": "[http://a, http://b]", "PISTAGE_MEMORY": "1536m"}
     assert load(AgentConfig, environ=environ).settings == from_file
+    assert load(AgentConfig, environ=environ, flags={"labels": "{gpu: true, zone: a}"}).settings == from_file
 
 
 def test_blanks_and_invisible_characters_around_a_variable_are_ignored() -> None:

@@ -25,7 +25,7 @@ _BLANKS_BEFORE_UNIT = re.compile(r"\s+(?=[a-z])")
 
 def _as_mapping(value: object) -> object:
     if isinstance(value, str):
-        value = as_list(value)
+        value = _as_document(value) if value.lstrip().startswith("{") else as_list(value)
     if isinstance(value, list | tuple):
         pairs = (str(item).partition("=") for item in value)
         return {key.strip(): text.strip() if equals else "true" for key, equals, text in pairs}

@@ -41,7 +41,7 @@ async def fetch_group_status(client: Client) -> Cluster:
     furthest = max([_applied(view), *map(_applied, answers.values())])
     masters = [_master(one, answers.get(one["id"]), furthest) for one in view["masters"]]
     voters = [master for master in masters if master["is_voter"]]
-    alive = sum(master["error"] is None for master in voters)
+    alive = sum(master["error"] is None and not master["is_disk_full"] for master in voters)
     status = {key: view.get(key) for key in ("cluster_id", "leader", "leader_url", "term", "version")}
     # All but a majority of the live voters may fail; a negative number says how many must come back.
     return status | {"voters": len(voters), "may_fail": alive - len(voters) // 2 - 1, "masters": masters}
@@ -108,6 +108,9 @@ def outlook(status: Mapping[str, Any]) -> str:
     ]
     clocks = "".join(f"; the clock of {who} is {off} and is ignored: synchronise it by NTP" for who, off in wrong)
     away = f"; no answer from {', '.join(silent)}" if silent else ""
+    away += "".join(
+        f"; the disk of {one['url'] or one['id']} is full" for one in status["masters"] if one["is_disk_full"]
+    )
     led = "" if status["leader"] else "no leader; "
     clocks += f"; {IN_CLEAR}: {SET_TLS}" if is_in_clear(status["masters"]) else ""
     if voters == 1 and may_fail == 0:

@@ -91,6 +91,15 @@ def test_status_shows_who_answers_and_how_many_may_fail(
     assert "the clock of n2 is 1h00m ahead and is ignored" in err
 
 
+def test_a_master_with_a_full_disk_counts_as_failed(
+    pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
+) -> None:
+    master.changed = {"is_disk_full": True}
+    assert pistage("cluster", "status") == 0
+    err = capsys.readouterr().err
+    assert err.startswith("2 of 2 voting masters must come back") and f"the disk of {master.url} is full" in err
+
+
 @pytest.mark.parametrize("is_open", [True, False])
 def test_status_and_doctor_say_what_it_means_to_have_no_tls(
     pistage: Pistage, master: Group, is_open: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -33,7 +33,7 @@ export function open(place, frame) {
 function summary({ masters, leader }) {
   const voters = masters.filter((one) => one.is_voter)
   const silent = voters.filter(isSilent).length
-  const spare = Math.floor((voters.length - 1) / 2) - silent
+  const spare = Math.floor((voters.length - 1) / 2) - silent - voters.filter(({ own }) => own?.is_disk_full).length
   return [
     !leader && 'They have no leader now. ',
     voters.length > 1 && `${voters.length} masters vote${silent ? `, ${silent} of them without an answer` : ''}. `,

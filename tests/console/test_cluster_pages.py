@@ -110,6 +110,7 @@ async def test_a_search_finds_lines_of_all_runs_and_leads_to_them(cluster: Serve
     await page.get_by_label("Text").fill("number 3 <b>")
     await page.get_by_role("button", name="Search").click()
     await expect(page.get_by_role("status").filter(has_text="1 line in 2 runs: that is all")).to_be_visible()
+    await expect(page).to_have_title(re.compile("number 3 <b>.* in all output"))
     hit = page.get_by_role("link", name=re.compile("number 3 <b>"))
     address = await hit.get_attribute("href")
     assert address is not None

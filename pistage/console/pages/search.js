@@ -67,7 +67,7 @@ export function open(place, frame) {
   search(null)
 
   return {
-    title: query.get('grep') ? inText`${query.get('grep')} in all output` : 'Search',
+    get title() { return query.get('grep') ? inText`${query.get('grep')} in all output` : 'Search' },
     move(to) {
       query = to.query
       search(null)

@@ -179,6 +179,11 @@ def test_an_action_may_have_a_slash_in_its_name(here: Path, capsys: pytest.Captu
     assert "$ make" in capsys.readouterr().out
 
 
+def test_an_action_with_a_slash_is_run_by_its_name(pistage: Pistage, master: FakeMaster) -> None:
+    assert pistage("run", "--detach", "team/build") == 0
+    assert master.requests[-1] == ("POST", "/runs", {"action": "team/build"})
+
+
 def test_a_missing_file_and_an_unknown_action_are_5(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for target in ("missing.yaml", "dir/missing", "No Such Action"):
         assert execute(["plan", target]) == 5
@@ -238,6 +243,7 @@ def test_lint_for_scripts_still_says_what_is_wrong(here: Path, capsys: pytest.Ca
         ("p.yaml", "a: [\n", "p.yaml:2:1: not valid YAML: "),
         ("p.json", '{"a": }', "p.json:1:7: not valid JSON: "),
         ("p.json", "", "p.json: it is empty"),
+        ("p.yaml", "a: 1\na: 2\n", "p.yaml:2:1: the key 'a' "),
         ("p.yaml", "- a\n", "p.yaml: expected a mapping of names to values"),
     ],
 )
@@ -290,3 +296,13 @@ def test_lint_checks_without_a_cluster_that_is_silent_and_says_so(
     printed = capsys.readouterr()
     assert printed.err.count("actions of the cluster are unknown here: no valid token") == 1
     assert "the action 'Two' was not found" in printed.out
+
+
+@pytest.mark.parametrize(("name", "encoding"), [("given", "utf-8"), ("given.json", "utf-8-sig"), ("given", "utf-16")])
+def test_parameters_in_json_are_read_however_their_file_is_called_and_saved(
+    here: Path, capsys: pytest.CaptureFixture[str], name: str, encoding: str
+) -> None:
+    (here / "say.yaml").write_text("name: Say\ninputs: {a: {}, b: {default: kept}}\nrun: say {{ .a }} {{ .b }}\n")
+    (here / name).write_text('{"a": "\\ud83d\\ude80", "b": null}', encoding=encoding)
+    assert execute(["plan", "say.yaml", "--with-file", name]) == 0
+    assert "$ say 🚀 kept" in capsys.readouterr().out

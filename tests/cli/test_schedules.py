@@ -63,6 +63,11 @@ def test_schedules_are_listed_over_all_pages_with_next_and_last_time(
     assert capsys.readouterr().out == "late\nnight\n"
 
 
+def test_an_action_with_a_slash_is_scheduled_by_its_name(pistage: Pistage, master: ClockMaster) -> None:
+    assert pistage("cron", "add", "night", "team/build", "--cron", "30 2 * * *") == 0
+    assert master.requests[-1][2]["action"] == "team/build"
+
+
 def test_cron_add_sends_all_options_of_a_schedule(
     pistage: Pistage, master: ClockMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:

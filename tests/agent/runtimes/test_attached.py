@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from pistage.agent.runtimes.base import STDERR, STDOUT, LaunchGate
 from pistage.agent.runtimes.docker_log import ContainerLog
 from pistage.agent.runtimes.docker_main_process import MainProcess
 from pistage.agent.runtimes.engine import Engine
-from pistage.agent.runtimes.process_end import process_end
+from pistage.agent.runtimes.process_end import _kills_of, process_end
 from tests import nightly
 from tests.agent.runtimes.test_docker_log import Notes
 
@@ -134,6 +135,33 @@ async def test_the_end_of_a_process_is_told_at_once_and_only_by_the_machine_that
         assert not await process_end(engine, "0" * 64)
         elsewhere = Engine("tcp://127.0.0.1:1")
         assert not await process_end(elsewhere, container)
+    finally:
+        await engine.remove(container)
+
+
+@pytest.mark.engine
+@pytest.mark.slow
+async def test_a_kill_for_memory_is_learnt_from_the_kernel_whatever_the_engine_says(
+    engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The count is put in here: the engine may remove the real one before a busy machine has read it."""
+    spec = policy.ContainerSpec(image="busybox", entrypoint=("sleep",), command=("600",), log_driver="local")
+    container = await engine.create(f"killed-{os.getpid()}-{os.urandom(4).hex()}", spec.render())
+    counts, is_watched, noted = tmp_path / "counts", asyncio.Event(), []
+
+    def with_one_kill(pid: int) -> Path:
+        counts.write_text(_kills_of(pid).read_text().replace("oom_kill 0", "oom_kill 1"))
+        is_watched.set()
+        return counts
+
+    monkeypatch.setattr("pistage.agent.runtimes.process_end._kills_of", with_one_kill)
+    try:
+        await engine.start(container)
+        async with asyncio.timeout(240), asyncio.TaskGroup() as group:
+            group.create_task(process_end(engine, container, lambda: noted.append(container)))
+            await is_watched.wait()
+            await engine.kill(container, "SIGKILL")
+        assert noted == [container]
     finally:
         await engine.remove(container)
 

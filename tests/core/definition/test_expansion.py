@@ -309,3 +309,18 @@ def test_a_small_document_that_expands_to_a_huge_plan_is_refused_at_once() -> No
     actions = {"Large": "name: Large\nimage: i\nrun: x\nenv: {" + ", ".join(f"A{n}: 1" for n in range(9000)) + "}\n"}
     (finding,) = refused(group(*["dep: Large"] * 6000), actions)
     assert finding["code"] == "plan-too-large"
+
+
+@pytest.mark.parametrize("word", ["no", "Off", "n"])
+def test_a_condition_that_holds_by_a_word_of_denial_is_warned_of(word: str) -> None:
+    text = f"name: a\nimage: i\nrun: x\nwith: {{publish: {word}}}\nwhen: .publish\n"
+    (finding,) = lint(text, actions=None).findings
+    assert (finding.code, finding.hint) == ("odd-condition", "write false where that is meant")
+
+
+def test_a_line_end_of_windows_in_a_text_of_json_does_not_reach_the_shell() -> None:
+    assert only_step('{"name": "a", "image": "i", "run": "cd src\\r\\nmake\\r\\n"}').script == "cd src\nmake\n"
+
+
+def test_an_image_in_the_quotes_of_an_office_program_is_told_of() -> None:
+    assert "office-quotes" in [finding.code for finding in lint("name: a\nimage: “i”\nrun: x\n", actions=None).findings]

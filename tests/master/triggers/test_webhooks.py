@@ -23,6 +23,7 @@ from pistage.errors import PistageError
 from pistage.master.api.webhook_delivery import Delivery, Proof
 from tests import manual
 from tests.claims import each
+from tests.e2e.processes import until
 from tests.master.fakes import Api, a_master, an_agent
 from tests.master.output.test_output_failover import three_masters
 
@@ -277,6 +278,18 @@ async def test_large_deliveries_queue_and_slow_ones_are_cut_off(
             for reader, writer in slow:
                 await reader.read()  # cut off
                 writer.close()
+
+
+async def test_each_of_a_hundred_deliveries_at_once_makes_its_run(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        await put(api)
+        answers = await asyncio.gather(*(send(api, PUSH | {"n": n}) for n in range(100)))
+        assert {status for status, _ in answers} <= {201, 202}
+
+        async def are_made() -> bool:
+            return len((await api.call("GET", "/api/v1/runs?limit=200"))[1]["items"]) == 100
+
+        await until(are_made)
 
 
 @each("body", [b"", b"[1]", b"{", b'{"a": NaN}', b"[" * 100_000, b"payload={}", b"\xff"])

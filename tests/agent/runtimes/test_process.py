@@ -52,7 +52,9 @@ async def test_a_command_that_prints_a_lot_gets_a_pipe_with_room_for_a_frame(tmp
     text = "import fcntl, os; print('x' * 1_000_000, flush=True); print(fcntl.fcntl(1, fcntl.F_GETPIPE_SZ))"
     command = ProcessSpec(argv=[sys.executable, "-c", text], env=dict(os.environ), directory=tmp_path)
     heard = Heard()
-    assert (await (await ChildProcess.launch(command)).ended(heard)).code == 0
+    child = await ChildProcess.launch(command)
+    assert (await child.ended(heard)).code == 0
+    await child.kill()  # its guard ends a moment after it
     assert heard.data == b"x" * 1_000_000 + b"\n%d\n" % limits.FRAME_BYTES_MAX
 
 

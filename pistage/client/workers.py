@@ -74,9 +74,7 @@ class Workers:
         for worker in self._workers:
             worker.leave()
         while not all(worker.is_over for worker in self._workers) and (left_s := deadline - time.monotonic()) > 0:
-            worker, told = self._next(left_s) or (None, None)  # so that none waits to report
-            if worker is not None and told is worker:
-                worker.is_over = True
+            self._next(left_s)  # so that none waits to report
 
     def start(self, work: Work) -> Worker:
         """Start a worker."""
@@ -94,14 +92,16 @@ class Workers:
                 return
             worker, told = self._next(left_s) or (None, None)
             if worker is not None and told is worker:
-                worker.is_over = True
                 if worker.error is not None:
                     raise worker.error
             elif worker is not None:
                 yield told
 
     def _next(self, timeout_s: float | None) -> tuple[Worker, object] | None:
+        """The next report. The last one of a worker is the worker itself."""
         try:
-            return self._told.get(timeout=timeout_s)
+            worker, told = self._told.get(timeout=timeout_s)
         except queue.Empty:
             return None
+        worker.is_over = told is worker
+        return worker, told

@@ -15,6 +15,8 @@ from pistage.client.sockets import SocketNetwork
 #: Reports waiting to be read; a worker that reports more has to wait.
 _TOLD_MAX: Final = 64
 _LEAVING_S: Final = 1.0
+#: A signal that comes just before a wait, or to another thread, does not end the wait: Python heeds it only afterwards.
+_SIGNAL_S: Final = 0.25
 
 Tell = Callable[[object], None]
 Work = Callable[[Client, Tell], Coroutine[Any, Any, None]]
@@ -85,19 +87,16 @@ class Workers:
 
     def told_until(self, last: Worker, *, timeout_s: float | None = None) -> Iterator[object]:
         """Yield the reports of all workers until `last` has ended, or until the timeout."""
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        while not last.is_over:
-            left_s = None if deadline is None else deadline - time.monotonic()
-            if left_s is not None and left_s <= 0:
-                return
-            worker, told = self._next(left_s) or (None, None)
+        deadline = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
+        while not last.is_over and (left_s := deadline - time.monotonic()) > 0:
+            worker, told = self._next(min(left_s, _SIGNAL_S)) or (None, None)
             if worker is not None and told is worker:
                 if worker.error is not None:
                     raise worker.error
             elif worker is not None:
                 yield told
 
-    def _next(self, timeout_s: float | None) -> tuple[Worker, object] | None:
+    def _next(self, timeout_s: float) -> tuple[Worker, object] | None:
         """The next report. The last one of a worker is the worker itself."""
         try:
             worker, told = self._told.get(timeout=timeout_s)

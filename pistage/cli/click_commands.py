@@ -98,7 +98,7 @@ def made(declared: commands.VerbCommand | commands.VerbGroup) -> click.Command:
 def _parameter(declared: commands.VerbParameter) -> click.Parameter:
     given = dict(declared.given)
     kind = given.pop("complete", None) or given.get("metavar") or declared.name.upper()
-    if not declared.is_option and "_PISTAGE_COMPLETE" in os.environ:
+    if "_PISTAGE_COMPLETE" in os.environ:
         from pistage.cli import completion
 
         given["shell_complete"] = completion.BY_KIND.get(kind)

@@ -1,4 +1,4 @@
-"""Shell completion: files, and the names of runs, actions and examples."""
+"""Shell completion: files, and the names of runs, states, examples and what a cluster has."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ if TYPE_CHECKING:
     from pistage.client import Page
 
 _RUNS_MAX: Final = 100
+_RUN_STATES: Final = ("queued", "running", "succeeded", "failed", "cancelled", "lost")
 
 Complete = Callable[["Context", "Parameter", str], list[CompletionItem]]
+Fetch = Callable[[Client], Awaitable["Page | list[Any]"]]
 
 
 def complete_run(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
@@ -36,11 +38,22 @@ def complete_run(context: Context, parameter: Parameter, begun: str) -> list[Com
     return [CompletionItem(value, help=about) for value, about in named if value.startswith(begun)]
 
 
-def complete_action(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
-    """Complete registered and predefined actions whose names need no quoting."""
+def _names_of(fetch: Fetch) -> Complete:
+    """Completes what `fetch` lists, if its name needs no quoting."""
 
-    names = [action["name"] for action in _fetch_items(lambda client: client.fetch_actions())]
-    return [CompletionItem(name) for name in names if name.startswith(begun) and " " not in name]
+    def complete(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
+        names = [item["name"] for item in _fetch_items(fetch)]
+        return [CompletionItem(name) for name in names if name.startswith(begun) and " " not in name]
+
+    return complete
+
+
+complete_action: Final = _names_of(Client.fetch_actions)
+
+
+def complete_state(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
+    """The states that a run can have."""
+    return [CompletionItem(state) for state in _RUN_STATES if state.startswith(begun)]
 
 
 def complete_example(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
@@ -58,19 +71,27 @@ def complete_definition(context: Context, parameter: Parameter, begun: str) -> l
     return complete_action(context, parameter, begun)
 
 
-#: By the metavar of an argument, or the `complete` of its declaration.
+#: By the metavar of an argument or an option, or the `complete` of its declaration.
 BY_KIND: Final[dict[str, Complete]] = {
     "RUN": complete_run,
     "RUN…": complete_run,
     "RUN[/TASK]": complete_run,
     "[RUN[/TASK[/STEP]]]": complete_run,
     "FILE|ACTION": complete_definition,
+    "STATE": complete_state,
     "action": complete_action,
+    "after": _names_of(Client.fetch_afters),
+    "agent": _names_of(Client.fetch_agents),
     "example": complete_example,
+    "queue": _names_of(Client.fetch_queues),
+    "receiver": _names_of(Client.fetch_receivers),
+    "schedule": _names_of(Client.fetch_schedules),
+    "secret": _names_of(Client.fetch_secrets),
+    "webhook": _names_of(Client.fetch_webhooks),
 }
 
 
-def _fetch_items(fetch: Callable[[Client], Awaitable[Page]]) -> list[dict[str, Any]]:
+def _fetch_items(fetch: Fetch) -> list[dict[str, Any]]:
     """Fetch items from a running cluster without waiting; returns nothing if there is none."""
 
     async def ask() -> list[dict[str, Any]]:
@@ -79,7 +100,8 @@ def _fetch_items(fetch: Callable[[Client], Awaitable[Page]]) -> list[dict[str, A
         servers, token, authorities = found
         network = SocketNetwork(authorities)
         async with Client(servers, token, network=network, first_patience_s=0.0, patience_s=0.0) as client:
-            return list((await fetch(client))["items"])
+            listed = await fetch(client)
+            return listed if isinstance(listed, list) else list(listed["items"])
 
     with suppress(PistageError, OSError):
         return done(ask())

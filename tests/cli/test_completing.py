@@ -42,3 +42,12 @@ def test_a_file_is_completed_by_the_shell_and_a_run_by_its_name(complete) -> Non
 
 def test_an_example_is_completed_by_its_name(complete) -> None:
     assert complete("example", "show", "de") == ["plain,demo"]
+
+
+def test_a_state_is_completed_after_its_option(complete) -> None:
+    assert complete("ps", "--state", "s") == ["plain,succeeded"]
+
+
+def test_what_a_cluster_has_is_completed_by_its_name(complete) -> None:
+    assert complete("agent", "drain", "b") == ["plain,box"]
+    assert complete("webhook", "rm", "") == []  # the master refuses

@@ -44,7 +44,7 @@ def list_afters(*, fmt: str, config: Config[ClientConfig]) -> None:
 
 
 @after_verb.command("rm")
-@verb.argument("name")
+@verb.argument("name", complete="after")
 @options.client_options
 def remove_after(*, name: str, config: Config[ClientConfig]) -> None:
     """Stop running a definition after other runs; its existing runs stay."""

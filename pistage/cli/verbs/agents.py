@@ -61,7 +61,7 @@ def list_agents(*, fmt: str, config: Config[ClientConfig]) -> None:
 
 
 @agent_verb.command("show")
-@verb.argument("name")
+@verb.argument("name", complete="agent")
 @stdio.format_option("yaml", "json")
 @options.client_options
 def show_agent(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
@@ -75,7 +75,7 @@ def show_agent(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
 
 
 @agent_verb.command("drain")
-@verb.argument("name")
+@verb.argument("name", complete="agent")
 @options.duration_option(
     "--deadline", "deadline_s", "Stop work that still runs after this time and retry it elsewhere: 90s, 10m."
 )
@@ -130,7 +130,7 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
 
 
 @agent_verb.command("resume")
-@verb.argument("name")
+@verb.argument("name", complete="agent")
 @options.client_options
 def resume_agent(*, name: str, config: Config[ClientConfig]) -> None:
     """Let a drained agent take work again."""
@@ -144,7 +144,7 @@ def resume_agent(*, name: str, config: Config[ClientConfig]) -> None:
 
 
 @agent_verb.command("rm")
-@verb.argument("name")
+@verb.argument("name", complete="agent")
 @verb.option(
     "--force", "is_forced", is_flag=True, help="Remove it even if it is connected or busy, and give up its work."
 )
@@ -189,7 +189,7 @@ def make_token(*, agents: int, age_s: float | None, config: Config[ClientConfig]
 
 
 @agent_verb.command("revoke")
-@verb.argument("name")
+@verb.argument("name", complete="agent")
 @options.client_options
 def revoke_agent(*, name: str, config: Config[ClientConfig]) -> None:
     """Let an agent in no more that joined by a line of `pistage agent token`. Its work is retried elsewhere.

@@ -97,7 +97,7 @@ def add_receiver(
 
 
 @notice_verb.command("rm")
-@verb.argument("name")
+@verb.argument("name", complete="receiver")
 @verb.option("--force", is_flag=True, help="Remove it even if definitions name it in `notify`.")
 @options.client_options
 def remove_receiver(*, name: str, force: bool, config: Config[ClientConfig]) -> None:
@@ -111,7 +111,7 @@ def remove_receiver(*, name: str, force: bool, config: Config[ClientConfig]) -> 
 
 
 @notice_verb.command("test")
-@verb.argument("name")
+@verb.argument("name", complete="receiver")
 @options.client_options
 def test_receiver(*, name: str, config: Config[ClientConfig]) -> int:
     """Send a test notice to a receiver, once.

@@ -55,7 +55,7 @@ def _limit(value: str) -> int:
 
 
 @queue_verb.command("set")
-@verb.argument("name")
+@verb.argument("name", complete="queue")
 @verb.option("--priority", type=verb.IntRange(0, 1000), help="Added to the priority of its runs.")
 @verb.option(
     "--limit", convert=_limit, metavar="RUNS|none", help="How many of its runs may run at once, or none for no limit."
@@ -89,7 +89,7 @@ def set_queue(
 
 
 @queue_verb.command("rm")
-@verb.argument("name")
+@verb.argument("name", complete="queue")
 @options.client_options
 def remove_queue(*, name: str, config: Config[ClientConfig]) -> None:
     """Reset a queue to its defaults; its runs stay."""

@@ -29,7 +29,7 @@ _NAME_WIDTH_MIN = 12
 @verb.command("ps", short_help="List runs, newest first.")
 @verb.option("--state", metavar="STATE", help="Only runs in this state.")
 @verb.option("--name", metavar="NAME", help="Only runs of this name.")
-@verb.option("--queue", metavar="NAME", help="Only runs of this queue.")
+@verb.option("--queue", metavar="NAME", complete="queue", help="Only runs of this queue.")
 @verb.option("--limit", type=verb.IntRange(1, 500), default=50, show_default=True, help="How many runs.")
 @verb.option("--cursor", metavar="CURSOR", help="Continue where the last page ended.")
 @stdio.format_option("table", "wide", "json", "yaml", "name")

@@ -116,7 +116,7 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-") -> None:
 
 
 @cron_verb.command("rm")
-@verb.argument("name")
+@verb.argument("name", complete="schedule")
 @options.client_options
 def remove_schedule(*, name: str, config: Config[ClientConfig]) -> None:
     """Remove a schedule; its runs stay."""
@@ -130,7 +130,7 @@ def remove_schedule(*, name: str, config: Config[ClientConfig]) -> None:
 
 
 @cron_verb.command("pause")
-@verb.argument("name")
+@verb.argument("name", complete="schedule")
 @options.client_options
 def pause_schedule(*, name: str, config: Config[ClientConfig]) -> None:
     """Pause a schedule until it is resumed."""
@@ -139,7 +139,7 @@ def pause_schedule(*, name: str, config: Config[ClientConfig]) -> None:
 
 
 @cron_verb.command("resume")
-@verb.argument("name")
+@verb.argument("name", complete="schedule")
 @options.client_options
 def resume_schedule(*, name: str, config: Config[ClientConfig]) -> None:
     """Resume a schedule. Times that passed in the meantime are not made up for."""
@@ -148,7 +148,7 @@ def resume_schedule(*, name: str, config: Config[ClientConfig]) -> None:
 
 
 @cron_verb.command("run")
-@verb.argument("name")
+@verb.argument("name", complete="schedule")
 @options.client_options
 def run_schedule(*, name: str, config: Config[ClientConfig]) -> None:
     """Run now what a schedule runs, even if it is paused, and print the name of the run."""
@@ -218,7 +218,7 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
 
 
 @cron_verb.command("history")
-@verb.argument("name")
+@verb.argument("name", complete="schedule")
 @verb.option("-n", "count", type=verb.IntRange(1, 500), default=20, help="How many to show; 20 by default.")
 @stdio.format_option()
 @options.client_options

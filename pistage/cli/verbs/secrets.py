@@ -137,7 +137,7 @@ def _prompted(name: str) -> str:
 
 
 @secret_verb.command("rm")
-@verb.argument("names", nargs=-1, required=True)
+@verb.argument("names", nargs=-1, required=True, complete="secret")
 @options.client_options
 def remove_secrets(*, names: tuple[str, ...], config: Config[ClientConfig]) -> None:
     """Remove secrets. Steps that ask for them fail from then on."""

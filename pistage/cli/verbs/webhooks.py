@@ -50,7 +50,7 @@ def list_webhooks(*, fmt: str, config: Config[ClientConfig]) -> None:
 
 
 @webhook_verb.command("show")
-@verb.argument("name")
+@verb.argument("name", complete="webhook")
 @options.client_options
 def show_webhook(*, name: str, config: Config[ClientConfig]) -> None:
     """Show a webhook and its latest deliveries.
@@ -145,7 +145,7 @@ def add_webhook(
 
 
 @webhook_verb.command("rm")
-@verb.argument("name")
+@verb.argument("name", complete="webhook")
 @options.client_options
 def remove_webhook(*, name: str, config: Config[ClientConfig]) -> None:
     """Remove a webhook and its secret; its runs stay."""

@@ -21,7 +21,7 @@ from pistage.core.definition.schedules import ODD_STEP
 from pistage.core.triggers.settings import problem_of_stored
 from pistage.core.values.parameters import to_stored
 from pistage.errors import Code, PistageError
-from pistage.master.api.afters import AfterRoutes
+from pistage.master.api.afters import AfterRoutes, unknown_pipelines
 from pistage.master.api.context import ApiContext
 from pistage.master.api.notices import missing_receivers
 from pistage.master.api.pagination import page_by_name
@@ -171,6 +171,7 @@ class ScheduleRoutes:
         warnings = [finding_view(finding) for finding in found.findings]
         warnings += await missing_secrets(context, [one.plan for one, _ in planned], project)
         warnings += await missing_receivers(context, planned[0][0].plan.notify, project)
+        warnings += await unknown_pipelines(context, found.afters, project)
         after = await self._afters.put(request, found.name, found.afters, text, submission.parameters)
         schedules = found.schedules
         if not schedules and not await self._has_schedules(project, found.name):

@@ -173,3 +173,13 @@ async def test_the_next_leader_starts_due_after_runs_exactly_once(
         await shown(api, "Deploy", lambda latest: all(one["outcome"] == "ran" for one in latest))
         items = (await api.call("GET", "/api/v1/runs?name=Deploy"))[1]["items"]
         assert sorted(one["started_by"]["name"] for one in items) == ["Build#1", "Build#2", "Build#3"]
+
+
+async def test_an_after_rule_warns_of_a_pipeline_that_is_not_known(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        (warning,) = (await put(api))["warnings"]
+        assert (warning["code"], "'Build'" in warning["message"]) == ("no-pipeline", True)
+        await api.submit(BUILD)
+        assert (await put(api))["warnings"] == []
+        (warning,) = (await put(api, DEPLOY.replace("after: Build", "after: build")))["warnings"]
+        assert warning["hint"] == "did you mean 'Build'?"

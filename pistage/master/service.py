@@ -28,7 +28,8 @@ from pistage.master.agents.sessions import Sessions
 from pistage.master.api.context import ApiContext
 from pistage.master.api.feed.cluster_feed import ClusterFeed
 from pistage.master.api.files.tickets import FileTickets
-from pistage.master.api.routes import Route, routes_of
+from pistage.master.api.query_slips import refuse_query_slips
+from pistage.master.api.routes import Route, routes_of, served
 from pistage.master.api.scripts import languages_of
 from pistage.master.api.webhook_receiver import make_run_on_leader
 from pistage.master.files.storage import FileStorage
@@ -174,8 +175,8 @@ class Master:
         self.routes = routes_of(context)
         bound_port = await stack.enter_async_context(
             listening(
-                [*((route.method, route.path, route.handler) for route in self.routes), *console_routes()],
-                [answer_mistyped, http.explain_errors, *self._checks(context), http.read_names],
+                [*served(self.routes), *console_routes()],
+                [answer_mistyped, http.explain_errors, *self._checks(context), refuse_query_slips, http.read_names],
                 host,
                 port,
                 port_tls,

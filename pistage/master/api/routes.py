@@ -135,6 +135,15 @@ def routes_of(context: ApiContext) -> list[Route]:
     return routes
 
 
+def served(routes: Sequence[Route]) -> list[tuple[str, str, Handler]]:
+    """Method, path and handler of each, under every spelling of its path."""
+    return [
+        (route.method, path, route.handler)
+        for route in routes
+        for path in (http.HOOK_PATHS if route.path in http.HOOK_PATHS else (route.path,))
+    ]
+
+
 def _described(routes: Sequence[Route]) -> Handler:
     @cache
     def document() -> dict[str, Any]:

@@ -30,10 +30,12 @@ OPEN_PATHS: Final = frozenset({"/livez", "/readyz"})
 #: What checks identity tokens reads these, and has no token of the cluster.
 DISCOVERY_PATH: Final = "/.well-known/openid-configuration"
 KEYS_PATH: Final = "/.well-known/jwks.json"
+#: Where webhooks answer: people also type it with a slash at its end.
+HOOK_PATHS: Final = ("/hooks/{name}", "/hooks/{name}/")
 #: Routes with a check of their own instead. Compared with the route that matched: a path can be spelled in several
 #: ways.
 OPEN_ROUTES: Final = frozenset(
-    {JOIN_PATH, DISCOVERY_PATH, KEYS_PATH, "/hooks/{name}", "/files/{ticket}/{path}", "/console/{file}", *console.PAGES}
+    {JOIN_PATH, DISCOVERY_PATH, KEYS_PATH, *HOOK_PATHS, "/files/{ticket}/{path}", "/console/{file}", *console.PAGES}
 )
 #: Who has no credential yet logs in here, and out again.
 LOGIN_PATH: Final = "/api/v1/session"
@@ -314,4 +316,4 @@ def number_in(request: web.Request, name: str, default: int, *, least: int = 0, 
 
 def is_set(request: web.Request, name: str) -> bool:
     """Whether a flag of the query is set: `?follow`, `?follow=1` or `?follow=true`."""
-    return request.query.get(name, "0").lower() in {"", "1", "true", "yes"}
+    return request.query.get(name, "0").lower() in {"", "1", "true", "yes", "on"}

@@ -44,8 +44,9 @@ async def test_every_route_but_two_needs_the_token(tmp_path: Path) -> None:
                 assert status == (200 if route.path in OPEN_PATHS else 401), (route, body)
     assert {"/livez", "/readyz"} == OPEN_PATHS
     # A hook wants a signature instead, and says 401 to what has none. The console's files hold nothing of the cluster.
-    others = {"/hooks/{name}", "/console/{file}", "/files/{ticket}/{path}", JOIN_PATH, DISCOVERY_PATH, KEYS_PATH}
-    assert others | set(console.PAGES) == OPEN_ROUTES
+    hooks = {"/hooks/{name}", "/hooks/{name}/"}
+    others = {"/console/{file}", "/files/{ticket}/{path}", JOIN_PATH, DISCOVERY_PATH, KEYS_PATH}
+    assert hooks | others | set(console.PAGES) == OPEN_ROUTES
 
 
 async def test_the_token_is_checked_before_the_body_is_read(tmp_path: Path) -> None:

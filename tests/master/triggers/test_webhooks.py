@@ -87,6 +87,13 @@ async def test_a_signed_delivery_makes_a_run_of_what_the_payload_says(tmp_path: 
         assert "echo refs/heads/main 3" in json.dumps(plan)
 
 
+async def test_a_webhook_also_answers_with_a_slash_at_its_end(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        await put(api)
+        assert (await send(api, name="build/", headers=signed(b"another body")))[0] == 403
+        assert (await send(api, name="build/"))[0] == 201
+
+
 async def test_wrong_signatures_and_unknown_webhooks_get_the_same_answer(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)

@@ -10,6 +10,7 @@ from pistage import __version__
 from pistage.master.api.openapi.exchanges import EXCHANGES, JSON, PageOf
 from pistage.master.api.openapi.schemas import Components, Schema
 from pistage.master.api.openapi.shapes import Problem
+from pistage.master.api.query_slips import names_in
 from pistage.master.web.browser import COOKIE
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
     methods: dict[str, list[str]] = {}
     for route in routes:
         shared = [name for name, which in _SHARED.items() if which.fullmatch(f"{route.method} {route.path}")]
-        for name in dict.fromkeys([*re.findall(r"[?&](\w+)=", route.summary), *shared]):
+        for name in dict.fromkeys([*names_in(route.summary), *shared]):
             methods.setdefault(name, []).append(route.method)
     return [
         {"name": name, "in": "query", "description": f"of {', '.join(heeding)}", "schema": {"type": "string"}}

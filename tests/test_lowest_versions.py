@@ -51,17 +51,8 @@ def test_each_dependency_has_a_lowest_version_and_tests_that_tell() -> None:
     sys.version_info >= (3, 12), reason="of the lowest versions, not all have wheels for a newer Python"
 )
 def test_the_lowest_versions_are_enough(tmp_path: Path) -> None:
-    pip = [
-        sys.executable,
-        "-m",
-        "pip",
-        "install",
-        "--quiet",
-        "--disable-pip-version-check",
-        "--no-input",
-        "--no-compile",
-    ]
-    subprocess.run([*pip, "--target", tmp_path / "lowest", *lowest().values()], check=True)
+    install = [ROOT / "scripts" / "packages", sys.executable, "--target", tmp_path / "lowest"]
+    subprocess.run([*install, *lowest().values()], check=True)
     # Before the packages of this environment, which has the tools that test.
     environ = os.environ | {"PYTHONPATH": str(tmp_path / "lowest")}
     tests = [test for some in TELLING.values() for test in some]

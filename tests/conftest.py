@@ -29,6 +29,7 @@ def in_background() -> Iterator[None]:
 def pytest_collection_finish() -> None:
     """The thousands of collected tests stay until the end; looking through them again and again took a tenth."""
     gc.freeze()
+    gc.set_threshold(10_000)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -26,7 +26,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import cycle
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, get_args
 
 ROOT = Path(__file__).parent.parent
 _REQUEST_BYTES_MAX = 1 << 20
@@ -190,16 +190,27 @@ def _settle(request: dict[str, Any], descriptors: Sequence[int]) -> None:
                 raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {request['space']}")
 
 
-def _import_the_program() -> None:
-    """What `pistage serve` imports, some of it only once it is needed."""
+def _prepare_the_program() -> None:
+    """What `pistage serve` imports and prepares, some of it only once it is needed."""
     import pistage.agent.credential
+    import pistage.agent.runtimes.docker
     import pistage.agent.service
+    import pistage.cli.foreground
     import pistage.cli.verbs.serve
     import pistage.master.service  # noqa: F401
+    from pistage.core import codec
+    from pistage.core.commands import Command
+    from pistage.core.definition import lint
+    from pistage.core.plan import Plan
+    from pistage.wire import ToAgent, ToMaster
+
+    assert not lint("name: First\nwith: {to: here}\nuses:\n  a: [{run: 'echo {{ .to }}'}]\n", actions=None).errors
+    for kind in (Plan, *get_args(get_args(Command)[0]), *get_args(ToAgent), *get_args(ToMaster)):
+        codec._converter(kind)
 
 
 if __name__ == "__main__":
-    _import_the_program()
+    _prepare_the_program()
     gc.collect()
     gc.freeze()
     wanted = _serve(socket.socket(fileno=int(sys.argv[1])))

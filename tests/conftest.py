@@ -4,8 +4,11 @@ import gc
 import os
 import sys
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
+
+from tests import nightly
 
 # Hundreds of processes start from the same sources, and half of their start is compiling those if nobody may keep it.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -24,6 +27,17 @@ def in_background() -> Iterator[None]:
     os.nice(11)
     yield
     os.nice(-10)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out by day what is for the night. Each such test names the file that stands in for it."""
+    marks = {item: mark for item in items if (mark := item.get_closest_marker("nightly"))}
+    for item, mark in marks.items():
+        if not Path(__file__).parent.joinpath(*mark.args).is_file():
+            raise pytest.UsageError(f"{item.nodeid}: nightly(FILE) names no file of tests")
+    if marks and not nightly.IS_NIGHTLY:
+        config.hook.pytest_deselected(items=list(marks))
+        items[:] = [item for item in items if item not in marks]
 
 
 def pytest_collection_finish() -> None:

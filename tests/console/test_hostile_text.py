@@ -150,6 +150,7 @@ ORDER = r"""() => {
 }"""
 
 
+@pytest.mark.nightly("console/test_hostile_text.py")
 async def test_text_from_right_to_left_turns_nothing_but_itself(browser: Browser, cluster: Served) -> None:
     paths = await set_up(cluster, TURNED_NAME, TURNING)
     found: dict[str, list[str]] = {}

@@ -17,6 +17,7 @@ import pytest
 from pistage import wire
 from pistage.core.commands import Finished
 from pistage.core.model import Result, State
+from tests import nightly
 from tests.e2e.counting import COUNTING, counted, let_end
 from tests.e2e.fleets import (
     EngineClient,
@@ -33,7 +34,7 @@ from tests.master.fakes import Api, an_agent
 
 pytestmark = [pytest.mark.engine, pytest.mark.slow]
 
-COUNT = 10
+COUNT = nightly.seeds(4, 10)
 SLOTS = ("--slots", str(COUNT), "--cpus", "8", "--memory", "4Gi", "--stop-grace", "1s")
 #: Long enough for an agent that is alive on a slow machine, with so many containers to start.
 LEASE = "10s"

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests import nightly
 from tests.e2e.masters import Asking, Masters, asking
 
 pytestmark = pytest.mark.slow
@@ -113,7 +114,7 @@ def ids(view: dict[str, Any]) -> dict[str, str]:
     return {master["url"]: master["id"] for master in view["masters"]}
 
 
-@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("damage", nightly.sample(DAMAGES, every=2))
 async def test_a_damaged_master_says_so_and_comes_back_by_one_command(group: Masters, damage: str) -> None:
     spoil, named = DAMAGES[damage]
     async with asking(group) as ask:

@@ -15,6 +15,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from tests import nightly
 from tests.e2e.counting import COUNTING, counted
 from tests.e2e.fleets import a_fleet, all_ended, attempts_of, connected, the_engine
 from tests.e2e.processes import output_of, until
@@ -85,7 +86,9 @@ class OwnEngine:
         assert await process.wait() == 0, f"scripts/engine {verb}"
 
 
-@pytest.fixture(params=[(), ("--live-restore",)], ids=["as it is", "live restore"])
+@pytest.fixture(
+    params=[pytest.param((), id="as it is"), *nightly.only(pytest.param(("--live-restore",), id="live restore"))]
+)
 async def own_engine(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[OwnEngine]:

@@ -16,7 +16,6 @@ import pytest
 from pistage.agent.journal import Journal, JournalEntry
 from pistage.agent.segment import Segment
 from pistage.core.commands import Accepted, Finished, StepStarted
-from tests import nightly
 from tests.e2e.fleets import Fleet, a_fleet, all_ended, attempts_of, connected
 from tests.e2e.processes import until
 from tests.master.fakes import Api
@@ -96,10 +95,11 @@ KINDS = [
     Kind(count=5, fits="h2", script="sleep 0.2", keys={"resources": needs(0.1, gpus=2)}),
     Kind(count=20, fits="h1", script="sleep 0.1", keys={"resources": needs(3)}),
     Kind(count=10, fits="d1 d2 h1 h2 h3", script="sleep 0.05", keys={"resources": needs(0.1)}),
-] * nightly.seeds(1, 2)  # fmt: skip
+] * 2  # fmt: skip
 TASKS = sum(kind.count * kind.groups for kind in KINDS)
 
 
+@pytest.mark.nightly("e2e/test_placement.py")
 async def test_tasks_run_where_they_belong_and_no_agent_ever_has_too_many(tmp_path: Path, engine: Any) -> None:
     async with a_fleet(tmp_path, masters=3, socket=engine.socket) as (fleet, api):
         for name, offer in OFFERS.items():

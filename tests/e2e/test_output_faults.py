@@ -29,10 +29,9 @@ pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.root]
 SHORTLY = {
     output.AGENT_KILLED: 1.5,
     output.LEADER_KILLED: 1.5,
-    output.FOLLOWER_AWAY: 3.0,
+    **dict(nightly.only((output.FOLLOWER_AWAY, 3.0))),
     output.LEADER_FULL: 2.0,
-    output.FOLLOWER_FULL: 2.0,
-    output.AGENT_CUT: 3.0,
+    **dict(nightly.only((output.FOLLOWER_FULL, 2.0), (output.AGENT_CUT, 3.0))),
     output.LEADER_CUT: 3.0,
 }
 
@@ -66,22 +65,17 @@ async def test_output_is_whole_whatever_is_killed_cut_off_or_full(scene: Scene) 
     assert scene.problems == []
 
 
-def needs_the_engine(work: Work) -> bool:
-    """Whether the engine carries this output, all of it or the little that it carries of a shared container."""
-    return work.agent == output.DOCKER and not (work.is_shared and work.program.title == printing.FLOOD)
-
-
+@pytest.mark.nightly("agent/runtimes/test_engine_gone.py")
 async def test_an_engine_that_goes_away_costs_no_more_than_is_said(tmp_path: Path) -> None:
     require_engine()
     async with a_live_engine() as engine, a_group(tmp_path, engine.shape()) as group:
         scene = Scene(group, random.Random(1), Timeline())
-        beside_it = [work for work in output.works(1.0) if nightly.IS_NIGHTLY or needs_the_engine(work)]
         for harm in engine.harms():
-            await output.trial(scene, harm, 1.0, beside_it)
+            await output.trial(scene, harm, 1.0, output.works(1.0))
         assert scene.problems == []
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.parametrize("replicas", [*nightly.only(1), 2])
 async def test_what_is_lost_with_every_master_that_had_it_is_shown_as_a_gap(tmp_path: Path, replicas: int) -> None:
     async with a_group(tmp_path, wiping.shape(replicas)) as group:
         scene = Scene(group, random.Random(1), Timeline())

@@ -20,6 +20,7 @@ from urllib.parse import quote
 import pytest
 
 from pistage.master.output.sealed_file import SealedFile
+from tests import nightly
 from tests.chaos.group import Group, until
 from tests.e2e.output_places import IS_FULL, WHERE, a_place, assert_exact, submit, witness_of
 from tests.e2e.printing import WITNESS, Program
@@ -84,7 +85,7 @@ def definition(program: Program, where: str) -> dict[str, Any]:
     return {"name": program.title, "retry": 0, "pipelineTasks": [{"name": "only", "steps": [first, second]}]}
 
 
-@pytest.mark.parametrize("where", WHERE if IS_FULL else WHERE[1::2])
+@pytest.mark.parametrize("where", WHERE if IS_FULL else [WHERE[1], *nightly.only(WHERE[3])])
 async def test_a_secret_is_masked_at_every_border_and_in_every_spelling(tmp_path: Path, where: str) -> None:
     async with a_place(tmp_path, where) as (group, api):
         programs = [at_every_border(name, text) for name, text in SPELLINGS.items()]

@@ -12,6 +12,7 @@ import pytest
 from aiohttp import web
 
 from pistage.agent.runtimes.engine import Engine
+from tests import nightly
 from tests.e2e.processes import Processes, a_cluster
 from tests.e2e.script_packages import write_both
 from tests.engine import remove_packages, require_engine
@@ -81,7 +82,7 @@ async def gateway() -> str:
     return str(config.get("Gateway") or ip_network(config["Subnet"])[1])  # an engine that was never restarted has none
 
 
-@pytest.fixture(params=["host", pytest.param("docker", marks=pytest.mark.engine)])
+@pytest.fixture(params=[*nightly.only("host"), pytest.param("docker", marks=pytest.mark.engine)])
 async def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[tuple[Processes, Index]]:
     host = "127.0.0.1"
     if request.param == "docker":

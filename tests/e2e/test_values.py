@@ -248,7 +248,7 @@ async def test_a_model_is_published_if_it_is_good(here: Here, accuracy: str, sta
         [],
         ["orders"],
         ['my "odd" one', "  b", "it's $HOME"],
-        [f"table_{number}" for number in range(nightly.seeds(11, 25))],
+        *nightly.only([f"table_{number}" for number in range(25)]),
     ],
 )
 async def test_a_task_runs_for_each_line_that_another_printed(here: Here, legs: list[str]) -> None:

@@ -195,7 +195,10 @@ def check_gaps(master: FakeMaster, attempt_id: str, printed: bytes, absences: in
         assert (end.length, end.sha256) == (stream.end, hashlib.sha256(stream.kept).hexdigest())
 
 
-@pytest.mark.parametrize("text", [SLOW, FAST], ids=["slow", "fast"])
+PACES = [pytest.param(SLOW, id="slow"), *nightly.only(pytest.param(FAST, id="fast"))]
+
+
+@pytest.mark.parametrize("text", PACES)
 async def test_output_around_an_absence_is_exact_and_the_absence_is_a_gap(
     master: FakeMaster, start_agent: StartAgent, live_engine: OwnEngine, text: str
 ) -> None:
@@ -214,7 +217,7 @@ async def test_output_around_an_absence_is_exact_and_the_absence_is_a_gap(
     await nothing_left(f"unix://{live_engine.socket}", agent.agent_id)
 
 
-@pytest.mark.parametrize("text", [pytest.param(SLOW, id="slow"), *nightly.only(pytest.param(FAST, id="fast"))])
+@pytest.mark.parametrize("text", PACES)
 async def test_an_agent_that_comes_after_the_absence_knows_of_it(
     master: FakeMaster, live_engine: OwnEngine, tmp_path: Path, text: str
 ) -> None:

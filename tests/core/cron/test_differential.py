@@ -110,7 +110,7 @@ def test_thousands_of_random_expressions_fire_when_cronsim_says() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "year"), nightly.sample(PLACES, every=4))
+@pytest.mark.parametrize(("name", "year"), nightly.sample(PLACES, every=7))
 def test_years_of_every_minute_fire_as_a_daemon_would(name: str, year: int) -> None:
     zone, rng = zone_named(name), random.Random(f"{name} of {year}")
     start, end = datetime(year, 1, 1, tzinfo=UTC), datetime(year + nightly.seeds(1, 4), 1, 1, tzinfo=UTC)

@@ -147,6 +147,8 @@ class ChildProcess:
 
     def _widen(self, number: int) -> None:
         """Let a pipe hold a whole frame, so that the command and the agent wake each other less often."""
+        if self._transports[number].is_closing():  # all of it was read ahead
+            return
         with suppress(OSError):  # all pipes of this user together may hold too much already
             fcntl(self._transports[number].get_extra_info("pipe"), F_SETPIPE_SZ, _WIDE_PIPE_BYTES)
 

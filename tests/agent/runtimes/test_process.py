@@ -58,6 +58,16 @@ async def test_a_command_that_prints_a_lot_gets_a_pipe_with_room_for_a_frame(tmp
     assert heard.data == b"x" * 1_000_000 + b"\n%d\n" % limits.FRAME_BYTES_MAX
 
 
+async def test_a_command_that_printed_a_lot_is_read_after_its_pipe_has_closed(tmp_path: Path) -> None:
+    command = ProcessSpec(argv=["head", "-c", "50000", "/dev/zero"], env=dict(os.environ), directory=tmp_path)
+    heard = Heard()
+    child = await ChildProcess.launch(command)
+    await until(lambda: child._transports[1].get_extra_info("pipe").closed)
+    assert (await child.ended(heard)).code == 0
+    await child.kill()
+    assert heard.data == bytes(50_000)
+
+
 #: Starts a command as an agent does, tells that it runs, and waits.
 AGENT = """
 import asyncio, json, sys

@@ -127,7 +127,7 @@ async def until(condition: Callable[[], Any], timeout_s: float = 300.0) -> Any:
             # Polls another process, which has no event of ours to wait for. Less often in time: what is waited for
             # needs the processor, too.
             await asyncio.sleep(pause_s)
-            pause_s = min(1.1 * pause_s, 0.25)
+            pause_s = min(1.2 * pause_s, 0.3)
 
 
 async def output_of(api: Api, run_id: str, **asked: str) -> bytes:

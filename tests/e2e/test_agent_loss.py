@@ -129,6 +129,7 @@ async def test_what_a_dead_agent_ran_is_done_elsewhere_and_what_it_comes_back_wi
         assert again["state"] == "succeeded"
 
 
+@pytest.mark.nightly("agent/test_lease.py")
 async def test_an_agent_that_stood_still_for_longer_than_its_lease_gives_up_what_went_on_elsewhere(
     tmp_path: Path, engine: Any
 ) -> None:
@@ -140,8 +141,8 @@ async def test_an_agent_that_stood_still_for_longer_than_its_lease_gives_up_what
         fleet.start_agent(*SLOTS, name="d1", runtime="docker")
         await connected(api, "d1")
         still = fleet.agent_id("d1")
-        run_ids = await submit_batch(api, STAYING, [{}] * 6)
-        await until(lambda: len(docker.happened("start", "pistage.agent", still)) == 6)
+        run_ids = await submit_batch(api, STAYING, [{}] * COUNT)
+        await until(lambda: len(docker.happened("start", "pistage.agent", still)) == COUNT)
         with stopped(fleet.running["d1"]):
             fleet.start_agent(*SLOTS, name="d2", runtime="docker")
             await let_end(docker, *run_ids[::2])  # it has results to tell

@@ -15,7 +15,6 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests import nightly
 from tests.e2e.counting import COUNTING, counted
 from tests.e2e.fleets import a_fleet, all_ended, attempts_of, connected, the_engine
 from tests.e2e.processes import output_of, until
@@ -86,9 +85,7 @@ class OwnEngine:
         assert await process.wait() == 0, f"scripts/engine {verb}"
 
 
-@pytest.fixture(
-    params=[pytest.param((), id="as it is"), *nightly.only(pytest.param(("--live-restore",), id="live restore"))]
-)
+@pytest.fixture(params=[(), ("--live-restore",)], ids=["as it is", "live restore"])
 async def own_engine(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[OwnEngine]:
@@ -135,6 +132,7 @@ WORK = [
 LATE = {"name": "submitted meanwhile", "image": "busybox", "run": "true", "retry": 0}
 
 
+@pytest.mark.nightly("e2e/test_failures.py")
 async def test_steps_under_an_engine_that_is_killed_end_with_the_truth_or_are_tried_again(
     tmp_path: Path, own_engine: OwnEngine
 ) -> None:

@@ -29,11 +29,13 @@ pytestmark = [pytest.mark.engine, pytest.mark.slow, pytest.mark.root]
 SHORTLY = {
     output.AGENT_KILLED: 1.5,
     output.LEADER_KILLED: 1.5,
-    **dict(nightly.only((output.FOLLOWER_AWAY, 3.0))),
+    output.FOLLOWER_AWAY: 3.0,
     output.LEADER_FULL: 2.0,
-    **dict(nightly.only((output.FOLLOWER_FULL, 2.0), (output.AGENT_CUT, 3.0))),
+    output.FOLLOWER_FULL: 2.0,
+    output.AGENT_CUT: 3.0,
     output.LEADER_CUT: 3.0,
 }
+BY_DAY = (output.AGENT_KILLED, output.LEADER_KILLED, output.LEADER_FULL)
 
 
 @pytest.fixture
@@ -50,18 +52,16 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
             yield Scene(group, random.Random(1), Timeline(), space)
 
 
-#: Harms that a flood may feel and a steady stream does not, and where it must come from: to masters all are the same.
-FLOODED = {output.AGENT_KILLED: output.DOCKER, output.LEADER_KILLED: output.HOST, output.LEADER_FULL: output.HOST}
-
-
-def is_felt(harm: Harm, work: Work) -> bool:
-    """Whether this work tells of the harm what no other does."""
-    return nightly.IS_NIGHTLY or work.program.title != printing.FLOOD or FLOODED.get(harm) == work.agent
+def is_tried(harm: Harm, work: Work) -> bool:
+    """By day only one flood: that of an agent that is killed."""
+    is_flood = work.program.title == printing.FLOOD
+    return nightly.IS_NIGHTLY or not is_flood or (harm, work.agent) == (output.AGENT_KILLED, output.DOCKER)
 
 
 async def test_output_is_whole_whatever_is_killed_cut_off_or_full(scene: Scene) -> None:
-    for harm, seconds in SHORTLY.items():
-        await output.trial(scene, harm, seconds, [work for work in output.works(seconds) if is_felt(harm, work)])
+    for harm in SHORTLY if nightly.IS_NIGHTLY else BY_DAY:
+        seconds = SHORTLY[harm]
+        await output.trial(scene, harm, seconds, [work for work in output.works(seconds) if is_tried(harm, work)])
     assert scene.problems == []
 
 

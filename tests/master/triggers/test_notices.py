@@ -119,7 +119,7 @@ notify:
         for method, path, body in (
             ("PUT", "schedules/s", {"definition": unattended, "schedule": {"cron": "@yearly"}}),
             ("PUT", "webhooks/w", {"definition": unattended}),
-            ("POST", "runs", {"definition": f"{unattended}after: Other\n"}),
+            ("POST", "runs", {"definition": f"{unattended.replace('name: Hello', 'name: Next')}after: Hello\n"}),
         ):
             assert (await api.call(method, f"/api/v1/{path}", json=body))[1]["warnings"] == [warning]
         assert status == 200 and "/inline" not in repr(plan) and f"{receiver.url}/…" in repr(plan)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import itertools
 import re
 import ssl
 import sys
@@ -16,6 +17,7 @@ import pytest
 import trustme
 from pydantic import TypeAdapter
 
+from pistage.cli.process.first_instances import FIRST_INSTANCES
 from pistage.cli.process.late_classes import late_classes
 from pistage.cli.process.late_methods import late_methods
 from pistage.cli.process.late_patterns import late_patterns
@@ -29,8 +31,8 @@ def classes() -> tuple[type[Any], type[Any], type[Any]]:
         name: str
         numbers: tuple[int, ...] = ()
 
-    @dataclasses.dataclass(frozen=True, slots=True, order=True)
-    class Ordered:
+    @dataclasses.dataclass(frozen=True, slots=True)
+    class Checked:
         name: str
         numbers: list[int] = field(default_factory=list)
 
@@ -42,7 +44,7 @@ def classes() -> tuple[type[Any], type[Any], type[Any]]:
     class Changing(Base):
         more: str = "more"
 
-    return Frozen, Ordered, Changing
+    return Frozen, Checked, Changing
 
 
 @dataclasses.dataclass(slots=True)
@@ -52,16 +54,16 @@ class Base:
 
 def seen(kinds: tuple[type[Any], ...]) -> list[object]:
     """What can be seen of the classes and of their instances."""
-    frozen, ordered, changing = kinds
-    made = [frozen(name="a", numbers=(1,)), ordered("a", [1]), changing("a")]
+    frozen, checked, changing = kinds
+    made = [frozen(name="a", numbers=(1,)), checked("a", [1]), changing("a")]
     found: list[object] = [repr(one) for one in made]
     found += [one == copy.copy(one) and one != replace(one, name="b") for one in made]
     found += [asdict(one) for one in made]
-    found += [hash(made[0]) == hash(frozen(name="a", numbers=(1,))), ordered("a") < ordered("b")]
+    found += [hash(made[0]) == hash(frozen(name="a", numbers=(1,)))]
     found += [made[0].__eq__(made[1]), kinds[0].__match_args__, kinds[1].__match_args__]
     changing("a").name = "b"
     for wrong in (
-        lambda: frozen("a"), frozen, lambda: ordered(""), lambda: hash(made[2]), lambda: changing(other=1),
+        lambda: frozen("a"), frozen, lambda: checked(""), lambda: hash(made[2]), lambda: changing(other=1),
         lambda: setattr(made[0], "name", "b"), lambda: delattr(made[0], "name"),
     ):  # fmt: skip
         with pytest.raises((TypeError, ValueError, FrozenInstanceError)) as caught:
@@ -84,12 +86,39 @@ def test_dataclasses_that_are_finished_late_are_like_any_others() -> None:
     assert seen(late) == seen(late), "also once they are finished"
 
 
-def test_a_class_is_finished_only_if_it_is_used() -> None:
+def test_a_class_is_finished_only_once_it_has_many_instances() -> None:
     with late_classes():
-        frozen, ordered, _ = classes()
-    frozen(name="a")
+        frozen, checked, _ = classes()
+    made = [frozen(name="a") for _ in range(FIRST_INSTANCES)]
+    assert not isinstance(vars(frozen)["__dataclass_fields__"], dict)
+    assert frozen(name="a") == made[0]
     assert isinstance(vars(frozen)["__dataclass_fields__"], dict)
-    assert not isinstance(vars(ordered)["__dataclass_fields__"], dict)
+    assert not isinstance(vars(checked)["__dataclass_fields__"], dict)
+
+
+def test_any_first_call_of_a_class_does_what_that_of_any_other_does() -> None:
+    def outcome(kind: type[Any], placed: tuple[Any, ...], named: dict[str, Any]) -> object:
+        try:
+            made = kind(*placed, **named)
+            made.name = "other"
+        except FrozenInstanceError as error:
+            return str(error), made.name, made.numbers
+        except (TypeError, ValueError) as error:
+            return type(error), str(error)
+        raise AssertionError("it is frozen")
+
+    names = [{}, {"name": "b"}, {"name": ""}, {"numbers": [2]}, {"name": "b", "numbers": [2]}, {"name": "b", "self": 1}]
+    for which, count, named in itertools.product((0, 1), range(4), names):
+        with late_classes():
+            late = classes()[which]
+        placed = ("a", [1], "more")[:count]
+        assert outcome(late, placed, named) == outcome(classes()[which], placed, named)
+
+
+def test_first_instances_share_no_default_that_a_factory_makes() -> None:
+    with late_classes():
+        checked = classes()[1]
+    assert checked("a").numbers is not checked("a").numbers
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Dataclasses that are finished when they are first used: a process uses a fourth of those that it imports.
 
-Such a class has its slots and its own methods at once. `dataclasses` adds the others with the first instance, or when
-something asks for the fields. This saves a sixth of a local run from Python 3.13 on, where `late_methods` does nothing.
+Such a class has its slots and its own methods at once, and can make its `first_instances`. `dataclasses` adds the rest
+when something asks for it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from pistage.cli.process.first_instances import first_init
 from pistage.cli.process.late_methods import late_methods
 
 _MARKS: Final = ("ClassVar", "InitVar", "KW_ONLY")  # annotations of something else than a field
@@ -38,7 +39,8 @@ def _can_wait(cls: type, options: dict[str, Any]) -> bool:
     kinds = getattr(cls, "__annotations__", {}).values()
     return (
         bool(options.get("slots"))
-        and not options.get("weakref_slot")
+        and options.keys() <= {"slots", "frozen", "kw_only", "eq"}
+        and "__init__" not in vars(cls)
         and cls.__bases__ == (object,)
         and type(cls) is type
         and all(isinstance(kind, str) and not any(mark in kind for mark in _MARKS) for kind in kinds)
@@ -51,17 +53,26 @@ def _late_class(cls: type, decorate: Any, options: dict[str, Any]) -> type:
     del own["__dict__"], own["__weakref__"]
     if own.get("__hash__", True) is None:  # set by Python because the class has an __eq__
         del own["__hash__"]
-    late = type(cls.__name__, (object,), _STUBS | own | {"__slots__": tuple(fields), "__qualname__": cls.__qualname__})
+    added: dict[str, Any] = {}
+
+    def real_init() -> Any:
+        _finish(late)
+        setattr(late, "__init__", added["__init__"])  # noqa: B010 - types forbid the assignment
+        return added["__init__"]
 
     def finish() -> None:
         with late_methods():
-            whole = decorate(cls, **options)
-        for name, value in vars(whole).items():
-            if name not in own and name not in fields and name != "__slots__":
+            added.update(vars(decorate(cls, **options)))
+        for name, value in added.items():
+            if name not in own and name not in fields and name not in {"__slots__", "__init__"}:
                 setattr(late, name, value)
-        for name in _STUBS.keys() - vars(whole).keys():
+        for name in stubs.keys() - added.keys():
             delattr(late, name)
 
+    stubs = _FROZEN_STUBS if options.get("frozen") else _STUBS
+    init = first_init(cls, is_keyword_only=options.get("kw_only", False), real=real_init)
+    shape = {"__init__": init, "__slots__": tuple(fields), "__qualname__": cls.__qualname__}
+    late = type(cls.__name__, (object,), stubs | own | shape)
     _unfinished[late] = finish
     return late
 
@@ -99,6 +110,8 @@ class _LateAttribute:
 
 
 _STUBS: Final[dict[str, Any]] = {
-    **{name: _stub(name) for name in ("__init__", "__repr__", "__eq__", "__hash__", "__getstate__", "__setstate__")},
+    **{name: _stub(name) for name in ("__repr__", "__eq__", "__hash__", "__getstate__", "__setstate__")},
     **{name: _LateAttribute(name) for name in ("__dataclass_fields__", "__dataclass_params__", "__match_args__")},
+    "__replace__": _LateAttribute("__replace__"),  # of Python 3.13
 }
+_FROZEN_STUBS: Final = _STUBS | {name: _stub(name) for name in ("__setattr__", "__delattr__")}

@@ -16,9 +16,11 @@ from pathlib import Path
 _DEFINITION = "name: one\nrun: echo hello\n"
 
 
-def commands(directory: Path, url: str, token: str, count: int) -> None:
-    """Measure them with the cluster at `url`, and one without any."""
-    print("commands, from their start to their end (target with a server ≤ 5 times the floor)")
+def commands(directory: Path, url: str, token: str, count: int, runtime: str) -> None:
+    """Measure them with the cluster at `url`, and without any; steps have that runtime."""
+    print(
+        f"commands, from their start to their end, with the runtime {runtime} (target with a server ≤ 5 times the floor)"
+    )
     file = directory / "one.yaml"
     file.write_text(_DEFINITION)
     pistage = [sys.executable, "-m", "pistage"]
@@ -31,7 +33,7 @@ def commands(directory: Path, url: str, token: str, count: int) -> None:
         "pistage ps": ([*pistage, "ps"], known),
         "pistage show RUN": ([*pistage, "show", "one#1"], known),
         "pistage logs RUN": ([*pistage, "logs", "one#1"], known),
-        "pistage run FILE, no server": ([*pistage, "run", "--runtime", "sandbox", str(file)], alone),
+        "pistage run FILE, no server": ([*pistage, "run", "--runtime", runtime, str(file)], alone),
     }
     taken: dict[str, list[tuple[float, float]]] = {name: [] for name in wanted}
     for turn in range(count + 1):

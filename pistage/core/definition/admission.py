@@ -53,7 +53,10 @@ def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, re
     if renderer.keeps_parameters:
         why = ", and what a schedule gives is stored where others can read it"
         _refuse_plain_secrets(inputs, given, tell, why, f"store it by `pistage secret set NAME`, and give {_STORED}")
-    return _with_hidden_secrets(inputs, admitted)
+    options = {
+        name: tuple(text for text in one.domain.options if isinstance(text, str)) for name, one in declared.items()
+    }
+    return _with_hidden_secrets(inputs, replace(admitted, options=options))
 
 
 def admit_to_action(

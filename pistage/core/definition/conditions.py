@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 
 from pistage.core.definition.fields import wrong_kind
 from pistage.core.definition.findings import DocumentReport
@@ -38,7 +39,7 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
     """Evaluate a `when` in its scope."""
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
         node = replace(node, text=node.text.strip())  # a block of YAML ends with a newline
-        _check_that_it_can_be_false(node, renderer, report)
+        _check_its_meaning(node, scope, renderer, report)
     match node:
         case None:
             return ConditionResult()
@@ -72,11 +73,11 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
             return ConditionResult()
 
 
-def _check_that_it_can_be_false(node: ScalarNode, renderer: Renderer, report: DocumentReport) -> None:
-    """Report `{{ .branch }} == 'main'`, which is a text that is never empty, and `.branch == 'main' or 'master'`."""
+def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> None:
+    """Report `{{ .branch }} == 'main'`, which is a text that is never empty, and the worst oddity of an expression."""
     if node.text.isidentifier():
         return
-    from pistage.core.definition.expressions import has_lone_alternative  # noqa: PLC0415 - Jinja2 takes long to import
+    from pistage.core.definition.odd_conditions import oddities_of  # noqa: PLC0415 - Jinja2 takes long to import
 
     segments = renderer.segments_of(node.text)
     expressions = [one for one in segments if isinstance(one, Expression)]
@@ -84,11 +85,10 @@ def _check_that_it_can_be_false(node: ScalarNode, renderer: Renderer, report: Do
         message = f"the condition {shortened(node.text)} always holds: what stands outside of its braces is mere text"
         hint = "write it without braces, as in when: .branch == 'main'"
         report.slip(node, "odd-condition", message, hint, effect="")
-    elif any(has_lone_alternative(one.tree) for one in expressions):
-        message = (
-            f"in the condition {shortened(node.text)} the value behind 'or' always holds: nothing is compared to it"
-        )
-        report.slip(node, "odd-condition", message, "write for example .branch in ['main', 'master']", effect="")
+    elif found := [odd for one in expressions for odd in oddities_of(node.text, one.tree, scope)]:
+        odd = max(found, key=lambda one: one.is_slip)
+        tell = partial(report.slip, effect="") if odd.is_slip else report.warn
+        tell(node, "odd-condition", f"in the condition {shortened(node.text)} {odd.what}", odd.hint)
 
 
 def _suggestion(text: str) -> str:

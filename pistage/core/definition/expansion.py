@@ -35,6 +35,7 @@ from pistage.core.definition.rendering import Renderer, Special
 from pistage.core.definition.scope import Scope
 from pistage.core.definition.scripts import program_of, title_of
 from pistage.core.definition.settings import SharedSettings, parse_settings
+from pistage.core.definition.shell_text import check_command
 from pistage.core.definition.storage import declared_networks, declared_volumes
 from pistage.core.definition.task_builder import Budget, TaskBuilder
 from pistage.core.definition.unused_parameters import UsedParameters, report_unused, used_in
@@ -263,6 +264,8 @@ class Expander:
         node = step.node.get(key)
         if node is None:
             return None
+        if key == "command":
+            check_command(node, use.definition.report)
         return words_field(use.definition.report, self.renderer.node(node, scope, use.definition.report), key)
 
     def _settings_of(self, step: StepSource, scope: Scope, use: Use) -> SharedSettings:

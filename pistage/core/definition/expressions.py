@@ -15,15 +15,14 @@ from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from pistage.core.definition.filters import FILTERS, TESTS
 from pistage.core.definition.values import RAW_HINT, Expression, Fuel, TemplateError
-from pistage.core.plan import When
 
 _TOKENS_MAX = 200  # more than anybody reads, and few enough for the parser's recursion
 _NESTING_MAX = 16
 _PARSE_FUEL_BYTES = 128  # for each character: the fuel lasts for about half a second of parsing
 _ENVIRONMENT = ImmutableSandboxedEnvironment(undefined=StrictUndefined, autoescape=False)
+QUOTED_TEXT = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
 _TOKEN = re.compile(
-    r"""(?P<text>'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|(?P<word>[^\W\d]\w*)|(?P<number>\d[\w.]*)|(?P<space>\s+)|(?P<sign>.)""",
-    re.DOTALL,
+    rf"(?P<text>{QUOTED_TEXT})|(?P<word>[^\W\d]\w*)|(?P<number>\d[\w.]*)|(?P<space>\s+)|(?P<sign>.)", re.DOTALL
 )
 _ESCAPE = re.compile(r"\\(?![\\'\"nrt])", re.DOTALL)
 _OPERATORS = frozenset({"not", "and", "or", "if", "else", "in", "is"})
@@ -99,17 +98,13 @@ def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ..
             waiting += node.iter_child_nodes()
 
 
-def has_lone_alternative(tree: nodes.Node) -> bool:
-    """Whether a comparison is followed by `or` and a mere value, as in `.branch == 'main' or 'master'`."""
-    return any(
-        isinstance(node.left.right if isinstance(node.left, nodes.Or) else node.left, nodes.Compare)
-        for node in _walk(tree)
-        if isinstance(node, nodes.Or) and isinstance(node.right, nodes.Const) and _is_compared_value(node.right.value)
-    )
-
-
-def _is_compared_value(value: object) -> bool:
-    return bool(value) and value is not True and value not in set(When)
+def walk(tree: nodes.Node) -> Iterator[nodes.Node]:
+    """Every node of an expression."""
+    pending = [tree]
+    while pending:
+        node = pending.pop()
+        yield node
+        pending += node.iter_child_nodes()
 
 
 def _plain_name(parts: list[str]) -> Expression:
@@ -156,7 +151,7 @@ def _check_token(kind: str | None, token: str, count: int, depth: int, source: s
 
 
 def _check_allowed(tree: nodes.Node) -> None:
-    for node in _walk(tree):
+    for node in walk(tree):
         if not isinstance(node, _ALLOWED):
             refused = _REFUSED.get(type(node), f"'{type(node).__name__.lower()}' is")
             raise TemplateError(
@@ -184,22 +179,14 @@ def _check_filter(node: nodes.Filter) -> None:
         )
 
 
-def _walk(tree: nodes.Node) -> Iterator[nodes.Node]:
-    pending = [tree]
-    while pending:
-        node = pending.pop()
-        yield node
-        pending += node.iter_child_nodes()
-
-
 def _names(tree: nodes.Node) -> frozenset[str]:
-    return frozenset(node.name for node in _walk(tree) if isinstance(node, nodes.Name))
+    return frozenset(node.name for node in walk(tree) if isinstance(node, nodes.Name))
 
 
 def _guarded(tree: nodes.Node) -> frozenset[str]:
     """The names to which `default` or `is defined` is applied directly."""
     names: frozenset[str] = frozenset()
-    for node in _walk(tree):
+    for node in walk(tree):
         is_default = isinstance(node, nodes.Filter) and node.name in ("default", "d")
         is_test = isinstance(node, nodes.Test) and node.name in ("defined", "undefined")
         if isinstance(node, nodes.Filter | nodes.Test) and node.node is not None and (is_default or is_test):

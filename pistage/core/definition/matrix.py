@@ -15,12 +15,14 @@ from pistage.core.definition.late_templates import LateString
 from pistage.core.definition.pistages import GroupSource
 from pistage.core.definition.rendering import Renderer, Special
 from pistage.core.definition.scope import Scope
+from pistage.core.definition.templates import is_template
 from pistage.core.definition.units import is_environment_name
 from pistage.core.definition.values import Fuel, Value, text_of
 from pistage.core.late_values import LateKind, LateValue, Matrix
 from pistage.core.values.json_writer import dumps
-from pistage.core.values.nodes import ListNode, MapNode, Node, SourcePosition, shortened
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened
 from pistage.core.values.parameters import loads
+from pistage.core.values.scalars import ScalarKind
 
 _INCLUDE, _EXCLUDE, _MAY_FAIL = "include", "exclude", "may_fail"
 _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
@@ -81,10 +83,23 @@ class MatrixReader:
             self.report.error(mapping, "matrix-too-large", message, "take it apart")
         names = frozenset(mapping.entries.keys() - {_INCLUDE, _EXCLUDE})
         include, exclude = (self._rows(mapping.get(key), key, names) for key in (_INCLUDE, _EXCLUDE))
+        self._check_excluded(mapping)
         if not lists and not any(row.keys() - {_MAY_FAIL} for row in include):
             hint = "write for example python: ['3.12', '3.13']"
             self.report.error(mapping, "empty", "the matrix has no list", hint)
         return Matrix(lists=tuple(lists.items()), include=dumps(include), exclude=dumps(exclude)), tuple(late)
+
+    def _check_excluded(self, matrix: MapNode) -> None:
+        """Report a value of `exclude` that its list, as it is written, does not have."""
+        excluded = matrix.get(_EXCLUDE)
+        rows = [row for row in excluded.items if isinstance(row, MapNode)] if isinstance(excluded, ListNode) else []
+        written = {name: _texts_in(one.items) for name, one in matrix.entries.items() if isinstance(one, ListNode)}
+        for name, node in (entry for row in rows for entry in row.entries.items()):
+            known, wanted = written.get(name), _texts_in([node])
+            if known and wanted and wanted.isdisjoint(known):
+                message = f"'{shortened(min(wanted), 40)}' is not in the list '{shortened(name, 40)}'"
+                hint = f"it has {shortened(', '.join(sorted(known)))}"
+                self.report.warn(node, "no-effect", f"{message}, so nothing is excluded", hint)
 
     def _is_name(self, at: SourcePosition, name: str) -> bool:
         is_name = is_environment_name(name) and name.isidentifier() and len(name) <= limits.NAME_CHARS_MAX
@@ -126,6 +141,13 @@ class MatrixReader:
                     wrong_kind(self.report, row.entries[name], f"{label}.{name}", "a single value", "write one text")
             rows.append({**made, _MAY_FAIL: True} if may_fail else made)
         return rows
+
+
+def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
+    """The texts of these nodes; none unless all are texts or numbers that no parameter changes."""
+    plain = [one for one in nodes if isinstance(one, ScalarNode) and one.kind is not ScalarKind.BOOLEAN]
+    is_fixed = len(plain) == len(nodes) and not any(is_template(one.text) for one in plain)
+    return frozenset(one.text for one in plain if is_fixed)
 
 
 def is_single(value: object) -> bool:

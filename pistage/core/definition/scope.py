@@ -40,6 +40,8 @@ class Scope:
     `late` are the names that have values only while the run goes on; None where there are none, as in an action.
 
     `secret` are those of secret inputs. Their values, and texts made of them, are a SecretText.
+
+    `options` are the texts that inputs can be, if they list them.
     """
 
     entries: Mapping[str, ScopedParameter] = field(default_factory=dict)
@@ -48,6 +50,7 @@ class Scope:
     declared: frozenset[str] | None = None
     late: LateNames | None = None
     secret: frozenset[str] = frozenset()
+    options: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     def late_names_in(self, names: Iterable[str]) -> frozenset[str]:
         """Those of `names` that have no value before the run goes on."""

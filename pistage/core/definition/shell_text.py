@@ -16,6 +16,8 @@ _LIKE_SHELL: Final = frozenset({"bash", "ksh", "zsh", "mksh", "busybox"})  # sh 
 #: A row continues the command of the row before it if it begins with an option or operator, or if that row ends open.
 _GOES_ON: Final = re.compile(r"[-|&<>;]|\d>|\{\{")
 _IS_OPEN: Final = re.compile(r"(?:[\\|&,;(]|\bthen|\bdo|\belse|=)$")
+_OPERATOR: Final = re.compile(r"(?<=\s)(?:&&|\|\|?|>>?)(?=\s)")
+_IN_QUOTES: Final = re.compile(r"'[^']*'|\"[^\"]*\"|\{\{[^{}]*\}\}")
 #: Typographic dashes and quotes where a shell expects an option or a quote, with their effect and a hint.
 _OFFICE: Final = (
     (re.compile("(?:^|\\s)([\u2010-\u2015\u2212])(?=\\w)"), "begins no option", "write '-' or '--'"),
@@ -45,6 +47,13 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport) ->
             report.warn(run, "foreign-name", f"'{found[0].strip()}' is known to GitHub Actions alone", hint)
     if not all(line.isascii() for line in lines):
         _check_characters(run, "\n".join(lines), report)
+
+
+def check_command(command: Node, report: DocumentReport) -> None:
+    """Warn of a `command` that is written for a shell: none reads it."""
+    if isinstance(command, ScalarNode) and (found := _OPERATOR.search(_IN_QUOTES.sub("", command.text))):
+        message = f"no shell reads 'command', so '{found[0]}' and what follows are arguments of its first word"
+        report.warn(command, "no-shell", message, "write it as 'run'")
 
 
 def _check_rows(run: ScalarNode, report: DocumentReport) -> None:

@@ -1,0 +1,69 @@
+"""What would run, or be skipped, otherwise than it reads is refused or warned of; what may be meant is left alone."""
+
+import json
+
+import pytest
+
+from pistage.core.definition import lint
+
+
+def found_in(text: str, **how: bool) -> list[tuple[str, str]]:
+    return [(one.severity, one.message) for one in lint(f"name: a\nimage: i\n{text}", actions=None, **how).findings]
+
+
+def with_condition(when: str) -> str:
+    inputs = {
+        "b": {"default": "main"}, "e": {"enum": ["staging", "production"], "required": True},
+        "tags": {"type": "list", "default": ["a"]},
+    }  # fmt: skip
+    return f"inputs: {json.dumps(inputs)}\nrun: x {{{{ .b }}}} {{{{ .e }}}} {{{{ .tags }}}}\nwhen: {json.dumps(when)}\n"
+
+
+ODD = [
+    ("error", with_condition(".e != 'prod'"), "'prod' is none of the values"),
+    ("warning", with_condition(".e in ['staging', 'prod']"), "'prod' is none of the values"),
+    ("error", with_condition(".b != ['main', 'master']"), "compared to a list"),
+    ("warning", with_condition(".b == ['main', 'master']"), "compared to a list"),
+    ("error", with_condition(".b not in ['main' 'master']"), "nothing between them"),
+    ("warning", with_condition(".b not in ['main, master']"), "a single text"),
+    ("error", with_condition(".b != 'main' or .e == 'staging' or .b != 'master'"), "'!=' always holds"),
+    ("warning", with_condition(".b == 'main' and .b == 'master'"), "'==' never holds"),
+    ("error", with_condition("'.b == main'"), "in quotes twice"),
+    ("error", with_condition(".b == ('main' or 'master')"), "only the first"),
+    ("warning", with_condition(".b == 'release/*'"), "stands for itself"),
+    ("error", "uses:\n  a: {run: x}\n  b: {env: {A: 1, needs: a}, run: y}\n", "'needs' stands inside of 'env'"),
+    ("error", "uses:\n  a: [{env: {when: .d == true}, run: y}]\n", "'when' stands inside of 'env'"),
+    ("error", "uses:\n  a: {env: {when: failure}, steps: [{run: y}]}\n", "'when' stands inside of 'env'"),
+    ("error", "uses:\n  a: [{with: {when: .d == true}, run: 'y {{ .when }}'}]\n", "'when' stands inside of 'with'"),
+    ("warning", "uses:\n  a: {run: x}\n  tell: {run: y, when: failure}\n", "never runs"),
+    ("warning", "uses:\n  a: {run: x}\n  clean: {when: always, steps: [{run: y}]}\n", "runs at once"),
+    ("warning", "uses:\n  a: {run: x, matrix: {e: [staging, production], exclude: [{e: prod}]}}\n", "nothing is excl"),
+    ("warning", "command: echo build && exit 1\n", "no shell reads"),
+    ("warning", "command: echo a > f\n", "no shell reads"),
+]
+MEANT = [
+    *map(with_condition, [
+        ".e != 'production'", ".e == ''", ".tags != ['a', 'b']", ".b != 'main' or .e != 'staging'", ".b == '*'",
+        ".b != 'main' and .b != 'master'", ".b == (.e or 'main')", "'a b' in .b", ".b in ['a, b', 'c']", "'yes'",
+        ".b == \"it's\" or .b == 'a \"b\" \"c\"'",
+    ]),
+    "uses:\n  a: {run: x}\n  b: {env: {needs: nothing, when: .later}, run: y}\n",
+    "uses:\n  a: [{with: {when: always}, run: 'y {{ .when }}'}]\n",
+    "uses:\n  a: {run: x}\n  tell: {run: y, when: failure, needs: a}\n",
+    "uses:\n  first: {run: x, when: always}\n  b: {run: y, needs: first}\n",
+    "with: {l: [a]}\nuses:\n  a: {run: x, matrix: {e: '{{ .l }}', n: [1, 2], exclude: [{e: prod, n: '2'}]}}\n",
+    "with: {a: b}\ncommand: sh -c 'a && b > c' {{ .a | upper }}\n",
+    "command: [test, a, '>', b]\n",
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("severity", "text", "said"), ODD)
+def test_an_oddity_is_told_and_stops_no_stored_document(severity: str, text: str, said: str) -> None:
+    ((found, message),) = found_in(text)
+    assert (found, said in message) == (severity, True), message
+    assert found_in(text, is_stored=True) == [("warning", message)]
+
+
+@pytest.mark.parametrize("text", MEANT)
+def test_what_may_be_meant_is_left_alone(text: str) -> None:
+    assert found_in(text) == []

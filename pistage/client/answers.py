@@ -339,6 +339,7 @@ class Retention(TypedDict, total=False):
     is_set: bool  # something was said about it
     runs: int  # ended runs that have their output; for "*" of all pipelines
     output_bytes: int
+    warnings: NotRequired[list[Finding]]
 
 
 class TaskOnAgent(TypedDict, total=False):

@@ -28,9 +28,9 @@ from pistage.master.agents.sessions import Sessions
 from pistage.master.api.context import ApiContext
 from pistage.master.api.feed.cluster_feed import ClusterFeed
 from pistage.master.api.files.tickets import FileTickets
-from pistage.master.api.query_slips import refuse_query_slips
 from pistage.master.api.routes import Route, routes_of, served
 from pistage.master.api.scripts import languages_of
+from pistage.master.api.slips import refuse_query_slips
 from pistage.master.api.webhook_receiver import make_run_on_leader
 from pistage.master.files.storage import FileStorage
 from pistage.master.group import bootstrap

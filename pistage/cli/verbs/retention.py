@@ -125,6 +125,8 @@ def set_retention(*, name: str, config: Config[ClientConfig], **bounds: float | 
             )
 
     said = signals.run(put())
+    for finding in said.get("warnings", ()):
+        stdio.say(f"warning: {finding['message']} ({finding['hint']})", fg="yellow")
     stdio.say(f"{said['name']}: {_describe(said)}")
 
 

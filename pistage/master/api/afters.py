@@ -11,13 +11,11 @@ from aiohttp import web
 from pistage import wire
 from pistage.core import codec
 from pistage.core.commands import DeleteAfter, PutAfter, versions
-from pistage.core.definition import Finding
 from pistage.core.triggers.settings import After, AfterRule
 from pistage.core.values.parameters import to_stored
-from pistage.errors import Code, PistageError, closest_match
+from pistage.errors import Code, PistageError
 from pistage.master.api.context import ApiContext
 from pistage.master.api.pagination import page_by_name
-from pistage.master.planning.planner import finding_view
 from pistage.master.state.database import Snapshot
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
@@ -75,28 +73,6 @@ class AfterRoutes:
             return await _view(snapshot, row, _SHOWN)
 
 
-async def unknown_pipelines(context: ApiContext, afters: Sequence[After], project: str) -> Sequence[dict[str, Any]]:
-    """A warning for each pipeline of `after` of which nothing is known. It may run later."""
-    if not afters:
-        return []
-    async with context.replica.reader.single() as snapshot:
-        known = {row["name"] for row in await snapshot.rows(_PIPELINES, (project,) * 4)}
-    return [
-        finding_view(
-            Finding(
-                severity="warning", code="no-pipeline", path="after",
-                message=f"no pipeline {name!r} is known here; nothing happens until a run of this name ends",
-                hint=f"did you mean {near!r}?" if (near := closest_match(name, known)) else "`pistage ps` lists names",
-            )
-        )
-        for name in sorted({after.pipeline for after in afters} - known)
-    ]  # fmt: skip
-
-
-_PIPELINES: Final = """
-SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE project = ?
-UNION SELECT definition FROM schedule WHERE project = ? UNION SELECT definition FROM after_rule WHERE project = ?
-"""
 _RULES: Final = "SELECT id, project, definition, owner, created_at, at, spec FROM after_rule"
 _LATEST: Final = """
 SELECT after_due.at, after_due.depth, after_due.outcome, after_due.reason, ended.id AS ended_id,

@@ -14,6 +14,7 @@ from pistage.core.retention import AGE_DEFAULT_MS, AGE_MAX_MS, ALL_PIPELINES, RU
 from pistage.errors import Code, PistageError
 from pistage.master.api import views
 from pistage.master.api.context import ApiContext
+from pistage.master.api.pipeline_names import unknown_pipelines
 from pistage.master.state import retention_queries
 from pistage.master.web import bodies, http
 
@@ -81,7 +82,9 @@ class RetentionRoutes:
         self._context.cleanup.wake()
         async with self._context.replica.reader.snapshot() as snapshot:
             kept = await retention_queries.usage(snapshot, (project, name))
-            return http.answer(_view(await retention_queries.retention_settings(snapshot), (project, name), kept))
+            shown = _view(await retention_queries.retention_settings(snapshot), (project, name), kept)
+        warnings = await unknown_pipelines(self._context, {name} - {ALL_PIPELINES}, project, "name")
+        return http.answer(shown | ({"warnings": warnings} if warnings else {}))
 
     async def delete(self, request: web.Request) -> web.Response:
         """Reset the retention of a pipeline to that of "*", or of "*" to 90 days."""

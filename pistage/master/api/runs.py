@@ -40,6 +40,7 @@ from pistage.master.api.run_lists import last_runs, list_runs, run_filter_in
 from pistage.master.api.schedules import ScheduleRoutes, may_have_triggers
 from pistage.master.api.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.secrets import missing_secrets
+from pistage.master.api.slips import refuse_in_body
 from pistage.master.api.sources import scheduled_submission
 from pistage.master.planning.planner import Submission, finding_view, parse_submission
 from pistage.master.state import queries
@@ -94,6 +95,7 @@ class RunRoutes:
         """Make a run of what a schedule runs, now and beside its times: neither pause nor `overlap` keep it back."""
         project, name = self._context.project_of(request), request.match_info["name"]
         sent = await self._read_request(request, kind=f"schedule\0{name}\0".encode())
+        refuse_in_body(sent.body, ("with", "start_node"), "for other values than the schedule's use POST /api/v1/runs")
         submission = await scheduled_submission(self._context, project, name)
         return await self._submit(sent, lambda _: submission)
 
@@ -283,6 +285,7 @@ class RunRoutes:
         ?reason= is recorded with the cancellation.
         """
         context, task = self._context, request.query.get("task")
+        refuse_in_body(await http.read_body(request), ("task", "step"), "one task is cancelled by ?task=NAME")
         async with context.replica.reader.snapshot() as snapshot:
             run_id = await views.resolve_run(snapshot, request.match_info["id"], context.project_of(request))
             if task is not None:

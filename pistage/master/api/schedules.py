@@ -21,11 +21,13 @@ from pistage.core.definition.schedules import ODD_STEP
 from pistage.core.triggers.settings import problem_of_stored
 from pistage.core.values.parameters import to_stored
 from pistage.errors import Code, PistageError
-from pistage.master.api.afters import AfterRoutes, unknown_pipelines
+from pistage.master.api.afters import AfterRoutes
 from pistage.master.api.context import ApiContext
 from pistage.master.api.notices import missing_receivers
 from pistage.master.api.pagination import page_by_name
+from pistage.master.api.pipeline_names import unknown_pipelines
 from pistage.master.api.secrets import missing_secrets
+from pistage.master.api.slips import refuse_in_body
 from pistage.master.planning.planner import Submission, finding_view
 from pistage.master.state.database import Snapshot
 from pistage.master.state.timestamps import rfc3339
@@ -127,6 +129,7 @@ class ScheduleRoutes:
 
     async def pause(self, request: web.Request) -> web.Response:
         """Pause a schedule until it is resumed."""
+        refuse_in_body(await http.read_body(request), ("until", "for"), "a pause lasts until …/resume is called")
         return await self._enable(request, is_enabled=False)
 
     async def resume(self, request: web.Request) -> web.Response:
@@ -171,7 +174,8 @@ class ScheduleRoutes:
         warnings = [finding_view(finding) for finding in found.findings]
         warnings += await missing_secrets(context, [one.plan for one, _ in planned], project)
         warnings += await missing_receivers(context, planned[0][0].plan.notify, project)
-        warnings += await unknown_pipelines(context, found.afters, project)
+        warnings += await unknown_pipelines(context, [one.pipeline for one in found.afters], project, "after")
+        warnings += _overridden(submission.parameters, found.schedules)
         after = await self._afters.put(request, found.name, found.afters, text, submission.parameters)
         schedules = found.schedules
         if not schedules and not await self._has_schedules(project, found.name):
@@ -264,6 +268,20 @@ def _next_times(schedule: Schedule, since: int, count: int) -> list[str | None]:
 def may_have_triggers(submission: Submission) -> bool:
     """Whether a submission might contain triggers. A quick check by words: most documents have none of them."""
     return submission.action is None and any(word in submission.text for word in ("crontab", "schedule", "after"))
+
+
+def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> list[dict[str, Any]]:
+    """Warnings about given parameters for which a schedule has values of its own."""
+    return [
+        finding_view(
+            Finding(
+                severity="warning", code="no-effect", path=f"with.{name}", hint="change it in the file", line=0,
+                message=f"the schedule {own!r} keeps the value that its own 'with' gives {name!r}",
+            )
+        )
+        for own, schedule in schedules.items()
+        for name in sorted(given.keys() & schedule.parameters.keys())
+    ]  # fmt: skip
 
 
 def _odd_steps(schedule: Schedule) -> list[dict[str, Any]]:

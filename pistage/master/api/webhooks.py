@@ -19,6 +19,7 @@ from pistage.core.commands import DeleteWebhook, PutWebhook, versions
 from pistage.core.definition import check_inputs, declared_inputs, name_and_notify
 from pistage.core.definition.inputs import Inputs
 from pistage.core.definition.names import problem_of_name
+from pistage.core.triggers.odd_filters import odd_filters
 from pistage.core.triggers.settings import Webhook
 from pistage.core.triggers.webhooks import parse_webhook
 from pistage.core.values.parameters import to_stored
@@ -83,7 +84,10 @@ class WebhookRoutes:
             inputs=sent.inputs, parameters=sent.parameters, when=sent.when, events=sent.events,
             window_s=sent.window_s, untrusted=sent.untrusted, changes=sent.changes,
         )  # fmt: skip
-        warnings = await self._refuse_unless_runnable(sent, webhook, project)
+        odd = list(odd_filters(webhook))
+        if errors := [one for one in odd if one.severity == "error"]:
+            raise _refusal(errors[0].message, errors[0].hint, map(finding_view, odd))
+        warnings = [*map(finding_view, odd), *await self._refuse_unless_runnable(sent, webhook, project)]
         secret_if_new, owner = secrets.token_urlsafe(32), context.owner_of(request)
         is_exact = context.replica.command_version > versions.FIRST
         source = await context.given_values.take_passwords(sent.definition or "", project, owner)

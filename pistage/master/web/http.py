@@ -316,4 +316,4 @@ def number_in(request: web.Request, name: str, default: int, *, least: int = 0, 
 
 def is_set(request: web.Request, name: str) -> bool:
     """Whether a flag of the query is set: `?follow`, `?follow=1` or `?follow=true`."""
-    return request.query.get(name, "0").lower() in {"", "1", "true", "yes", "on"}
+    return request.query.get(name, "0").lower() in {"", "1", "true", "yes"}

@@ -10,7 +10,7 @@ from pistage import __version__
 from pistage.master.api.openapi.exchanges import EXCHANGES, JSON, PageOf
 from pistage.master.api.openapi.schemas import Components, Schema
 from pistage.master.api.openapi.shapes import Problem
-from pistage.master.api.query_slips import names_in
+from pistage.master.api.slips import names_in
 from pistage.master.web.browser import COOKIE
 
 if TYPE_CHECKING:

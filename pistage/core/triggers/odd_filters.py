@@ -1,0 +1,50 @@
+"""Finds filters of a webhook that no delivery would match."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, Literal
+
+from pistage.core.definition.findings import Finding
+from pistage.core.triggers.settings import Webhook
+from pistage.core.values.nodes import shortened
+from pistage.errors import closest_match
+
+_EVENTS: Final = ("push", "pull_request", "pull_request_review", "issue_comment", "release", "workflow_run")
+_FORK: Final = "pull_request.head.repo.fork"
+_ONE_BY_ONE: Final = "give each value by itself"
+
+
+def odd_filters(webhook: Webhook) -> Iterator[Finding]:
+    """Errors where strangers would be trusted, else warnings."""
+    if not isinstance(webhook.untrusted, bool):
+        yield from _of_forks(webhook.untrusted)
+        yield from _of_values("untrusted", webhook.untrusted)
+    yield from _of_values("when", webhook.when)
+    for event in webhook.events:
+        if event not in _EVENTS and (near := closest_match(event, _EVENTS)):
+            yield _finding("events", f"neither GitHub nor Gitea has an event '{event}'", f"did you mean '{near}'?")
+    for pattern in webhook.changes:
+        if "," in pattern:
+            yield _finding("changes", f"the comma in '{shortened(pattern)}' is part of one name", _ONE_BY_ONE)
+
+
+def _of_forks(untrusted: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
+    for path, wanted in untrusted.items():
+        is_misspelt = closest_match(path, [_FORK]) is not None
+        if is_misspelt or (path == _FORK and not any(isinstance(one, bool) for one in wanted)):
+            message = f"no delivery matches what is said of '{shortened(path)}', so forks would be trusted"
+            yield _finding("untrusted", message, f"write {_FORK}=true", severity="error")
+
+
+def _of_values(key: str, conditions: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
+    for text in (one for wanted in conditions.values() for one in wanted if isinstance(one, str)):
+        if "*" in text:
+            hint = "take the value as an input, and decide by a 'when' of the definition"
+            yield _finding(key, f"the '*' of '{shortened(text)}' stands for itself alone", hint)
+        elif "," in text and ", " not in text:
+            yield _finding(key, f"the comma in '{shortened(text)}' is part of one value", _ONE_BY_ONE)
+
+
+def _finding(path: str, message: str, hint: str, *, severity: Literal["error", "warning"] = "warning") -> Finding:
+    return Finding(severity=severity, code="odd-filter", message=message, hint=hint, path=path, line=0, column=0)

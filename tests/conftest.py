@@ -30,12 +30,12 @@ def in_background() -> Iterator[None]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out by day what is for the night. Each such test names the file that stands in for it."""
+    """Leave out by day what is for the night, unless tests are asked for by name."""
     marks = {item: mark for item in items if (mark := item.get_closest_marker("nightly"))}
     for item, mark in marks.items():
         if not Path(__file__).parent.joinpath(*mark.args).is_file():
             raise pytest.UsageError(f"{item.nodeid}: nightly(FILE) names no file of tests")
-    if marks and not nightly.IS_NIGHTLY:
+    if marks and not nightly.IS_NIGHTLY and not any("::" in asked for asked in config.args):
         config.hook.pytest_deselected(items=list(marks))
         items[:] = [item for item in items if item not in marks]
 

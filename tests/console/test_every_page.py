@@ -8,7 +8,6 @@ import pytest
 from playwright.async_api import Browser, Page, expect
 
 from pistage.master.web.console import PAGES
-from tests import nightly
 from tests.claims import assert_none
 from tests.console.barriers import barriers_of
 from tests.console.conftest import Served, Settling, a_page
@@ -46,7 +45,7 @@ async def pages_of(cluster: Served) -> list[str]:
 async def test_no_page_keeps_somebody_out_or_is_wider_than_the_window(cluster: Served, page: Page) -> None:
     wrong = []
     settling = Settling(page)
-    for path in nightly.sample(await pages_of(cluster), every=2):
+    for path in await pages_of(cluster):
         await settling.open(path)
         wrong += [f"{path}: {one}" for one in await barriers_of(page)]
         for width in (360, 2560, 1280):

@@ -51,6 +51,7 @@ DAMAGES: dict[str, tuple[Callable[[Path], None], str]] = {
     "a byte of raft.db-wal": (lambda data: flip(data / "raft.db-wal"), "raft.db is damaged: its last "),
     "raft.db-wal": (lambda data: (data / "raft.db-wal").unlink(), "raft.db is damaged: its last "),
 }
+ONE_OF_EACH_KIND = ("a byte of raft.db", "half of state.db", "everything", "raft.db-wal")
 
 
 class Lasting:
@@ -114,7 +115,7 @@ def ids(view: dict[str, Any]) -> dict[str, str]:
     return {master["url"]: master["id"] for master in view["masters"]}
 
 
-@pytest.mark.parametrize("damage", nightly.sample(DAMAGES, every=2))
+@pytest.mark.parametrize("damage", DAMAGES if nightly.IS_NIGHTLY else ONE_OF_EACH_KIND)
 async def test_a_damaged_master_says_so_and_comes_back_by_one_command(group: Masters, damage: str) -> None:
     spoil, named = DAMAGES[damage]
     async with asking(group) as ask:

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests import nightly
 from tests.e2e.conftest import Engine
 from tests.e2e.counting import let_go
 from tests.e2e.fleets import the_engine
@@ -69,9 +70,8 @@ async def test_a_step_that_takes_too_long_is_stopped_and_gone(tmp_path: Path, en
         await nothing_left(engine)
 
 
-@pytest.mark.nightly("e2e/test_output_exact.py")
 async def test_a_line_larger_than_the_memory_of_a_master_arrives_whole(tmp_path: Path, engine: Engine) -> None:
-    size = 1_000_000_000
+    size = nightly.seeds(220, 1_000) * 1_000_000
     async with a_cluster(tmp_path) as (owned, api):
         made = await api.submit(a_definition(f"head -c {size} /dev/zero | tr '\\0' x"))
         done = await ended(api, made["id"])

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.engine, pytest.mark.slow]
 EXAMPLES = Path(__file__).parent.parent.parent / "conf" / "examples"
 
 
-@pytest.mark.parametrize("name", ["demo.yaml", *nightly.only("etl.yaml", "pipeline.json")])
+@pytest.mark.parametrize("name", ["demo.yaml", "etl.yaml", *nightly.only("pipeline.json")])
 async def test_an_example_runs_and_leaves_nothing_on_the_engine(tmp_path: Path, engine: Engine, name: str) -> None:
     environ = {"HOME": str(tmp_path), "PATH": os.environ["PATH"], "DOCKER_HOST": f"unix://{engine.socket}"}
     process = await asyncio.create_subprocess_exec(

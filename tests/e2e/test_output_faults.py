@@ -35,7 +35,7 @@ SHORTLY = {
     output.AGENT_CUT: 3.0,
     output.LEADER_CUT: 3.0,
 }
-BY_DAY = (output.AGENT_KILLED, output.LEADER_KILLED, output.LEADER_FULL)
+BY_DAY = (output.AGENT_KILLED, output.LEADER_KILLED, output.LEADER_FULL, output.LEADER_CUT)
 
 
 @pytest.fixture

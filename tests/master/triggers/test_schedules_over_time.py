@@ -23,8 +23,8 @@ MINUTE = 60_000
 #: Across midnight of the places, on the nights in which their clocks change.
 NIGHTS = [
     ("Europe/Berlin", "2026-10-24T22:00", 8),
+    ("America/Sao_Paulo", "2018-11-04T01:00", 6),
     *nightly.only(
-        ("America/Sao_Paulo", "2018-11-04T01:00", 6),
         ("Europe/Berlin", "2026-03-28T22:00", 8),
         ("America/New_York", "2026-11-01T03:00", 8),
         ("Australia/Lord_Howe", "2026-04-04T13:00", 6),

@@ -29,6 +29,7 @@ _PHRASES: Final = (
     "no space left on device", "disk quota exceeded", "cannot allocate memory", "out of memory",
     "resource temporarily unavailable", "too many open files", "device or resource busy", "no buffer space available",
     "input/output error", "context deadline exceeded",
+    "iptables failed",  # its chains are gone, as while the firewall is loaded anew
 )  # fmt: skip
 #: A shortage that waiting does not end: an engine without the driver of an existing GPU.
 _LACKING: Final = "could not select device driver"

@@ -313,7 +313,7 @@ async def test_a_service_that_ends_while_steps_run_is_told_of(master: FakeMaster
     ends = ("sh", "-c", "mkdir /w; nc -l -p 80 >/dev/null; echo 'disk is full'; exit 3")
     asks = script("until echo | nc web 80; do sleep 0.1; done; while nc -z web 80; do sleep 0.1; done; sleep 2")
     end = await master.run(task(asks, services=(Service(name="web", image="busybox", command=ends),)))
-    assert (end.result.state, end.result.exit_code) == (State.SUCCEEDED, 0)
+    assert (end.result.state, end.result.exit_code) == (State.SUCCEEDED, 0), end.result.reason
     assert end.result.reason == "service web ended with exit code 3: disk is full"
 
 

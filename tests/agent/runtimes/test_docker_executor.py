@@ -210,7 +210,12 @@ class ShortEngine(SlowEngine):
 
 
 @pytest.mark.parametrize(
-    ("call", "message"), [("network", POOL), ("create", "mkdir /var/lib/docker/overlay2/x: no space left on device")]
+    ("call", "message"),
+    [
+        ("network", POOL),
+        ("network", "Failed to program NAT chain: iptables failed: Chain 'DOCKER' does not exist"),
+        ("create", "mkdir /var/lib/docker/overlay2/x: no space left on device"),
+    ],
 )
 async def test_a_shortage_of_the_machine_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, message: str

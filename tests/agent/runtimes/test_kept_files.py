@@ -12,6 +12,7 @@ from pistage.core.kept_files import Artifact, Cache, FilesFrom, KeepWhen, Report
 from pistage.core.model import State
 from pistage.core.plan import Node, Task
 from pistage.wire import Cancel, Evict, StoredFiles
+from tests import nightly
 from tests.agent.conftest import StartAgent, nothing_left
 from tests.agent.fake_master import FakeMaster, script, task
 
@@ -213,11 +214,12 @@ async def test_nothing_about_a_cache_fails_a_step(master: FakeMaster) -> None:
 
 @pytest.mark.slow
 async def test_many_small_files(master: FakeMaster) -> None:
-    text = "mkdir many; cd many; i=0; while [ $i -lt 10000 ]; do i=$((i+1)); echo $i >$i; done"
+    count = nightly.seeds(2_500, 10_000)
+    text = f"mkdir many; cd many; i=0; while [ $i -lt {count} ]; do i=$((i+1)); echo $i >$i; done"
     end = await master.run(keeping(text, Artifact(name="many", paths=("many",))))
     assert end.result.state is State.SUCCEEDED, end.result.reason
     stored = master.artifacts_of(end.attempt_id)["many"]
-    assert stored.files == 10_000
+    assert stored.files == count
     given = (StoredFiles(directory="in", bundle=stored.bundle),)
     end = await master.run(keeping("ls in | wc -l; cat in/* | sort -n | tail -n 1"), files=given)
-    assert master.stdout(end.attempt_id).split() == [b"10000", b"10000"]
+    assert master.stdout(end.attempt_id).split() == [b"%d" % count] * 2

@@ -20,7 +20,7 @@ from pistage.core.definition.kept_files import FilesReader, names_of_artifacts
 from pistage.core.definition.late_templates import LATE_NAMES, LateNames, names_of_group
 from pistage.core.definition.library import Library
 from pistage.core.definition.matrix import matrix_of, names_in_matrix
-from pistage.core.definition.odd_groups import check_indentation, check_that_it_waits
+from pistage.core.definition.odd_groups import check_indentation, check_that_they_wait
 from pistage.core.definition.pistages import Definition, GroupSource
 from pistage.core.definition.plan_parts import PlanParts
 from pistage.core.definition.plan_size import Counter
@@ -58,6 +58,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         _task(expander, use, group_of[name], [group_of[one] for one in needed], verdict.when)
         for name, needed in needs.items()
     )
+    check_that_they_wait(definition, tasks)
     return PlanParts(
         tasks=tasks,
         needs=needs,
@@ -106,7 +107,6 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
     )
     builder.matrix = matrix_of(group, use.scope, use.definition.report, expander.renderer)
     expanded = expander.group(use, group, builder)
-    check_that_it_waits(use.definition, group, expanded.verdict.when)
     settings = expanded.settings
     body = Block(kind="sequence", name=group.name, children=expanded.children)
     contexts = tuple(builder.contexts)

@@ -94,12 +94,12 @@ class MatrixReader:
         excluded = matrix.get(_EXCLUDE)
         rows = [row for row in excluded.items if isinstance(row, MapNode)] if isinstance(excluded, ListNode) else []
         written = {name: _texts_in(one.items) for name, one in matrix.entries.items() if isinstance(one, ListNode)}
+        hints = {name: f"it has {shortened(', '.join(sorted(known)))}" for name, known in written.items()}
         for name, node in (entry for row in rows for entry in row.entries.items()):
             known, wanted = written.get(name), _texts_in([node])
             if known and wanted and wanted.isdisjoint(known):
                 message = f"'{shortened(min(wanted), 40)}' is not in the list '{shortened(name, 40)}'"
-                hint = f"it has {shortened(', '.join(sorted(known)))}"
-                self.report.warn(node, "no-effect", f"{message}, so nothing is excluded", hint)
+                self.report.warn(node, "no-effect", f"{message}, so nothing is excluded", hints[name])
 
     def _is_name(self, at: SourcePosition, name: str) -> bool:
         is_name = is_environment_name(name) and name.isidentifier() and len(name) <= limits.NAME_CHARS_MAX

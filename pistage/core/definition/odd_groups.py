@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
-from pistage.core.definition.pistages import Definition, GroupSource
-from pistage.core.plan import When
+from pistage.core.definition.pistages import Definition
+from pistage.core.plan import Task, When
 from pistage.core.values.nodes import MapNode, Node, ScalarNode
 
 _LIKE_A_CONDITION: Final = re.compile(r"(?:not |\{\{ ?)?\.[^\W\d][\w.]*\s+(?:[=!]=|(?:not )?in\b)")
@@ -34,12 +35,15 @@ def _is_own_key(key: str, value: Node | None, groups: set[str], *, is_variable: 
     return _LIKE_A_CONDITION.match(value.text) is not None or (is_variable and value.text in set(When))
 
 
-def check_that_it_waits(definition: Definition, group: GroupSource, when: When | None) -> None:
-    """Warn of a group for a failure or for the end that needs no other: it does not wait for any."""
-    if group.needs or when not in {When.FAILURE, When.ALWAYS} or len(definition.groups) == 1:
+def check_that_they_wait(definition: Definition, tasks: Sequence[Task]) -> None:
+    """Warn of groups for a failure or for the end that need no other: they do not wait for any."""
+    if len(tasks) == 1:
         return
-    if when is When.ALWAYS and any(group.name == name.text for other in definition.groups for name in other.needs):
-        return
-    effect = "never runs" if when is When.FAILURE else "runs at once, beside the others"
-    message = f"'{group.name}' has 'when: {when}' and needs no other group, so it {effect}"
-    definition.report.warn(group.when or group.node, "no-effect", message, "name those that it waits for in 'needs'")
+    needed = {name for task in tasks for name in task.needs}
+    when_of = {task.name: task.when for task in tasks if not task.needs}
+    for group in definition.groups:
+        when = when_of.get(group.name)
+        if group.when is not None and (when is When.FAILURE or (when is When.ALWAYS and group.name not in needed)):
+            effect = "never runs" if when is When.FAILURE else "runs at once, beside the others"
+            message = f"'{group.name}' has 'when: {when}' and needs no other group, so it {effect}"
+            definition.report.warn(group.when, "no-effect", message, "name those that it waits for in 'needs'")

@@ -5,7 +5,6 @@ Other unknown parameters are ignored, as those of a later version must be.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection
 from contextlib import suppress
@@ -13,6 +12,8 @@ from typing import Final
 
 from aiohttp import web
 
+from pistage.core.values.nodes import UnreadableError
+from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError, closest_match
 from pistage.master.web.http import Handler
 
@@ -44,8 +45,8 @@ async def refuse_query_slips(request: web.Request, handler: Handler) -> web.Stre
 
 def refuse_in_body(body: bytes, keys: Collection[str], hint: str) -> None:
     """PistageError `invalid` if the body of a route that takes none has one of these keys."""
-    with suppress(ValueError, RecursionError):
-        sent = json.loads(body)
+    with suppress(UnreadableError):
+        sent = loads(body)
         if isinstance(sent, dict) and (found := [key for key in keys if sent.get(key)]):
             raise PistageError(Code.INVALID, f"{found[0]}: there is no such key; nothing was changed", hint=hint)
 

@@ -1,4 +1,4 @@
-"""What all tests share: a test that needs the engine may not be skipped where scripts/test promised one."""
+"""What all tests share: a test may not be skipped for want of an engine or a cluster that scripts/test promised."""
 
 import gc
 import os
@@ -54,4 +54,7 @@ def pytest_runtest_makereport(
     if report.skipped and item.get_closest_marker("engine") and os.environ.get("PISTAGE_TEST_ENGINE") == "required":
         report.outcome = "failed"
         report.longrepr = f"skipped although there is an engine: {report.longrepr}"
+    elif report.skipped and item.get_closest_marker("kubernetes") and os.environ.get("PISTAGE_TEST_KUBERNETES"):
+        report.outcome = "failed"
+        report.longrepr = f"skipped although there is a cluster: {report.longrepr}"
     return report

@@ -32,3 +32,5 @@ jobs:
       - name: Trust the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+        env:
+          PISTAGE_TEST_KUBERNETES: none # the test cluster needs cgroup v1, and these runners have v2

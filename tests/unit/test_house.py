@@ -464,10 +464,10 @@ def needs_of(file: Path) -> Iterator[str]:
                 yield f"{name_of(file)}:{node.lineno} uses {ast.unparse(node)}"
 
 
-def test_only_system_tests_need_an_engine_or_a_browser() -> None:
+def test_only_system_tests_need_an_engine_a_browser_or_kubernetes() -> None:
     assert_none(
         name_of(file)
         for file in TEST_FILES
         if file.relative_to(TESTS).parts[0] in {"unit", "integration"}
-        and re.search(r"mark\.(engine|browser)", text_of(file))
+        and re.search(r"mark\.(engine|browser|kubernetes)", text_of(file))
     )

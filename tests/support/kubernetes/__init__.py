@@ -1,0 +1,1 @@
+"""The cluster of scripts/kubernetes, and what tests do with it."""

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
 from pistage.config.texts import absolute_path, as_list, expand_home
 from pistage.core.access import Role
+from pistage.core.plans.registries import registry_host
 from pistage.core.runtimes import RuntimeName
 from pistage.core.values.documents import read_tree
 from pistage.core.values.durations import seconds_of
@@ -93,6 +94,13 @@ def _checked_provider_url(value: str) -> str:
     if parts.scheme != "https" and not is_loopback(parts.hostname or ""):
         raise ValueError("expected https://; http:// is for a provider on loopback alone")
     return value
+
+
+def _checked_mirrors(value: dict[str, str]) -> dict[str, str]:
+    try:
+        return {registry_host(registry): _checked_base_url(url) for registry, url in value.items()}
+    except PistageError as error:
+        raise ValueError(str(error)) from None
 
 
 def _as_scopes(value: object) -> object:
@@ -351,6 +359,11 @@ class AgentConfig(_Section):
         30.0, description="how long an agent waits for its running tasks after SIGTERM; it takes no new ones"
     )
     pull_timeout: Seconds = Field(1800.0, description="how long a pull may take")
+    registry_mirrors: Annotated[Labels, AfterValidator(_checked_mirrors)] = Field(
+        default_factory=dict,
+        description="URLs at which the agent itself asks about images, instead of their registries and with their"
+        " logins, such as docker.io=https://mirror.example.org; engines and nodes pull by their own settings",
+    )
     languages: Annotated[dict[str, Interpreter], BeforeValidator(_as_document)] = Field(
         default_factory=dict,
         description="languages of scripts by name, each with command (the interpreter for scripts without an image),"

@@ -66,6 +66,12 @@ def registry_of(image: str) -> str:
     return DOCKER_HUB if host in _NAMES_OF_DOCKER_HUB else host
 
 
+def without_registry(image: str) -> str:
+    """The name of an image without the host with which it may begin."""
+    host, slash, rest = image.partition("/")
+    return rest if slash and _is_host(host) else image
+
+
 def registries_of(task: Task) -> frozenset[str]:
     """The registries of the images of a task that say nothing themselves about who pulls them."""
     images = [(one.image, one.auth) for one in task.contexts] + [(one.image, one.auth) for one in task.services]

@@ -2,8 +2,6 @@
 
 import base64
 import json
-import shutil
-import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,15 +10,13 @@ import aiohttp
 import pytest
 
 from pistage.master.secrets.cluster_key import make_key_file
-from tests.support.e2e.processes import a_cluster, ended, until
+from tests.support.agent.runtimes.registries import PASSWORD, USER, a_registry, with_passwords
+from tests.support.e2e.processes import a_cluster, ended
 from tests.support.e2e.progress import nothing_left
 from tests.support.e2e.watching import Engine
-from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.engine]
 
-USER, PASSWORD = "tester", "tester-password"
-HTPASSWD = "tester:$2b$05$ulwA5p7riCe.VZ0i2RQB3.oaJYIu0izPZG/cY0pEjODVZfoUoyMIO"
 AUTH = {"username": USER, "password": PASSWORD}
 
 
@@ -34,36 +30,13 @@ class Registry:
 
 @pytest.fixture
 async def registry(tmp_path: Path, engine: Engine) -> AsyncIterator[Registry]:
-    program = shutil.which("docker-registry")
-    if program is None:
-        pytest.skip("no docker-registry; scripts/engine install")
-    port = free_port()
-    (tmp_path / "htpasswd").write_text(HTPASSWD + "\n")
-    config = {
-        "version": 0.1,
-        "storage": {"filesystem": {"rootdirectory": str(tmp_path / "images")}},
-        "http": {"addr": f"127.0.0.1:{port}"},
-        "auth": {"htpasswd": {"realm": "test", "path": str(tmp_path / "htpasswd")}},
-    }
-    (tmp_path / "registry.yml").write_text(json.dumps(config))
-    with (tmp_path / "registry.log").open("wb") as log:
-        process = subprocess.Popen([program, "serve", tmp_path / "registry.yml"], stdout=log, stderr=log)  # noqa: ASYNC220
-    found = Registry(f"127.0.0.1:{port}", f"127.0.0.1:{port}/team/tool")
-    try:
+    with a_registry(tmp_path, auth=with_passwords(tmp_path)) as address:
+        found = Registry(address, f"{address}/team/tool")
         async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(engine.socket)) as http:
-            await until(lambda: answers(port))
             await push_busybox(http, found)
             yield found
             async with http.delete(f"http://localhost/images/{found.image}:1?force=1"):
                 pass
-    finally:
-        process.terminate()
-        process.wait(timeout=60)
-
-
-async def answers(port: int) -> bool:
-    async with aiohttp.ClientSession() as http, http.get(f"http://127.0.0.1:{port}/v2/") as response:
-        return response.status == 401
 
 
 async def push_busybox(http: aiohttp.ClientSession, registry: Registry) -> None:

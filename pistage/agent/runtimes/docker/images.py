@@ -8,8 +8,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from pistage.agent.output.masking import MASK, Masks
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage
@@ -61,7 +61,7 @@ class EngineImages:
             image = await self._engine.image(name)
         except EngineError as error:
             failure = FailureClass.LOST if is_shortage(error) else FailureClass.PULL
-            reason = f"image {name} could not be pulled: {_mask_password(error.message, auth)}"
+            reason = f"image {name} could not be pulled: {mask_password(error.message, auth)}"
             raise ExecutionError(failure, reason) from None
         except EngineGoneError as gone:
             raise ExecutionError(
@@ -70,14 +70,3 @@ class EngineImages:
         if image is None:
             raise ExecutionError(FailureClass.PULL, f"image {name} was pulled, but the engine does not have it")
         return image
-
-
-def _mask_password(message: str, auth: RegistryAuth | None) -> str:
-    """The message with the password masked, in case a registry repeats it or its header, which has the user too.
-
-    The attempt cannot do that: a login is fetched only for a pull, and its password may be short.
-    """
-    if auth is None or not auth.password:
-        return message
-    masks = Masks([auth.password, f"{auth.username}:{auth.password}"])
-    return masks.in_text(message).replace(auth.password, MASK.decode())

@@ -1,0 +1,143 @@
+"""Asks registries how images want to be run, once for all who ask at the same time."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import ssl
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import aiohttp
+from yarl import URL
+
+from pistage import __version__
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.documents import (
+    ImageConfiguration,
+    ImageManifest,
+    ImagePlatform,
+    RegistryError,
+    read_configuration,
+    read_document,
+)
+from pistage.agent.runtimes.common.registry.logins import mask_password
+from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
+from pistage.agent.runtimes.common.registry.repository import ImageRepository, digest_of
+from pistage.client.aio import through_proxy
+from pistage.config import is_loopback
+from pistage.core.plans.plan import FailureClass, RegistryAuth
+from pistage.core.plans.registries import DOCKER_HUB
+from pistage.core.values.text import beginning_of
+from pistage.errors import PistageError
+
+_TRIES: Final = 3
+_REQUESTS_AT_ONCE: Final = 20  # others wait for a connection, within their time
+_LISTS_DEEP_MAX: Final = 3
+_KNOWN_MAX: Final = 256  # beyond it, the one that was first asked for is forgotten
+#: A tag may be moved, and a login withdrawn. A failure is kept for those who waited for the same answer.
+_TAG_KNOWN_S, _DIGEST_KNOWN_S, _FAILURE_KNOWN_S = 30.0, 600.0, 0.5
+
+
+class RegistryClient:
+    """The registries, as one agent asks them; close it at the end.
+
+    `mirrors` has URLs that are asked instead of registries, by their hosts, and get their logins. Other registries are
+    asked by HTTPS, those on loopback by plain HTTP. `timeout_s` is for one image, a quarter of it for one request.
+    """
+
+    def __init__(self, mirrors: Mapping[str, str] | None = None, *, timeout_s: float = 120.0) -> None:
+        self._mirrors, self._timeout_s = mirrors or {}, timeout_s
+        self._session: aiohttp.ClientSession | None = None
+        self._known: dict[tuple[ImageReference, ImagePlatform, bytes], _Known] = {}
+
+    async def close(self) -> None:
+        """Close the connections."""
+        if self._session is not None:
+            await self._session.close()
+            self._session = None
+
+    async def configuration(
+        self, image: str, platform: ImagePlatform, auth: RegistryAuth | None = None
+    ) -> ImageConfiguration:
+        """The configuration of an image; ExecutionError `pull` if it cannot be had.
+
+        What one login was told is never given to another. `platform` chooses from a list of manifests; an image that
+        has one manifest is taken as it is, since the machine may emulate its processor.
+        """
+        reference = parse_reference(image)
+        login = hashlib.sha256(repr(auth and (auth.username, auth.password)).encode()).digest()
+        known = self._known.setdefault((reference, platform, login), _Known())
+        if len(self._known) > _KNOWN_MAX:
+            del self._known[next(iter(self._known))]
+        async with known.lock:
+            if time.monotonic() >= known.until_s:
+                known.outcome = await self._find(reference, platform, auth)
+                kept_s = _DIGEST_KNOWN_S if reference.digest else _TAG_KNOWN_S
+                known.until_s = time.monotonic() + (_FAILURE_KNOWN_S if isinstance(known.outcome, str) else kept_s)
+        if isinstance(known.outcome, str):
+            raise ExecutionError(FailureClass.PULL, f"image {image} could not be read in its registry: {known.outcome}")
+        return known.outcome
+
+    async def _find(
+        self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
+    ) -> ImageConfiguration | str:
+        """The configuration, or why there is none."""
+        try:
+            repository = ImageRepository(self._client(), self._url_of(reference.registry), reference.repository, auth)
+            async with asyncio.timeout(self._timeout_s):
+                for tried in range(1, _TRIES):
+                    try:
+                        return await _fetch_configuration(repository, reference, platform)
+                    except RegistryError as error:
+                        if error.pause_s is None:
+                            raise
+                        await asyncio.sleep(error.pause_s * tried)
+                return await _fetch_configuration(repository, reference, platform)
+        except TimeoutError:
+            return f"{reference.registry} did not answer in time"
+        except (RegistryError, PistageError) as error:  # the second is about a proxy
+            return beginning_of(mask_password(str(error), auth), 600)
+
+    def _url_of(self, registry: str) -> URL:
+        if registry in self._mirrors:
+            return URL(self._mirrors[registry])
+        try:
+            url = URL(f"https://{'registry-1.docker.io' if registry == DOCKER_HUB else registry}")
+            return URL(f"http://{registry}") if is_loopback(url.host or "") else url
+        except ValueError:
+            raise RegistryError(f"{registry} is not the name of a host") from None
+
+    def _client(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(ssl=ssl.create_default_context(), limit=_REQUESTS_AT_ONCE),
+                timeout=aiohttp.ClientTimeout(total=self._timeout_s / 4),
+                headers={"Accept-Encoding": "identity", "User-Agent": f"pistage/{__version__}"},
+                auto_decompress=False,
+                cookie_jar=aiohttp.DummyCookieJar(),
+                middlewares=[through_proxy],
+            )
+        return self._session
+
+
+async def _fetch_configuration(
+    repository: ImageRepository, reference: ImageReference, platform: ImagePlatform
+) -> ImageConfiguration:
+    content = await repository.fetch_manifest(reference.digest or reference.tag)
+    digest = reference.digest or digest_of(content)
+    for _ in range(1 + _LISTS_DEEP_MAX):
+        manifest = read_document(ImageManifest, "its manifest", content)
+        if manifest.manifests is None:
+            return read_configuration(await repository.fetch_small_blob(manifest.configuration().digest), digest)
+        content = await repository.fetch_manifest(manifest.manifest_for(platform).digest)
+    raise RegistryError(f"its lists of manifests are more than {_LISTS_DEEP_MAX} deep")
+
+
+@dataclass(slots=True)
+class _Known:
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    outcome: ImageConfiguration | str = ""
+    until_s: float = float("-inf")

@@ -1,0 +1,168 @@
+"""What registries say about images (OCI Image Format Specification), read into values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated, Final, TypeVar
+
+from pydantic import BaseModel, Field, ValidationError
+
+from pistage.agent.runtimes.common.registry.references import DIGEST
+from pistage.core.values.text import beginning_of
+
+MANIFEST_TYPES: Final = (
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.oci.image.manifest.v1+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+)
+_CONFIGURATION_TYPES: Final = (
+    "application/vnd.oci.image.config.v1+json",
+    "application/vnd.docker.container.image.v1+json",
+)
+#: What an architecture means without a variant.
+_PLAIN_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
+
+Document = TypeVar("Document", bound=BaseModel)
+_Count = Annotated[int, Field(ge=0, lt=2**63)]
+
+
+class RegistryError(Exception):
+    """Why a registry did not give what was asked for, as the end of a sentence. `pause_s`: try again after that."""
+
+    def __init__(self, reason: str, *, pause_s: float | None = None) -> None:
+        super().__init__(reason)
+        self.pause_s = pause_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImagePlatform:
+    """A kind of machine, in Go's words: `amd64`, `arm64`, or `arm` with the variant `v7`."""
+
+    architecture: str
+    os: str = "linux"
+    variant: str = ""
+
+    def __str__(self) -> str:
+        return "/".join(filter(None, (self.os, self.architecture, self.variant)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageHealthCheck:
+    """An image's own check. `test` is ("CMD", words…) or ("CMD-SHELL", script); numbers are 0 where it says none."""
+
+    test: tuple[str, ...]
+    interval_s: float = 0.0
+    timeout_s: float = 0.0
+    start_period_s: float = 0.0
+    retries: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageConfiguration:
+    """How an image wants to be run. `digest` is what its name stood for: a manifest, or a list of them."""
+
+    digest: str
+    entrypoint: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
+    env: Mapping[str, str] = field(default_factory=dict)
+    user: str = ""
+    workdir: str = ""
+    health: ImageHealthCheck | None = None
+
+
+class BlobDescriptor(BaseModel):
+    """Names a manifest, a configuration or a layer."""
+
+    media_type: str = Field("", alias="mediaType")
+    digest: str = Field(pattern=f"^(?:{DIGEST})$")
+    size: _Count
+    platform: ImagePlatform | None = None
+
+
+class ImageManifest(BaseModel):
+    """Either an image, with its `config`, or a list of `manifests` for several platforms."""
+
+    config: BlobDescriptor | None = None
+    manifests: list[BlobDescriptor] | None = None
+
+    def manifest_for(self, wanted: ImagePlatform) -> BlobDescriptor:
+        """The first of the list for that platform. If no variant is wanted and there is no plain one, any will do."""
+        listed = [(one, one.platform or wanted) for one in self.manifests or ()]
+        fitting = [
+            (one, _variant_of(has) == _variant_of(wanted))
+            for one, has in listed
+            if (has.os, has.architecture) == (wanted.os, wanted.architecture)
+        ]
+        if found := [one for one, is_exact in fitting if is_exact] or [one for one, _ in fitting if not wanted.variant]:
+            return found[0]
+        others = ", ".join(sorted({str(has) for _, has in listed if has.os != "unknown"}))  # those are attestations
+        raise RegistryError(f"it is not made for {wanted}, but for {beginning_of(others, 300) or 'nothing'}")
+
+    def configuration(self) -> BlobDescriptor:
+        """Where the image's configuration is."""
+        if self.config is None:
+            raise RegistryError("its manifest names no configuration; one of schema 1 must be pushed again")
+        if self.config.media_type not in _CONFIGURATION_TYPES:
+            raise RegistryError(f"it is no image of a container, but {beginning_of(self.config.media_type, 100)!r}")
+        return self.config
+
+
+def read_document(kind: type[Document], what: str, content: bytes) -> Document:
+    """JSON of that kind; RegistryError for anything else."""
+    try:
+        return kind.model_validate_json(content)
+    except ValidationError as error:
+        first = error.errors(include_url=False, include_input=False)[0]
+        place = ".".join(map(str, first["loc"]))
+        raise RegistryError(f"{what} cannot be read: {place}{place and ': '}{first['msg']}") from None
+
+
+def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
+    """The configuration of the image that `digest` names."""
+    said = read_document(_Configuration, "its configuration", content).config or _Execution()
+    check, health = said.Healthcheck, None
+    if check is not None and check.Test and check.Test[0] != "NONE":
+        health = ImageHealthCheck(
+            test=check.Test,
+            interval_s=check.Interval / 1e9,
+            timeout_s=check.Timeout / 1e9,
+            start_period_s=check.StartPeriod / 1e9,
+            retries=check.Retries,
+        )
+    variables = (variable.partition("=") for variable in said.Env or ())
+    return ImageConfiguration(
+        digest=digest,
+        entrypoint=said.Entrypoint or (),
+        command=said.Cmd or (),
+        env={name: value for name, equals, value in variables if name and equals},
+        user=said.User or "",
+        workdir=said.WorkingDir or "",
+        health=health,
+    )
+
+
+def _variant_of(platform: ImagePlatform) -> str:
+    return platform.variant or _PLAIN_VARIANTS.get(platform.architecture, "")
+
+
+class _Check(BaseModel):
+    Test: tuple[str, ...] | None = None
+    Interval: _Count = 0  # nanoseconds, as the next two
+    Timeout: _Count = 0
+    StartPeriod: _Count = 0
+    Retries: _Count = 0
+
+
+class _Execution(BaseModel):
+    Entrypoint: tuple[str, ...] | None = None
+    Cmd: tuple[str, ...] | None = None
+    Env: tuple[str, ...] | None = None
+    User: str | None = None
+    WorkingDir: str | None = None
+    Healthcheck: _Check | None = None
+
+
+class _Configuration(BaseModel):
+    config: _Execution | None = None

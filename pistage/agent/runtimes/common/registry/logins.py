@@ -1,0 +1,71 @@
+"""The logins with which one attempt may pull: those of its definition, and those that the masters keep."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from pistage.agent.output.masking import MASK, Masks
+from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
+from pistage.core.plans.plan import FailureClass, RegistryAuth
+from pistage.core.plans.registries import DOCKER_HUB, registry_of
+from pistage.core.plans.secrets import KEPT_PASSWORD
+from pistage.errors import Code, PistageError
+from pistage.wire import Assign
+
+#: What engines know Docker Hub by, where credentials are concerned.
+_ADDRESS_OF_DOCKER_HUB: Final = "https://index.docker.io/v1/"
+
+
+class AttemptLogins:
+    """Finds logins, and keeps none. `refusal` is why the masters last withheld one; "" if they never did."""
+
+    def __init__(self, assign: Assign, fetch_login: FetchLogin) -> None:
+        self._assign, self._fetch_login = assign, fetch_login
+        self.refusal = ""
+
+    async def login_for(self, image: str, auth: RegistryAuth | None) -> RegistryAuth | None:
+        """The credentials in `auth`, else those of the masters for the image's registry, else None."""
+        if auth is not None and auth.username:
+            return await self._with_password(auth)
+        try:
+            return await self._kept_login(registry_of(image))
+        except PistageError as error:
+            if error.code is Code.STALE_FENCE:
+                raise ExecutionError(FailureClass.LOST, str(error)) from None
+            self.refusal = str(error)  # the image may be there for everybody
+            return None
+
+    def explained(self, failure: ExecutionError) -> ExecutionError:
+        """The failure of a pull, with the masters' refusal if there was one."""
+        if not self.refusal or failure.failure is not FailureClass.PULL:
+            return failure
+        reason = f"{failure.reason}; the login that the masters keep was not used: {self.refusal}"
+        return ExecutionError(failure.failure, reason)
+
+    async def _with_password(self, auth: RegistryAuth) -> RegistryAuth:
+        """The credentials of a definition, which may have the name of their password alone."""
+        if not auth.password.startswith(KEPT_PASSWORD):
+            return auth
+        login = await self._fetch_login(self._assign, auth.password)
+        return auth if login is None else replace(auth, password=login.password)
+
+    async def _kept_login(self, registry: str) -> RegistryAuth | None:
+        if registry not in self._assign.registries:
+            return None
+        login = await self._fetch_login(self._assign, registry)
+        if login is None:
+            return None
+        address = _ADDRESS_OF_DOCKER_HUB if registry == DOCKER_HUB else registry
+        return RegistryAuth(username=login.username, password=login.password, server_address=address)
+
+
+def mask_password(message: str, auth: RegistryAuth | None) -> str:
+    """The message with the password masked, in case a registry repeats it or its header, which has the user too.
+
+    The attempt cannot do that: a login is fetched only for a pull, and its password may be short.
+    """
+    if auth is None or not auth.password:
+        return message
+    masks = Masks([auth.password, f"{auth.username}:{auth.password}"])
+    return masks.in_text(message).replace(auth.password, MASK.decode())

@@ -1,0 +1,50 @@
+"""Names of images: `[REGISTRY/]REPOSITORY[:TAG][@DIGEST]`, completed as engines do."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.registries import DOCKER_HUB, registry_host, registry_of, without_registry
+from pistage.core.values.text import beginning_of
+from pistage.errors import PistageError
+
+DIGEST: Final = r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}"
+_PART: Final = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
+_NAME: Final = re.compile(rf"({_PART}(?:/{_PART})*)(?::(\w[\w.-]{{0,127}}))?(?:@({DIGEST}))?", re.ASCII)
+_REPOSITORY_CHARS_MAX: Final = 255
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageReference:
+    """An image's full name. It has a tag, a digest or both; with a digest, the tag is not looked at."""
+
+    registry: str
+    repository: str
+    tag: str = ""
+    digest: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.registry}/{self.repository}{self.tag and ':'}{self.tag}{self.digest and '@'}{self.digest}"
+
+
+def parse_reference(name: str) -> ImageReference:
+    """The full name of an image; ExecutionError `pull` if it is none. No part of it needs an escape in a URL."""
+    shown = repr(beginning_of(name, 200))
+    try:
+        registry = registry_host(registry_of(name))
+    except PistageError as error:
+        raise ExecutionError(FailureClass.PULL, f"{shown} is not the name of an image: {error}") from None
+    found = _NAME.fullmatch(without_registry(name))
+    if found is None or len(found[1]) > _REPOSITORY_CHARS_MAX:
+        expected = "[REGISTRY/]NAME[:TAG][@sha256:DIGEST], with NAME in lower case"
+        raise ExecutionError(FailureClass.PULL, f"{shown} is not the name of an image: expected {expected}")
+    repository, tag, digest = found.groups("")
+    if registry == DOCKER_HUB and "/" not in repository:
+        repository = f"library/{repository}"
+    return ImageReference(
+        registry=registry, repository=repository, tag=tag if tag or digest else "latest", digest=digest
+    )

@@ -1,0 +1,88 @@
+"""The real registry program on loopback, and a service that gives tokens for it."""
+
+import base64
+import json
+import shutil
+import socket
+import ssl
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import jwt
+import pytest
+import trustme
+from aiohttp import web
+
+from tests.support.ports import free_port
+
+USER, PASSWORD = "tester", "tester-password"
+HTPASSWD = "tester:$2b$05$ulwA5p7riCe.VZ0i2RQB3.oaJYIu0izPZG/cY0pEjODVZfoUoyMIO"
+BASIC = f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"
+
+
+@contextmanager
+def a_registry(home: Path, *, auth: dict[str, Any] | None = None, tls: Path | None = None) -> Iterator[str]:
+    """The address of a registry that listens. Those with the same `home` have the same images."""
+    program = shutil.which("docker-registry")
+    if program is None:
+        pytest.skip("no docker-registry; scripts/engine install")
+    port = free_port()
+    config = {
+        "version": 0.1,
+        "storage": {"filesystem": {"rootdirectory": str(home / "images")}},
+        "http": {"addr": f"127.0.0.1:{port}"} | ({"tls": {"certificate": str(tls), "key": str(tls)}} if tls else {}),
+    } | ({"auth": auth} if auth else {})
+    (home / f"{port}.yml").write_text(json.dumps(config))
+    with (home / f"{port}.log").open("wb") as log:
+        process = subprocess.Popen([program, "serve", home / f"{port}.yml"], stdout=log, stderr=log)
+    try:
+        deadline = time.monotonic() + 120
+        while not _listens(port):
+            assert process.poll() is None and time.monotonic() < deadline, (home / f"{port}.log").read_text()
+            time.sleep(0.02)
+        yield f"127.0.0.1:{port}"
+    finally:
+        process.terminate()
+        process.wait(timeout=60)
+
+
+def with_passwords(home: Path) -> dict[str, Any]:
+    """The `auth` of a registry that knows USER."""
+    (home / "htpasswd").write_text(HTPASSWD + "\n")
+    return {"htpasswd": {"realm": "test", "path": str(home / "htpasswd")}}
+
+
+class TokenService:
+    """As on Docker Hub: everybody may pull from `library/`, and USER everything."""
+
+    def __init__(self, home: Path, port: int) -> None:
+        self._signer = trustme.CA()
+        self._signer.cert_pem.write_to_path(home / "signer.pem")
+        names = {"service": "the registry", "issuer": "the service"}
+        bundle = str(home / "signer.pem")
+        self.auth = {"token": {"realm": f"http://127.0.0.1:{port}/token?kept=1", "rootcertbundle": bundle, **names}}
+
+    async def answer(self, request: web.Request) -> web.Response:
+        login = request.headers.get("Authorization")
+        if login not in {None, BASIC} or request.query.get("kept") != "1":
+            return web.Response(status=401)
+        kind, name, action = request.query["scope"].split(":")
+        access = [{"type": kind, "name": name, "actions": [action]}] if login or name.startswith("library/") else []
+        claims = {
+            "iss": "the service",
+            "aud": request.query["service"],
+            "exp": int(time.time()) + 3600,
+            "access": access,
+        }
+        chain = [base64.b64encode(ssl.PEM_cert_to_DER_cert(self._signer.cert_pem.bytes().decode())).decode()]
+        token = jwt.encode(claims, self._signer.private_key_pem.bytes(), "ES256", {"x5c": chain})
+        return web.json_response({"token" if login else "access_token": token})
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

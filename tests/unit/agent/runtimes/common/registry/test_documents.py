@@ -1,0 +1,73 @@
+"""The choice from a list of manifests, and documents that are not as they should be."""
+
+import contextlib
+import json
+import random
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes.common.registry.documents import (
+    ImageConfiguration,
+    ImageManifest,
+    ImagePlatform,
+    RegistryError,
+    read_configuration,
+    read_document,
+)
+
+
+def platform(text: str) -> dict[str, str]:
+    return dict(zip(("os", "architecture", "variant"), text.split("/"), strict=False))
+
+
+def chosen(wanted: str, *listed: str) -> str:
+    entries = [{"digest": f"sha256:{at:064}", "size": at, "platform": platform(one)} for at, one in enumerate(listed)]
+    manifest = read_document(ImageManifest, "it", json.dumps({"manifests": entries}).encode())
+    return listed[manifest.manifest_for(ImagePlatform(**platform(wanted))).size]
+
+
+def test_the_plain_variant_is_preferred_and_a_named_one_must_be_there() -> None:
+    assert chosen("linux/amd64", "windows/amd64", "linux/amd64/v3", "linux/amd64") == "linux/amd64"
+    assert chosen("linux/arm64", "linux/amd64", "linux/arm64/v8") == "linux/arm64/v8"
+    assert chosen("linux/arm", "linux/arm/v6", "linux/arm/v7") == "linux/arm/v7"
+    assert chosen("linux/arm", "linux/arm/v6") == "linux/arm/v6"
+    with pytest.raises(RegistryError, match=r"not made for linux/arm/v6, but for linux/arm/v7$"):
+        chosen("linux/arm/v6", "linux/arm/v7", "unknown/unknown")
+
+
+@pytest.mark.parametrize(
+    "config", [None, {}, {"Cmd": None, "Env": None, "User": None}, {"Healthcheck": {"Test": ["NONE"]}}]
+)
+def test_an_image_may_say_nothing(config: Any) -> None:
+    assert read_configuration(json.dumps({"config": config}).encode(), "d") == ImageConfiguration(digest="d")
+
+
+def test_any_json_is_read_or_refused() -> None:
+    rng, read = random.Random(2), 0
+    keys = [
+        "config",
+        "manifests",
+        "digest",
+        "size",
+        "platform",
+        "architecture",
+        "Env",
+        "Healthcheck",
+        "Test",
+        "Interval",
+    ]
+
+    def value(depth: int) -> Any:
+        if depth and rng.random() < 0.7:
+            inner = [value(depth - 1) for _ in range(rng.randrange(4))]
+            return inner if rng.random() < 0.3 else {rng.choice(keys): one for one in inner}
+        return rng.choice([None, -1, 10**400, 1.5, "", "a=b", "\ud800", f"sha256:{0:064}", True])
+
+    for _ in range(3000):
+        content = json.dumps({rng.choice(keys[:2]): value(3)}).encode()
+        with contextlib.suppress(RegistryError):
+            read += read_configuration(content, "d").digest == "d"
+        with contextlib.suppress(RegistryError):
+            read_document(ImageManifest, "it", content).manifest_for(ImagePlatform(architecture="amd64"))
+    assert 300 < read < 3000

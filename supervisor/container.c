@@ -5,17 +5,18 @@
 #define NOTHING_RUNS 3
 #define READY_WAITS 3000        /* of 10 ms */
 #define FILE_BYTES_MAX 262144
+#define GROUPS_MAX 256
 
 /* Field `wanted` of the line in which field `at` is `value`, of a file such as /etc/passwd; NULL if there is none. */
 static const char *field_of(const char *file, int at, const char *value, int wanted) {
     static char text[FILE_BYTES_MAX];
     read_text(file, text, sizeof text);
     for (char *next = text; *next;) {
-        char *fields[4] = {next};
+        char *fields[7] = {next};
         for (int count = 1; *next && *next != '\n'; next++) {
             if (*next != ':') continue;
             *next = 0;
-            if (count < 4) fields[count++] = next + 1;
+            if (count < 7) fields[count++] = next + 1;
         }
         if (*next) *next++ = 0;
         if (fields[at] && fields[wanted] && is_same(fields[at], value)) return fields[wanted];
@@ -47,8 +48,51 @@ static int has_found(const char *name, unsigned *user, unsigned *group) {
     return 1;
 }
 
+/* The groups that list a user by name; returns how many. */
+static int groups_of(const char *name, unsigned groups[GROUPS_MAX]) {
+    static char text[FILE_BYTES_MAX];
+    int count = 0, field = 0;
+    unsigned group = 0;
+    read_text("/etc/group", text, sizeof text);
+    for (char *word = text, *at = text, after = 1; after; at++) {
+        if ((after = *at) && after != ':' && after != ',' && after != '\n') continue;
+        *at = 0;
+        if (field == 2) group = number_in(word);
+        if (field == 3 && is_same(word, name) && count < GROUPS_MAX) groups[count++] = group;
+        field = after == '\n' ? 0 : field + (after == ':');
+        word = at + 1;
+    }
+    return count;
+}
+
+/* HOME is root's unless the image sets it: then it stays. */
+static void move_home(const char *id) {
+    static char variable[PATH_MAX];
+    const char *home = field_of("/etc/passwd", 2, "0", 5);
+    JOIN(variable, "HOME=", home ? home : "/");
+    for (char **one = environ; *one; one++) {
+        if (!is_same(*one, variable)) continue;
+        home = field_of("/etc/passwd", 2, id, 5);
+        JOIN(variable, "HOME=", home ? home : "/");
+        *one = variable;
+        return;
+    }
+}
+
+/* Root becomes USER[:GROUP] of this image, as engines make it; returns why not, or NULL. */
+const char *become_user(const char *name) {
+    char digits[12], known[64];
+    unsigned user, group, groups[GROUPS_MAX];
+    if (!has_found(name, &user, &group)) return "its image has no such user or group";
+    const char *id = digits_of(user, digits), *listed = field_of("/etc/passwd", 2, id, 0);
+    JOIN(known, listed ? listed : "");
+    move_home(id);
+    int error = change_user(user, group, groups, *known && !find(name, ":") ? groups_of(known, groups) : 0);
+    return error ? error_text(-error) : NULL;
+}
+
 /* 1 if it was made, with what is above it. */
-static int has_made(const char *directory) {
+int has_made(const char *directory) {
     char path[4096];
     JOIN(path, directory);
     for (char *at = path + 1; *path && *at; at++)
@@ -66,15 +110,13 @@ static int is_closed(const char *directory) {
     return !owner_and_mode(directory, &owner, &mode) && (mode & 0170000) == 0040000 && !owner && !(mode & 2);
 }
 
-/* init OWNER DIRECTORY… -- OWN…: makes directories, and opens these to the users of the steps, and of the OWN ones, which
+/* OWNER DIRECTORY… -- OWN…: makes directories, and opens these to the users of the steps, and of the OWN ones, which
  * are the run's, all that are still closed to them. OWNER is "" where only root works there, the user where there is one,
- * and "*" where there are several. Then it reaps what steps leave behind.
+ * and "*" where there are several.
  */
-int init(int count, char **words) {
-    int are_own = 0, heard = 0;
+void make_directories(int count, char **words) {
+    int are_own = 0;
     unsigned user = 0, group = 0;
-    block_signals();
-    set_umask(0);
     int is_found = count && *words[0] && has_found(words[0], &user, &group);
     for (int at = 1; at < count; at++) {
         if (is_same(words[at], "--")) {
@@ -86,6 +128,14 @@ int init(int count, char **words) {
         if (is_found) change_owner(words[at], user, group);
         change_mode(words[at], 01777);
     }
+}
+
+/* init OWNER DIRECTORY… -- OWN…: makes the directories, and then reaps what steps leave behind. */
+int init(int count, char **words) {
+    int heard = 0;
+    block_signals();
+    set_umask(0);
+    make_directories(count, words);
     close(open(READY, O_WRONLY | O_CREAT | O_CLOEXEC));
     for (; heard != SIGTERM && heard != SIGINT; heard = next_signal())
         while (reap(NULL) > 0);
@@ -109,6 +159,12 @@ static int pids_of(const char *key, pid_t pids[3]) {
     read_text(path, text, sizeof text);
     for (int index = 0; index < 3; index++) pids[index] = next_number(&at);
     return pids[0] > 0;
+}
+
+/* The process that runs a command; 0 if it has not said so yet. */
+pid_t wrapper_of(const char *key) {
+    pid_t pids[3];
+    return pids_of(key, pids) ? pids[0] : 0;
 }
 
 static void copy(const char *key, const char *name, const char *offset, int to) {

@@ -73,6 +73,7 @@ static void tell_below(int directory, char *path, size_t length, int depth) {
             tell_file(directory, name, path, &file);
             if ((file.mode & 0170000) != 0040000 || depth == DEPTH_MAX) continue;
             int below = open_below(directory, name);
+            if (below == -EACCES) tell_file(directory, name, path, &(struct file){0});  /* of no kind: it is not kept */
             if (below < 0) continue;
             tell_below(below, path, length + 1 + length_of(name), depth + 1);
             close(below);
@@ -89,6 +90,7 @@ int list(int count, char **words) {
         tell_file(HERE, path, path, &file);
         if (!is_same(words[0], "all") || (file.mode & 0170000) != 0040000) continue;
         int directory = open_below(HERE, path);
+        if (directory == -EACCES) tell_file(HERE, path, path, &(struct file){0});
         if (directory < 0) continue;
         tell_below(directory, path, is_same(path, "/") ? 0 : length, 0);
         close(directory);

@@ -78,6 +78,8 @@ enum {
     FCHMODAT = PICK(268, 306, 333, 53, 297, 299),
     UNLINKAT = PICK(263, 301, 328, 35, 292, 294),
     READLINKAT = PICK(267, 305, 332, 78, 296, 298),
+    SYMLINKAT = PICK(266, 304, 331, 36, 295, 297),
+    UTIMENSAT = PICK(280, 320, 348, 88, 304, 315),
     STATX = PICK(332, 383, 397, 291, 383, 379),
     UMASK = PICK(95, 60, 60, 166, 60, 60),
     CHDIR = PICK(80, 12, 12, 49, 12, 12),
@@ -85,6 +87,10 @@ enum {
     GETPPID = PICK(110, 64, 64, 173, 64, 64),
     GETUID = PICK(102, 199, 199, 174, 24, 199),
     GETGID = PICK(104, 200, 200, 176, 47, 200),
+    SETUID = PICK(105, 213, 213, 146, 23, 213),
+    SETGID = PICK(106, 214, 214, 144, 46, 214),
+    SETGROUPS = PICK(116, 206, 206, 159, 81, 206),
+    CLOCK_GETTIME = PICK(228, 265, 263, 113, 246, 260),
     CLONE = PICK(56, 120, 120, 220, 120, 120),
     EXECVE = PICK(59, 11, 11, 221, 11, 11),
     EXIT_GROUP = PICK(231, 252, 248, 94, 234, 248),
@@ -107,7 +113,8 @@ enum {
 };
 
 enum { AT_FDCWD = HERE, F_SETFD = 2, F_GETFL = 3, F_SETFL = 4, FD_CLOEXEC = 1 };
-enum { AT_EMPTY_PATH = 0x1000, AT_SYMLINK_NOFOLLOW = 0x100, STATX_BASIC_STATS = 0x7ff };
+enum { AT_EMPTY_PATH = 0x1000, AT_SYMLINK_NOFOLLOW = 0x100, AT_REMOVEDIR = 0x200, STATX_BASIC_STATS = 0x7ff };
+enum { CLOCK_BOOTTIME = 7 };
 enum { SIGCHLD = 17, SIG_SETMASK = 2, WNOHANG = 1, PR_SET_PDEATHSIG = 1, PR_SET_CHILD_SUBREAPER = 36 };
 
 static const unsigned long long every_signal = ~0ULL, no_signal = 0;
@@ -206,6 +213,17 @@ long read_link(int directory, const char *name, char *target, size_t size) {
 
 void remove_file(const char *path) { ask(UNLINKAT, AT_FDCWD, path); }
 
+int remove_below(int directory, const char *name, int is_directory) {
+    return ask(UNLINKAT, directory, name, is_directory ? AT_REMOVEDIR : 0);
+}
+
+int make_link(const char *path, const char *target) { return ask(SYMLINKAT, target, AT_FDCWD, path); }
+
+void change_time(const char *path, long seconds, long nanoseconds) {
+    long times[4] = {seconds, nanoseconds, seconds, nanoseconds}; /* read, changed */
+    ask(UTIMENSAT, AT_FDCWD, path, times, AT_SYMLINK_NOFOLLOW);
+}
+
 /* --- processes -------------------------------------------------------------------------------------------- */
 
 pid_t getpid(void) { return ask(GETPID); }
@@ -214,6 +232,18 @@ unsigned getuid(void) { return ask(GETUID); }
 unsigned getgid(void) { return ask(GETGID); }
 pid_t fork(void) { return PICK(1, 1, 1, 1, 1, 0) ? ask(CLONE, SIGCHLD) : ask(CLONE, 0, SIGCHLD); }
 int execve(const char *path, char **words, char **environment) { return ask(EXECVE, path, words, environment); }
+
+int change_user(unsigned user, unsigned group, const unsigned *others, int count) {
+    int error = ask(SETGROUPS, count, others);
+    if (!error) error = ask(SETGID, group);
+    return error ? error : ask(SETUID, user);
+}
+
+unsigned tenths_since_boot(void) {
+    long now[2] = {0, 0}; /* s, ns */
+    ask(CLOCK_GETTIME, CLOCK_BOOTTIME, now);
+    return 10 * now[0] + (unsigned)now[1] / 100000000;
+}
 
 _Noreturn void leave(int code) {
     for (;;) ask(EXIT_GROUP, code);

@@ -12,9 +12,10 @@
 typedef __SIZE_TYPE__ size_t;
 typedef int pid_t;
 
-enum { ENOENT = 2, EINTR = 4, ENOEXEC = 8, EAGAIN = 11, ENOTDIR = 20 };
+enum { ENOENT = 2, EINTR = 4, ENOEXEC = 8, EAGAIN = 11, EACCES = 13, EEXIST = 17, ENOTDIR = 20 };
 enum { SIGINT = 2, SIGKILL = 9, SIGUSR1 = 10, SIGPIPE = 13, SIGTERM = 15, SIGCONT = 18, SIGSTOP = 19 };
 enum { O_RDONLY = 0, O_WRONLY = 1, O_CREAT = 0100, O_APPEND = 02000, O_NONBLOCK = 04000, O_CLOEXEC = 02000000 };
+enum { O_EXCL = 0200 };
 enum { POLLIN = 1, POLLOUT = 4 };
 enum { HERE = -100, PATH_MAX = 4096 };  /* as a directory: the one that the process works in */
 #if defined __arm__ || defined __aarch64__ || defined __powerpc64__
@@ -72,6 +73,9 @@ int describe(int directory, const char *name, struct file *file);   /* a link it
 int open_below(int directory, const char *name);        /* a directory, never through a link */
 long read_link(int directory, const char *name, char *target, size_t size);
 void remove_file(const char *path);
+int remove_below(int directory, const char *name, int is_directory);
+int make_link(const char *path, const char *target);
+void change_time(const char *path, long seconds, long nanoseconds);     /* of a link itself */
 
 /* processes */
 pid_t getpid(void);
@@ -80,6 +84,8 @@ unsigned getuid(void);
 unsigned getgid(void);
 pid_t fork(void);
 int execve(const char *path, char **words, char **environment);
+int change_user(unsigned user, unsigned group, const unsigned *others, int count);
+unsigned tenths_since_boot(void);                       /* of a second, with the time that the machine slept */
 _Noreturn void leave(int code);
 pid_t reap(int *status);                                /* a child that has ended; 0 if all run */
 int kill(pid_t pid, int signal);

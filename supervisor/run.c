@@ -4,6 +4,9 @@
  * stream, which the agent reads. Once the command has ended, and all that it had printed by then was taken, a trailer
  * follows on both: the nonce, the exit code, and whether the kernel killed something for its memory meanwhile. What
  * processes that it left behind print later goes nowhere.
+ *
+ * In a pod it is detached: it has no exec's streams, and the files are all there is. So it writes no trailer unless they
+ * have every byte, and none for a command that has ended because its pod is over.
  */
 
 #include "supervisor.h"
@@ -19,6 +22,7 @@ struct stream {
 };
 
 static char trailer[128];       /* once the command has ended */
+static int is_detached;
 
 static void close_once(int *fd) {
     if (*fd >= 0) close(*fd);
@@ -26,7 +30,7 @@ static void close_once(int *fd) {
 }
 
 static void keep(struct stream *stream, size_t count) {
-    write_all(stream->file, stream->bytes, count);
+    if (write_all(stream->file, stream->bytes, count) && is_detached) leave(NOT_BEGUN);
     stream->begin = 0;
     stream->end = stream->to < 0 ? 0 : count;
 }
@@ -127,20 +131,21 @@ static void serve(struct stream *stream) {
 static int see_through(pid_t command, int signals, const char *nonce, struct stream streams[2]) {
     unsigned long before = kills_for_memory();
     struct pollfd waits[3] = {{signals, POLLIN, 0}};
-    int status = 0;
+    int status = 0, is_void = 0;
     while (is_open(&streams[0], &waits[1]) | is_open(&streams[1], &waits[2])) {
         if (poll(waits, 3, -1) < 0) continue;
         for (int at = 0; at < 2; at++)
             if (waits[1 + at].revents) serve(&streams[at]);
-        if (waits[0].revents && has_ended(signals, command, streams, &status))
-            note_end(nonce, code_of(status), kills_for_memory() > before, streams);
+        if (waits[0].revents && has_ended(signals, command, streams, &status)) {
+            is_void = is_detached && end_of_pod();
+            if (!is_void) note_end(nonce, code_of(status), kills_for_memory() > before, streams);
+        }
+        if (is_void && streams[0].from < 0 && streams[1].from < 0) break;
     }
     return code_of(status);
 }
 
-int run(int count, char **words) {
-    static struct stream streams[2];
-    if (count < 5 || !has_spool(words[0], streams)) return NOT_BEGUN;
+static int run_with(char **words, struct stream streams[2]) {
     block_signals();
     int signals = open_signals();
     adopt_orphans();
@@ -149,8 +154,33 @@ int run(int count, char **words) {
     if (command < 0) return NOT_BEGUN;
     for (int at = 0; at < 2; at++) {
         close(streams[at].to);
-        streams[at].to = 1 + at;
+        streams[at].to = is_detached ? -1 : 1 + at;
         never_block(1 + at);
     }
     return see_through(command, signals, words[1], streams);
+}
+
+int run(int count, char **words) {
+    static struct stream streams[2];
+    return count < 5 || !has_spool(words[0], streams) ? NOT_BEGUN : run_with(words, streams);
+}
+
+/* The same below the container's first process, unless the command was begun before. Returns 0 if neither is so. */
+int run_detached(char **words) {
+    static struct stream streams[2];
+    char path[256];
+    JOIN(path, HOME "/", words[0]);
+    if (!has_spool(words[0], streams)) return is_there(path);
+    if (!fork()) {
+        pid_t between = getpid();
+        if (fork()) leave(0);
+        is_detached = 1;
+        new_session();
+        for (int fd = 0; fd < 3; fd++) close(fd), open("/dev/null", fd ? O_WRONLY : O_RDONLY);
+        /* Who ends the pod says so first, and then kills what is below process 1. So this one is seen, or sees it. */
+        while (getppid() == between) poll(NULL, 0, 1);
+        leave(has_lease() ? run_with(words, streams) : NOT_BEGUN);
+    }
+    for (int at = 0; at < 2; at++) close(streams[at].file), close(streams[at].from), close(streams[at].to);
+    return 1;
 }

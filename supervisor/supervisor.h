@@ -7,6 +7,9 @@
 
 #define HOME "/.pistage"        /* in a container: this program, and what each command prints */
 #define READY HOME "/ready"     /* there once the container's directories are made */
+#define POD "/.pistage-pod"     /* what the containers of a pod share: its lease, and why it is over */
+#define EMPTY HOME "/empty"     /* there once the pod is over, and none of this container's commands runs */
+#define AGAIN HOME "/again"     /* there if this container has ended, and was started again */
 #define BEFORE_MAX 2            /* helpers that older agents had beside a command */
 
 /* text.c */
@@ -18,7 +21,7 @@ char *digits_of(unsigned value, char text[12]);
 unsigned long long next_number(const char **text);
 unsigned long long number_in(const char *text);
 size_t read_text(const char *path, char *text, size_t size);
-void write_all(int fd, const char *bytes, size_t count);
+int write_all(int fd, const char *bytes, size_t count);     /* 0, or the error, negated */
 const char *error_text(int error);
 
 /* Words one after the other: in an array of characters, as far as there is room, or to a file. */
@@ -43,6 +46,25 @@ int code_of(int status);
 
 /* container.c */
 int is_ready(void);
+int has_made(const char *directory);
+void make_directories(int count, char **words);
+pid_t wrapper_of(const char *key);
+const char *become_user(const char *name);
+
+/* run.c */
+int run_detached(char **words);
+
+/* pod.c */
+const char *end_of_pod(void);
+void end_pod(const char *why);
+int has_lease(void);
+void extend_lease(unsigned until);
+
+/* unpack.c: each returns 0, or the error, negated. */
+int put_directory(const char *path);
+int put_link(const char *path, const char *target);
+int put_file(const char *path);         /* or its descriptor */
+int remove_all(int directory, const char *name, int depth);
 
 /* verbs */
 int init(int count, char **words);
@@ -54,5 +76,7 @@ int guard(int count, char **words);
 int list(int count, char **words);
 int contents(int count, char **words);
 int who(int count, char **words);
+int hold(int count, char **words);
+int attend(int count, char **words);
 
 #endif

@@ -58,14 +58,15 @@ size_t read_text(const char *path, char *text, size_t size) {
     return length;
 }
 
-void write_all(int fd, const char *bytes, size_t count) {
+int write_all(int fd, const char *bytes, size_t count) {
     while (count) {
         long written = write(fd, bytes, count);
         if (written == -EINTR) continue;
-        if (written <= 0) return;
+        if (written <= 0) return written ? written : -5;
         bytes += written;
         count -= written;
     }
+    return 0;
 }
 
 size_t join(char *text, size_t size, const char *const words[]) {
@@ -91,8 +92,8 @@ const char *error_text(int error) {
         {1, "Operation not permitted"}, {2, "No such file or directory"}, {5, "I/O error"},
         {7, "Argument list too long"}, {8, "Exec format error"}, {12, "Out of memory"}, {13, "Permission denied"},
         {20, "Not a directory"}, {21, "Is a directory"}, {23, "Too many open files in system"},
-        {24, "Too many open files"}, {26, "Text file busy"}, {36, "File name too long"},
-        {40, "Too many levels of symbolic links"},
+        {24, "Too many open files"}, {26, "Text file busy"}, {28, "No space left on device"},
+        {30, "Read-only file system"}, {36, "File name too long"}, {40, "Too many levels of symbolic links"},
     };
     static char other[24], digits[12];
     for (size_t at = 0; at < sizeof known / sizeof *known; at++)

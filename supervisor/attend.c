@@ -1,0 +1,215 @@
+/* attend: the agent's one way into a container of a pod. It carries out the orders on its input, and answers them.
+ *
+ * An exec of Kubernetes takes no variables, user or directory, has its words in a URL, and drops what its process has
+ * printed last. So everything comes on the input, and this process ends only when it is told to. Commands do not end with
+ * it: they are detached, and any number of these may follow their spools.
+ *
+ * Orders and answers are frames: a letter, the length of the rest in four bytes, highest first, and the rest. Words in
+ * it end with a 0 each. pistage/agent/runtimes/kubernetes/frames.py says what each letter means.
+ */
+
+#include "supervisor.h"
+
+#define HEAD 5
+#define ORDER_BYTES_MAX (16 << 20)
+#define IDLE_TENTHS 3000        /* an agent that has said nothing for so long is gone */
+#define WAIT_MS_MAX 50
+#define START_TENTHS 300        /* from a command's spool to its first process */
+
+static char order[ORDER_BYTES_MAX + 1];
+static char answer[HEAD + 65536];
+
+static struct {
+    char key[64];               /* "" while no command is followed */
+    int files[2];
+    unsigned long long offsets[2];
+    unsigned since;
+} followed;
+
+static int file = -1;           /* that is being written */
+static char file_path[PATH_MAX];
+
+static void send(char kind, size_t length) {
+    answer[0] = kind;
+    for (int at = 1; at < HEAD; at++) answer[at] = length >> 8 * (HEAD - 1 - at);
+    if (write_all(1, answer, HEAD + length)) leave(0);
+}
+
+#define ANSWER(kind, ...) send(kind, join(answer + HEAD, sizeof answer - HEAD, (const char *const[]){__VA_ARGS__, NULL}))
+
+static void take(char *bytes, size_t count) {
+    struct pollfd wait = {0, POLLIN, 0};
+    for (long more; count; bytes += more, count -= more)
+        if (!poll(&wait, 1, 100 * IDLE_TENTHS) || (more = read(0, bytes, count)) <= 0) leave(0);
+}
+
+/* No later order is carried out. They are read, so that the agent gets to the answer. */
+static _Noreturn void fail(const char *what, const char *why) {
+    ANSWER('E', what, ": ", why);
+    for (struct pollfd wait = {0, POLLIN, 0}; poll(&wait, 1, 10000) && read(0, order, 65536) > 0;);
+    leave(1);
+}
+
+static int checked(int result, const char *what) {
+    if (result < 0) fail(what, error_text(-result));
+    return result;
+}
+
+/* --- commands --------------------------------------------------------------------------------------------- */
+
+static int is_named(const char *variable, char **among, size_t count) {
+    for (size_t at = 0; at < count; at++) {
+        const char *one = variable, *other = among[at];
+        while (*one && *one != '=' && *one == *other) one++, other++;
+        if (*one == '=' && *other == '=') return 1;
+    }
+    return 0;
+}
+
+/* COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD… */
+static void start_command(size_t count, char **words) {
+    size_t own = number_in(words[0]), all = 0;
+    if (count < own + 6) fail("a command", "it has no words");
+    if (is_there(AGAIN) || !has_lease()) return;        /* who follows it hears why */
+    while (environ[all]) all++;
+    char *variables[own + all + 1], **inherited = environ;
+    memcpy(variables, words + 1, own * sizeof *words);
+    all = own;
+    for (char **one = inherited; *one; one++)
+        if (!is_named(*one, words + 1, own)) variables[all++] = *one;
+    variables[all] = NULL;
+    environ = variables;
+    if (!run_detached(words + 1 + own)) fail(HOME, "its output cannot be kept there");
+    environ = inherited;
+}
+
+/* KEY OFFSET OFFSET */
+static void follow(char **words) {
+    char path[256];
+    JOIN(path, HOME "/", words[0]);
+    if (!is_there(path) && !is_there(AGAIN) && !end_of_pod()) {
+        send('N', 0);
+        return;
+    }
+    if (is_there(path)) send('B', 0);
+    JOIN(followed.key, words[0]);
+    followed.since = tenths_since_boot();
+    for (int at = 0; at < 2; at++) followed.files[at] = -1, followed.offsets[at] = number_in(words[1 + at]);
+}
+
+static int has_sent_output(int at) {
+    if (followed.files[at] < 0) {
+        char path[256];
+        JOIN(path, HOME "/", followed.key, at ? "/err" : "/out");
+        followed.files[at] = open(path, O_RDONLY | O_CLOEXEC);
+        skip_to(followed.files[at], followed.offsets[at]);
+    }
+    long count = read(followed.files[at], answer + HEAD, sizeof answer - HEAD);
+    if (count > 0) send('1' + at, count);
+    return count > 0;
+}
+
+static int is_wrapper_gone(void) {
+    static pid_t wrapper;
+    char path[64], digits[12];
+    if (!wrapper && !(wrapper = wrapper_of(followed.key))) return tenths_since_boot() - followed.since > START_TENTHS;
+    JOIN(path, "/proc/", digits_of(wrapper, digits));
+    return !is_there(path);
+}
+
+/* Sends more output; returns whether there was any. An end is looked for first, and told after all that came before it. */
+static int has_told_more(void) {
+    static int is_told;
+    if (is_told) return 0;
+    const char *end = is_there(EMPTY) ? end_of_pod() : NULL;
+    if (*followed.key && !end && is_there(AGAIN)) end = "restarted";
+    int is_gone = *followed.key && !end && is_wrapper_gone() && !end_of_pod();
+    if (*followed.key && has_sent_output(0) | has_sent_output(1)) return 1;
+    if (end) ANSWER('O', end);
+    if (is_gone) send('G', 0);
+    is_told = end || is_gone;
+    return 0;
+}
+
+/* The stop signal may wait for processes to end, and this one must go on. */
+static void signal_command(char **words) {
+    if (fork()) return;
+    for (int fd = 0; fd < 3; fd++) close(fd);
+    leave(tell(2, words));
+}
+
+/* --- orders ----------------------------------------------------------------------------------------------- */
+
+/* The rest of the output is that of a verb for files. */
+static _Noreturn void turn_to_verb(size_t count, char **words) {
+    send('V', 0);
+    if (is_same(words[0], "list")) leave(list(count - 1, words + 1));
+    if (is_same(words[0], "contents")) leave(contents(count - 1, words + 1));
+    who(0, NULL);
+    write_all(1, "", 1);
+    take(order, 1);
+    leave(0);
+}
+
+static void carry_out(char kind, size_t count, char **words) {
+    char digits[12];
+    const char *why;
+    switch (kind) {
+    case 'P': ANSWER('C', digits_of(tenths_since_boot(), digits)); break;
+    case 'L': extend_lease(number_in(words[0])); break;
+    case 'K': end_pod("killed"); break;
+    case 'I': make_directories(count, words); break;
+    case 'U': if ((why = become_user(words[0]))) fail(words[0], why); break;
+    case 'S': start_command(count, words); break;
+    case 'F': follow(words); break;
+    case 'T': signal_command(words); break;
+    case 'V': turn_to_verb(count, words);
+    case 'D': checked(put_directory(words[0]), words[0]); break;
+    case 'Y': checked(put_link(words[0], words[1]), words[0]); break;
+    case 'X': checked(remove_all(HERE, words[0], 0), words[0]); break;
+    case 'W':
+        close(file);
+        JOIN(file_path, words[0]);
+        file = checked(put_file(file_path), file_path);
+        break;
+    case 'M':
+        change_mode(words[0], number_in(words[1]));
+        change_time(words[0], number_in(words[2]), number_in(words[3]));
+        break;
+    default: leave(0);
+    }
+}
+
+static void take_order(void) {
+    unsigned char head[HEAD];
+    size_t length = 0, count = 0;
+    take((char *)head, HEAD);
+    for (int at = 1; at < HEAD; at++) length = length << 8 | head[at];
+    if (length > ORDER_BYTES_MAX) fail("a command", error_text(7));
+    take(order, length);
+    if (*head == 'A') {
+        checked(write_all(file, order, length), file_path);
+        return;
+    }
+    for (size_t at = 0; at < length; at++) count += !order[at];
+    char *words[count + 5], *word = order;
+    for (size_t at = 0; at < count; at++) words[at] = word, word += length_of(word) + 1;
+    for (size_t at = count; at < count + 5; at++) words[at] = at == count && *head == 'S' && count ? NULL : "";
+    carry_out(*head, count, words);
+}
+
+int attend(int count, char **words) {
+    struct pollfd wait = {0, POLLIN, 0};
+    (void)count, (void)words;
+    if (!is_ready()) fail(HOME, "a step has removed what was there");
+    set_umask(022);
+    unsigned heard_at = tenths_since_boot();
+    for (int wait_ms = 0; tenths_since_boot() - heard_at < IDLE_TENTHS;) {
+        int is_busy = poll(&wait, 1, wait_ms) > 0;
+        if (is_busy) take_order(), heard_at = tenths_since_boot();
+        is_busy |= has_told_more();
+        wait_ms = is_busy ? 0 : wait_ms < WAIT_MS_MAX ? wait_ms + 1 + wait_ms / 4 : wait_ms;
+        reap(NULL);
+    }
+    return 0;
+}

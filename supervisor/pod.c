@@ -1,0 +1,97 @@
+/* hold: the first process of each container of a pod. It holds the pod's lease, and ends all commands when the pod is over.
+ *
+ * Nobody can reach a node that is cut off, and its pods run on. So a command runs only until a time of the node's own
+ * clock, which the agent moves on. A pod that is over stays so: its lease has run out, it was killed, or Kubernetes has
+ * stopped it.
+ */
+
+#include "supervisor.h"
+
+#define LEASE POD "/lease"      /* until when commands may run, in tenths of a second since boot; empty before the first */
+#define LOOK_MS 100
+#define LINGER_TENTHS 600       /* how long the spools can still be read once the pod is over */
+
+static unsigned lease_end(void) {
+    unsigned until = 0;
+    int file = open(LEASE, O_RDONLY | O_CLOEXEC);
+    read(file, &until, sizeof until);
+    close(file);
+    return until;
+}
+
+static int has_expired(void) {
+    unsigned until = lease_end();
+    return until && tenths_since_boot() >= until;
+}
+
+static void mark(const char *path) {
+    close(open(path, O_WRONLY | O_CREAT | O_CLOEXEC));
+}
+
+/* Why the pod is over; NULL while it is not. */
+const char *end_of_pod(void) {
+    if (is_there(POD "/stopped")) return "stopped";
+    if (is_there(POD "/killed")) return "killed";
+    return is_there(POD "/expired") || has_expired() ? "expired" : NULL;
+}
+
+void end_pod(const char *why) {
+    char path[64];
+    JOIN(path, POD "/", why);
+    mark(path);
+}
+
+int has_lease(void) {
+    return lease_end() && !end_of_pod();
+}
+
+void extend_lease(unsigned until) {
+    if (end_of_pod() || until <= lease_end()) return;
+    int file = open(LEASE, O_WRONLY | O_CLOEXEC);
+    write_all(file, (const char *)&until, sizeof until);
+    close(file);
+}
+
+/* Whether Kubernetes has sent its stop signal meanwhile. */
+static int is_told_to_stop(int signals) {
+    struct pollfd wait = {signals, POLLIN, 0};
+    struct heard heard;
+    int is_told = 0;
+    poll(&wait, 1, LOOK_MS);
+    while (read(signals, &heard, sizeof heard) > 0) is_told |= heard.signal == SIGTERM;
+    return is_told;
+}
+
+static int has_children(void) {
+    pid_t ended;
+    while ((ended = reap(NULL)) > 0);
+    return !ended;
+}
+
+int hold(int count, char **words) {
+    static const struct tree all = {1, 0, {0, 0}};
+    (void)count, (void)words;
+    if (getpid() != 1) return 2;        /* it would end processes that are not its container's */
+    block_signals();
+    int signals = open_signals(), is_stopped = 0;
+    if (is_there(READY)) mark(AGAIN);
+    make_directory(HOME "/home");
+    mark(LEASE);
+    change_mode(LEASE, 0666);
+    mark(READY);
+    for (unsigned empty_at = 0;;) {
+        if (is_told_to_stop(signals) && !is_stopped) {
+            is_stopped = 1;
+            if (!end_of_pod()) end_pod("stopped");
+            stop_tree(&all);
+        }
+        if (has_expired()) end_pod("expired");
+        if (is_there(POD "/expired") || is_there(POD "/killed")) {
+            if (has_children()) kill_tree(&all);
+        }
+        if (has_children() || !end_of_pod()) continue;
+        if (!empty_at) mark(EMPTY), empty_at = tenths_since_boot();
+        int is_attended = !kill(-1, 0);
+        if ((is_stopped && !is_attended) || tenths_since_boot() - empty_at > LINGER_TENTHS) return 0;
+    }
+}

@@ -13,10 +13,11 @@ import json
 import re
 import tarfile
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.config import AgentConfig, Interpreter
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import FailureClass, Program
@@ -59,6 +60,28 @@ def links_of(program: Program, packages: str) -> dict[str, str]:
     """The symbolic links in the program's directory: Node looks for modules beside the script."""
     has_modules = bool(program.requirements) and program.installer is Installer.NPM
     return {"node_modules": f"{packages}/node_modules"} if has_modules else {}
+
+
+def directory_of(command: StepCommand, program: Program) -> str:
+    """The program's directory in a container; ExecutionError `refused` if no image is known to run it."""
+    if not program.command:
+        reason = f"no image is known for the language {program.language}, so this agent, which runs images, cannot"
+        raise ExecutionError(FailureClass.REFUSED, reason)
+    return f"{ROOT}/{command.key}"
+
+
+def in_container(command: StepCommand, program: Program, packages: str) -> StepCommand:
+    """The command with words in place of its program, whose files the caller puts into `directory_of`."""
+    directory = directory_of(command, program)
+    words = words_of(program, program.command, directory)
+    return replace(
+        command,
+        program=None,
+        entrypoint=tuple(words[:1]),
+        command=tuple(words[1:]),
+        env=variables_of(program, command.env, packages),
+        input=input_of(program, directory),
+    )
 
 
 def archive_of(program: Program, directory: str, packages: str) -> bytes:

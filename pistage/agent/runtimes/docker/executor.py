@@ -10,6 +10,7 @@ from dataclasses import replace
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
+from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import (
     ExecutionError,
     FetchLogin,
@@ -33,11 +34,11 @@ from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_eng
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services
-from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper, is_root
+from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step
+from pistage.core.plans.users import is_root
 from pistage.wire import Assign
 
-WORKSPACE = "/workspace"
 _NOT_FOUND = 404
 
 

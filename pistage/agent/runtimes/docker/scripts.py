@@ -80,21 +80,10 @@ class DockerPrograms:
 
     async def prepared(self, context: Context, command: StepCommand, program: Program) -> StepCommand:
         """The command with its words and an archive of its files; `mounts` provides its requirements."""
-        if not program.command:
-            reason = f"no image is known for the language {program.language}, so this agent, which runs images, cannot"
-            raise ExecutionError(FailureClass.REFUSED, reason)
-        seen = f"{programs.ROOT}/{command.key}"
+        seen = programs.directory_of(command, program)
         packages = f"{programs.PACKAGES}/{await self._key(context, program)}" if program.requirements else ""
-        words = programs.words_of(program, program.command, seen)
-        return replace(
-            command,
-            program=None,
-            entrypoint=tuple(words[:1]),
-            command=tuple(words[1:]),
-            env=programs.variables_of(program, command.env, packages),
-            archive=programs.archive_of(program, seen, packages),
-            input=programs.input_of(program, seen),
-        )
+        archive = programs.archive_of(program, seen, packages)
+        return replace(programs.in_container(command, program, packages), archive=archive)
 
     async def mounts(self, context: Context) -> list[policy.VolumeMount]:
         """The volumes with the requirements of a context's scripts, installed if necessary."""

@@ -7,24 +7,17 @@ variables of an exec. So a shell in the container writes the files from its own.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final
 
+from pistage.agent.runtimes.common.containers import secret_paths
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.core.plans.plan import FailureClass
 
-_DIRECTORY: Final = "/dev/shm"
-
-
-def paths_of(command: StepCommand) -> dict[str, str]:
-    """The path of each file, by its variable."""
-    return {name: f"{_DIRECTORY}/pistage-{command.key}-{name}" for name in command.secret_files}
-
 
 async def write_files(engine: Engine, container: str, command: StepCommand, user: str) -> None:
     """Write the files of a command. ExecutionError if the image has no shell, or the container no /dev/shm."""
-    paths, contents = paths_of(command), command.secret_files
+    paths, contents = secret_paths(command), command.secret_files
     numbered = {f"SECRET_{number}": name for number, name in enumerate(contents)}  # shells know fewer names
     lines = [f"printf %s \"${variable}\" >'{paths[name]}'" for variable, name in numbered.items()]
     env = {variable: contents[name] for variable, name in numbered.items()}
@@ -40,7 +33,7 @@ async def write_files(engine: Engine, container: str, command: StepCommand, user
 
 async def remove_files(engine: Engine, container: str, command: StepCommand, user: str) -> None:
     """Remove them; where the image has no `rm` they are emptied."""
-    paths = paths_of(command).values()
+    paths = secret_paths(command).values()
     emptied = [f": >'{path}'" for path in paths]
     await _run(engine, container, "; ".join([*emptied, _removed(paths)]), user, {})
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
+from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, own_check, service_environment
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.attempt_images import AttemptImages
@@ -15,18 +15,12 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage, retry_during_shortage
 from pistage.core import limits
-from pistage.core.plans.plan import FailureClass, HealthCheck, Service
+from pistage.core.plans.plan import FailureClass, Service
 from pistage.core.values.text import beginning_of, end_of
 from pistage.wire import Assign
 
 _POLL_S: Final = 0.2
 _LAST_LINES: Final = 20
-_LAST_CHARS: Final = 1_200
-#: An image's own health check runs at least this often, since a task waits for it.
-_CHECK_EVERY_S: Final = 2.0
-#: Docker's defaults for images that do not set them.
-_CHECK_INTERVAL_S: Final = 30.0
-_CHECK_RETRIES: Final = 3
 
 
 class Services:
@@ -66,9 +60,9 @@ class Services:
         spec = policy.ContainerSpec(
             image=service.image,
             command=service.command,
-            env=_environment(service.env),
+            env=service_environment(service),
             networks=[(self._network, (service.name,))],
-            health=service.health or _own_check(image),
+            health=service.health or own_check((image.get("Config") or {}).get("Healthcheck") or {}),
         )
         await self._create(name.removeprefix(f"{self._network}-"), spec)
         try:
@@ -111,7 +105,7 @@ class Services:
             memory = ", killed for its memory" if state.get("OOMKilled") else ""
             return f"service {service.name} ended with exit code {code}{memory}{await self._last_words(name)}"
         if health.get("Status") == "unhealthy":
-            said = beginning_of(str((health.get("Log") or [{}])[-1].get("Output", "")).strip(), _LAST_CHARS)
+            said = beginning_of(str((health.get("Log") or [{}])[-1].get("Output", "")).strip(), LAST_WORDS_CHARS)
             return f"service {service.name} is not healthy: {said}"
         return None
 
@@ -122,19 +116,4 @@ class Services:
     async def _last_words(self, name: str) -> str:
         said = [untimed(text) async for _, text in self._engine.logs(name, is_following=False, tail=_LAST_LINES)]
         text = b"".join(said).decode("utf-8", "replace").strip()
-        return f": {end_of(text, _LAST_CHARS)}" if text else ""
-
-
-def _own_check(image: Mapping[str, Any]) -> HealthCheck | None:
-    """The image's own health check, run more often but with the same total patience."""
-    check = (image.get("Config") or {}).get("Healthcheck") or {}
-    if (check.get("Test") or ["NONE"])[0] == "NONE":
-        return None
-    interval_s = (check.get("Interval") or 0) / 1e9 or _CHECK_INTERVAL_S
-    every_s = min(interval_s, _CHECK_EVERY_S)
-    patience_s = interval_s * (check.get("Retries") or _CHECK_RETRIES)
-    return HealthCheck(command="", interval_s=every_s, retries=math.ceil(patience_s / every_s))
-
-
-def _environment(env: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in env.items() if not name.startswith("PISTAGE_")}
+        return f": {end_of(text, LAST_WORDS_CHARS)}" if text else ""

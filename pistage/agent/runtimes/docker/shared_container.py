@@ -12,11 +12,11 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from enum import StrEnum
 from functools import partial
 from typing import Any
 
 from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.containers import owner_of, secret_paths, words_of
 from pistage.agent.runtimes.common.contract import (
     STDERR,
     STDOUT,
@@ -26,7 +26,6 @@ from pistage.agent.runtimes.common.contract import (
     Running,
     Sink,
     StepCommand,
-    script_argv,
 )
 from pistage.agent.runtimes.docker import policy, secret_files, spool
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
@@ -46,13 +45,6 @@ _HAS_ENDED = 1
 _IS_RUNNING = 0
 _KILLED = frozenset({137, 143})  # by SIGKILL and SIGTERM
 _NOT_RUNNING = frozenset({404, 409})  # answers of an engine that is asked for an exec
-
-
-class DirectoryOwner(StrEnum):
-    """Owner of a container's directories, if not a single user by name or number."""
-
-    ROOT = ""
-    SEVERAL = "*"
 
 
 class _ContainerStoppedError(ExecutionError):
@@ -136,7 +128,12 @@ class SharedContainer:
         spec = policy.ContainerSpec(
             image="",
             entrypoint=(supervisor.PATH, "init"),
-            command=(self._owner(), *self._workdirs, "--", *self._own),
+            command=(
+                owner_of(user or self._config.get("User") for user in self._users),
+                *self._workdirs,
+                "--",
+                *self._own,
+            ),
             user="0",
             workdir="/",
         )
@@ -146,12 +143,6 @@ class SharedContainer:
         else:
             await self._begin(container)
         self._container = container
-
-    def _owner(self) -> str:
-        """The owner of the directories: root, the container's only user, or everybody."""
-        image_user = self._config.get("User") or ""
-        users = {"" if is_root(user) else user for user in (user or image_user for user in self._users)}
-        return users.pop() if len(users) == 1 else DirectoryOwner.SEVERAL
 
     async def _begin(self, container: str) -> None:
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
@@ -180,8 +171,8 @@ class SharedContainer:
             await self._engine.unpack(self._container, command.archive)
         ours = [supervisor.PATH, "run", command.key, nonce, command.workdir, command.input or "/dev/null"]
         body = {
-            "Cmd": [*ours, *self._words(command)],
-            "Env": [f"{name}={value}" for name, value in {**command.env, **secret_files.paths_of(command)}.items()],
+            "Cmd": [*ours, *words_of(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ())],
+            "Env": [f"{name}={value}" for name, value in {**command.env, **secret_paths(command)}.items()],
             "User": self._user(command),
             "WorkingDir": "/",
             "AttachStdout": True,
@@ -194,28 +185,12 @@ class SharedContainer:
     def _user(self, command: StepCommand) -> str:
         return command.user or self._config.get("User") or ""
 
-    def _words(self, command: StepCommand) -> list[str]:
-        if command.script is not None:
-            return script_argv(command.script)
-        entrypoint = command.entrypoint if command.entrypoint is not None else self._config.get("Entrypoint") or ()
-        # As in the engine: an explicit entrypoint discards the image's command.
-        default = () if command.entrypoint is not None else self._config.get("Cmd") or ()
-        words = [*entrypoint, *(command.command if command.command is not None else default)]
-        if not words:
-            raise ExecutionError(FailureClass.FAILURE, "its image has no command: set one")
-        return words
-
 
 def is_keeper(known: Mapping[str, Any]) -> bool:
     """Whether a container's main process only keeps it alive, from the engine's description."""
     words = [known["Path"], *known["Args"]]
     # An earlier version used a shell for this.
     return words[:2] == [supervisor.PATH, "init"] or (words[0] == "/bin/sh" and words[3:4] == ["pistage"])
-
-
-def is_root(user: str | None) -> bool:
-    """Whether a container's `User` is root, which is the default."""
-    return (user or "").partition(":")[0] in {"", "0", "root"}
 
 
 class ExecProcess:

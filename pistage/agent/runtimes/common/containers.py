@@ -1,0 +1,68 @@
+"""What holds for a container whichever runtime makes it: the words of a command, its files, and a service's check."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from enum import StrEnum
+from typing import Any, Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand, script_argv
+from pistage.core.plans.plan import FailureClass, HealthCheck, Service
+from pistage.core.plans.users import is_root
+
+WORKSPACE: Final = "/workspace"
+#: Where secrets are as files: it is memory.
+SECRETS: Final = "/dev/shm"
+#: How much of a service's output is quoted where it fails.
+LAST_WORDS_CHARS: Final = 1_200
+#: An image's own health check runs at least this often, since a task waits for it.
+_CHECK_EVERY_S: Final = 2.0
+#: Docker's defaults for images that do not set them.
+_CHECK_INTERVAL_S: Final = 30.0
+_CHECK_RETRIES: Final = 3
+
+
+class DirectoryOwner(StrEnum):
+    """Owner of a container's directories, if not a single user by name or number."""
+
+    ROOT = ""
+    SEVERAL = "*"
+
+
+def words_of(command: StepCommand, entrypoint: Sequence[str], default: Sequence[str]) -> list[str]:
+    """The words of a command in an image with this entrypoint and command; ExecutionError if there are none."""
+    if command.script is not None:
+        return script_argv(command.script)
+    if command.entrypoint is not None:  # as in engines, it discards the image's command
+        entrypoint, default = command.entrypoint, ()
+    words = [*entrypoint, *(command.command if command.command is not None else default)]
+    if not words:
+        raise ExecutionError(FailureClass.FAILURE, "its image has no command: set one")
+    return words
+
+
+def secret_paths(command: StepCommand) -> dict[str, str]:
+    """The path of each of its secret files, by its variable."""
+    return {name: f"{SECRETS}/pistage-{command.key}-{name}" for name in command.secret_files}
+
+
+def owner_of(users: Iterable[str | None]) -> str:
+    """Who owns the directories of a container with these users: root, the only user, or everybody."""
+    owners = {"" if is_root(user) else user or "" for user in users}
+    return owners.pop() if len(owners) == 1 else DirectoryOwner.SEVERAL
+
+
+def own_check(check: Mapping[str, Any]) -> HealthCheck | None:
+    """An image's `Healthcheck`, run more often but with the same total patience; its command is the image's."""
+    if (check.get("Test") or ["NONE"])[0] == "NONE":
+        return None
+    interval_s = (check.get("Interval") or 0) / 1e9 or _CHECK_INTERVAL_S
+    every_s = min(interval_s, _CHECK_EVERY_S)
+    patience_s = interval_s * (check.get("Retries") or _CHECK_RETRIES)
+    return HealthCheck(command="", interval_s=every_s, retries=math.ceil(patience_s / every_s))
+
+
+def service_environment(service: Service) -> dict[str, str]:
+    """The variables of a service, without those that are reserved."""
+    return {name: value for name, value in service.env.items() if not name.startswith("PISTAGE_")}

@@ -34,7 +34,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
-from pistage.agent.runtimes.docker.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
 from pistage.core.plans.plan import FailureClass
 
 _POLL_S = 0.5

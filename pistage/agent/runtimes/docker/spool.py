@@ -13,7 +13,7 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Sink
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
 from pistage.core import limits
 
 _FILES = {STDOUT: "out", STDERR: "err"}

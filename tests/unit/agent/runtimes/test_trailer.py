@@ -1,6 +1,6 @@
 import random
 
-from pistage.agent.runtimes.docker.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
 from tests.support.claims import each
 
 NONCE = "0123456789abcdef"

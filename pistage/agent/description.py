@@ -10,24 +10,28 @@ from pistage.agent.gpus import Gpu
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.config import AgentConfig
 from pistage.core.model import AgentInfo, Feature
+from pistage.core.runtimes import WITH_IMAGES
 
 
 def described(
     settings: AgentConfig, runtime: Runtime, gpus: Sequence[Gpu], *, agent_id: str, name: str, incarnation: str
 ) -> AgentInfo:
     """The description of an agent that offers these GPUs."""
+    offer = runtime.offer
     return AgentInfo(
         id=agent_id,
         name=name,
         incarnation=incarnation,
         version=__version__,
         runtimes=(runtime.name,),
-        capacity=capacity_of(settings, gpus=len(gpus)),
-        labels=labels_of(settings, gpus),
+        capacity=offer.capacity or capacity_of(settings, gpus=len(gpus)),
+        labels={**labels_of(settings, gpus), **offer.labels},
         languages=runtime.languages(),
         installs=runtime.installs(),
         is_ephemeral=settings.ephemeral,
         features=tuple(Feature),
-        ignores_images=settings.ignore_images and settings.runtime != "docker",
+        ignores_images=settings.ignore_images and settings.runtime not in WITH_IMAGES,
+        refuses=offer.refuses,
+        lease_s=offer.lease_s,
         refuses_untrusted=not settings.allow_untrusted,
     )

@@ -73,7 +73,7 @@ class AgentService:
         self._name = settings.name or platform.node() or "agent"
         self._incarnation = new_id()
         self._id = ""
-        self._runtime: Runtime = runtimes.create(settings, lambda: self._id)
+        self._runtime: Runtime = runtimes.create(settings, lambda: self._id, self._lease_left_s)
         self._outbox = Outbox(wait_s=settings.output_wait)
         self._reports = Reports()
         codec = codecs.named("raw" if settings.output_codec == "none" else settings.output_codec)
@@ -398,6 +398,9 @@ class AgentService:
         """Check the lease before anything begins: the machine may have slept since the last check."""
         if self._lease is not None:
             self._lease.check()
+
+    def _lease_left_s(self) -> float:
+        return 0.0 if self._lease is None else self._lease.left_s()
 
     def _fence(self, expiry: Expiry) -> None:
         """The lease has expired: stop what must not run twice, before the masters assign it elsewhere."""

@@ -15,6 +15,7 @@ from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
 from pistage.config.texts import absolute_path, as_list, expand_home
 from pistage.core.access import Role
 from pistage.core.plans.registries import registry_host
+from pistage.core.limits import LEASE_MAX_S
 from pistage.core.runtimes import RuntimeName
 from pistage.core.values.documents import read_tree
 from pistage.core.values.durations import seconds_of
@@ -344,6 +345,37 @@ class AgentConfig(_Section):
     allow_untrusted: bool = Field(True, description="take tasks of untrusted runs, such as those of forks")
     ignore_images: bool = Field(False, description="sandbox and host only: run steps that name an image without it")
     engine: str = Field("", description="engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set")
+    kubeconfig: FilePath | None = Field(
+        None, description="how Kubernetes is reached; unless set, by KUBECONFIG, the agent's own pod, or ~/.kube/config"
+    )
+    kubernetes_context: str = Field("", description="context of the kubeconfig; its current one unless set")
+    kubernetes_namespace: str = Field(
+        "",
+        pattern=r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$",
+        description="namespace of the pods of tasks; unless set, that of the context or of the agent's own pod",
+    )
+    kubernetes_template: FilePath | None = Field(
+        None, description="file with what all pods have, and what those have whose tasks ask for a label"
+    )
+    kubernetes_security: Literal["restricted", "baseline"] = Field(
+        "restricted", description="the level of Pod Security that pods keep to; only `baseline` has root"
+    )
+    kubernetes_user: int = Field(
+        1000, gt=0, lt=2**31, description="with `restricted`, the user and group of steps that name none"
+    )
+    kubernetes_lease: Seconds = Field(
+        60.0, ge=5, le=LEASE_MAX_S, description="a pod that does not hear from its agent for this long ends its steps"
+    )
+    kubernetes_abandon_after: Seconds = Field(
+        900.0, ge=10, description="Kubernetes removes the pods and volumes of an agent that is away for this long"
+    )
+    kubernetes_pending_max: int = Field(100, gt=0, description="pods that may wait for a node or an image at one time")
+    kubernetes_volume_class: str = Field("", description="storage class of the volumes of runs; the default unless set")
+    kubernetes_volume_size: Bytes = Field(10 * 1024**3, gt=0, description="size of each volume of a run")
+    kubernetes_volume_access: Literal["ReadWriteOnce", "ReadWriteMany"] = Field(
+        "ReadWriteOnce", description="with ReadWriteOnce, tasks that have a volume at the same time share a node"
+    )
+    kubernetes_gpu_resource: str = Field("nvidia.com/gpu", min_length=1, description="what Kubernetes calls a GPU")
     cpus: float | None = Field(
         None, gt=0, description="cores offered to tasks; unless set, the available ones minus reserve_cpus"
     )

@@ -11,9 +11,11 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core.limits import CLEANUP_S, GIB
-from pistage.core.model import AgentInfo, Capacity, Feature
+from pistage.core.model import AgentInfo, Capacity, Feature, Trait
 from pistage.core.plans.plan import RETRIED_DEFAULT, Constraint, Plan, Resources, Task
 from pistage.core.plans.secrets import kept_passwords
+from pistage.core.plans.users import is_root, numbers_of
+from pistage.core.runtimes import WITH_IMAGES
 from pistage.core.values.structures import INSIDE
 
 _FEATURES: Final = {
@@ -25,6 +27,13 @@ _FEATURES: Final = {
     Feature.SECRETS: "secrets",
     Feature.KEPT_PASSWORDS: "kept passwords of registries",
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
+}
+#: Why an agent that refuses a trait does not take a task.
+REFUSALS: Final[Mapping[str, str]] = {
+    Trait.BINDS: "cannot mount directories of a machine",
+    Trait.NETWORKS: "has no networks between tasks",
+    Trait.SHARED_GPUS: "cannot give a GPU to several containers of a task in turn",
+    Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
 }
 
 
@@ -45,6 +54,7 @@ class Demand:
     lacks_image: bool = False  # none is set, and none is known for the language of its commands
     constraints: tuple[Constraint, ...] = ()
     features: tuple[Feature, ...] = ()
+    traits: tuple[str, ...] = ()  # names of `Trait`
     is_untrusted: bool = False  # of its run, so it is set where the demand is read
 
 
@@ -88,6 +98,26 @@ def has_inner_secrets(task: Task) -> bool:
     return any(INSIDE in secret.variable for step in task.steps() for secret in step.secrets)
 
 
+def traits_of(task: Task) -> Iterator[Trait]:
+    """What a task by itself asks for that not every runtime with images can give."""
+    if any(mount.kind == "bind" for context in task.contexts for mount in context.mounts):
+        yield Trait.BINDS
+    if sum(context.resources.gpus for context in task.contexts) > task.resources.gpus:
+        yield Trait.SHARED_GPUS
+    users: dict[str, set[str]] = {}
+    for step in task.steps():
+        users.setdefault(step.context, set()).add(step.user or "")
+    named = {user for some in users.values() for user in some if user}
+    if any(len(some) > 1 for some in users.values()) or any(is_root(one) or not numbers_of(one) for one in named):
+        yield Trait.USERS
+
+
+def _traits_of_gang(members: list[Task]) -> set[Trait]:
+    traits = {trait for one in members for trait in traits_of(one)}
+    joined = [{one.network for context in task.contexts for one in context.networks} for task in members]
+    return traits | ({Trait.NETWORKS} if sum(map(len, joined)) > len(set().union(*joined)) else set())
+
+
 def _demand(task: Task, gang: Iterable[Task]) -> Demand:
     members = list(gang)
     programs = [step.program for one in members for step in one.steps() if step.program is not None]
@@ -105,6 +135,7 @@ def _demand(task: Task, gang: Iterable[Task]) -> Demand:
         needs_containers=any(one.services or any(context.networks for context in one.contexts) for one in members),
         constraints=tuple(dict.fromkeys(constraint for one in members for constraint in one.constraints)),
         features=tuple(sorted({feature for one in members for feature in _features_of(one)})),
+        traits=tuple(sorted(_traits_of_gang(members))),
     )
 
 
@@ -144,7 +175,7 @@ def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
 
 def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
     """The same without the reasons that depend on the agent's size."""
-    has_engine = "docker" in info.runtimes
+    has_engine = not WITH_IMAGES.isdisjoint(info.runtimes)
     if demand.needs_images and not has_engine and not info.ignores_images:
         yield "has no engine to run images with, and ignore_images is not set"
     if demand.languages and not has_engine:
@@ -158,6 +189,7 @@ def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
         yield "has no engine for networks and services"
     if demand.is_untrusted and info.refuses_untrusted:
         yield "takes no untrusted runs (allow_untrusted)"
+    yield from (REFUSALS.get(trait, f"refuses {trait}") for trait in demand.traits if trait in info.refuses)
     for feature in demand.features:
         if feature not in info.features:
             yield f"runs version {info.version}, which lacks {_FEATURES[feature]}: upgrade it"

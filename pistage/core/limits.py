@@ -224,6 +224,7 @@ STORED_REMOVALS_MAX: Final = 1_000  # artifacts or caches in one command
 
 # --- the session between agent and master ------------------------------------------------------------------
 SESSION_MESSAGE_BYTES_MAX: Final = 8 * MIB
+LEASE_MAX_S: Final = 3_600  # that an agent may ask for
 SLOTS_DEFAULT_PER_CPU: Final = 4
 REPORT_BATCH_MAX: Final = 256
 

@@ -9,6 +9,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
+from pistage.core.limits import LEASE_MAX_S
 from pistage.core.plans.plan import FailureClass
 
 COUNT_MAX: Final = 1 << 53
@@ -72,6 +73,15 @@ class Feature(StrEnum):
     INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
 
 
+class Trait(StrEnum):
+    """What a task may ask for that some runtimes with images cannot give."""
+
+    BINDS = "binds"  # directories of the agent's machine
+    NETWORKS = "networks"  # between tasks
+    SHARED_GPUS = "shared_gpus"  # containers that have the same GPU one after the other
+    USERS = "users"  # root, a user by name, or several in one container
+
+
 class Starter(StrEnum):
     """What started a run."""
 
@@ -129,6 +139,8 @@ class AgentInfo:
     features: tuple[str, ...] = ()  # names of `Feature`, and of features that only later versions know
     ignores_images: bool = False  # `dev` without an engine: steps run in a sandbox, and the run says so
     refuses_untrusted: bool = False  # it is kept free of untrusted runs
+    refuses: tuple[str, ...] = ()  # names of each `Trait` that its runtime cannot give
+    lease_s: Annotated[int, Field(ge=0, le=LEASE_MAX_S)] = 0  # it needs a lease this long, if the masters' is shorter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

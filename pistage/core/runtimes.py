@@ -4,5 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, get_args
 
-RuntimeName = Literal["docker", "sandbox", "host"]
+RuntimeName = Literal["docker", "kubernetes", "sandbox", "host"]
 RUNTIMES: Final[tuple[RuntimeName, ...]] = get_args(RuntimeName)
+#: Those that run steps in their images.
+WITH_IMAGES: Final = frozenset({"docker", "kubernetes"})

@@ -15,6 +15,12 @@ VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3}
 ADDED: dict[int, set[str]] = {}
 ADDED[4] = {
     "info.refuses_untrusted",
+    "info.refuses",
+    "info.lease_s",
+    "events[attempt_waits].at",
+    "events[attempt_waits].attempt_id",
+    "events[attempt_waits].fence",
+    "events[attempt_waits].reason",
     "secrets.shared",
     "tasks.approval",
     "notify.on_approval",

@@ -12,13 +12,15 @@ from pistage.core import commands, limits
 from pistage.core.commands import AttemptEvent
 
 
-def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:
+def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 - one arm an event
     """The event without secrets in its texts. Outputs are not masked: one that has a secret was refused."""
     if not masks:
         return event
     match event:
         case commands.Accepted():
             return replace(event, notes=_notes(event.notes, masks))
+        case commands.AttemptWaits():
+            return replace(event, reason=_notes((event.reason,), masks)[0])
         case commands.StepFinished():
             return replace(event, result=results.masked(event.result, masks))
         case commands.Finished():

@@ -26,7 +26,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login
 from pistage.core import limits
-from pistage.core.commands import Accepted, AttemptEvent, Finished
+from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
 from pistage.wire import now_ms
@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 _REMOVAL_RETRY_S = 5.0
 _KILL_RETRY_S = 0.5
+_PLACED = "placed"  # journal key: when the task's time began, if the attempt had to wait for a place
 _CLEANUP = frozenset({When.ALWAYS, When.FAILURE})
 
 
@@ -275,6 +276,7 @@ class Runner:
 
     async def _execute(self) -> Result:
         self._steps.resume_stop()
+        await self._wait_for_place()
         deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
         try:
             await self._prepare()
@@ -297,8 +299,39 @@ class Runner:
         self._brake.request(stop, cleanup_s=self._assign.task.cleanup_s)
 
     def _time_left_s(self) -> float:
-        accepted = next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
-        return max(0.0, self._assign.task.timeout_s - (now_ms() / 1000 - accepted / 1000))
+        began = self._entry.read(_PLACED) or self._accepted_at()
+        return max(0.0, self._assign.task.timeout_s - (now_ms() / 1000 - began / 1000))
+
+    def _accepted_at(self) -> int:
+        return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
+
+    async def _wait_for_place(self) -> None:
+        """Wait until the runtime has a place. That counts against `queue_timeout`, and not against `timeout`."""
+        if self._steps.has_begun(self._assign.task.body):
+            return
+        most_s, deadline = self._assign.task.queue_timeout_s, None
+        if most_s is not None and self._entry.read(_PLACED) is None:
+            deadline = asyncio.get_running_loop().time() + most_s - (now_ms() - self._accepted_at()) / 1000
+        try:
+            async with self._brake.scope(deadline):
+                if await self._executor.wait_for_place(self._tell_waiting):
+                    self._entry.write(_PLACED, now_ms())
+        except StoppedError as stopped:
+            if stopped.stop is None:
+                reason = f"it waited for a place for longer than its queue_timeout of {results.seconds(most_s or 0)}"
+                last = self._waits_for()
+                self._fail_at_once(ExecutionError(FailureClass.TIMEOUT, f"{reason}{last and ': '}{last}"))
+        except ExecutionError as failure:
+            self._fail_at_once(failure)
+        await self._tell_waiting("")
+
+    def _waits_for(self) -> str:
+        return next((event.reason for event in reversed(self._entry.events) if isinstance(event, AttemptWaits)), "")
+
+    async def _tell_waiting(self, reason: str) -> None:
+        reason = reason[: limits.REASON_CHARS_MAX]
+        if reason != self._waits_for():
+            await self._report(AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason))
 
     async def _prepare(self) -> None:
         # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.

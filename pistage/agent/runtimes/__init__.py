@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from pistage.agent.runtimes.common.contract import Runtime
@@ -11,13 +12,20 @@ from pistage.config import AgentConfig
 from pistage.errors import Code, PistageError
 
 
-def create(settings: AgentConfig, agent_id: Callable[[], str]) -> Runtime:
-    """Create the configured runtime; PistageError `usage` if it is not allowed."""
+def create(settings: AgentConfig, agent_id: Callable[[], str], lease_left_s: Callable[[], float] = lambda: math.inf) -> Runtime:
+    """Create the configured runtime; PistageError `usage` if it is not allowed.
+
+    `lease_left_s` says how long work may go on if no master answers any more.
+    """
     match settings.runtime:
         case "docker":
             from pistage.agent.runtimes.docker.runtime import DockerRuntime  # noqa: PLC0415 - others start faster without it
 
             return DockerRuntime(settings, agent_id)
+        case "kubernetes":
+            from pistage.agent.runtimes.kubernetes.runtime import KubernetesRuntime  # noqa: PLC0415 - as above
+
+            return KubernetesRuntime(settings, agent_id, lease_left_s)
         case "sandbox":
             return SandboxRuntime(settings)
         case "host":

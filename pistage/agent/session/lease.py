@@ -69,6 +69,12 @@ class Lease:
         """Whether there has been a lease at all."""
         return self._from_s is not None
 
+    def left_s(self) -> float:
+        """How long it is until work is killed, unless a master answers."""
+        if self._from_s is None:
+            return 0.0
+        return self._from_s + self._length_s * (1 + _GRACE_SHARE) - self._now()
+
     def resume(self) -> None:
         """Continue the lease of the previous agent process; after a reboot nothing of it runs, so it is ignored."""
         try:

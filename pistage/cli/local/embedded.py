@@ -7,7 +7,7 @@ import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pistage.cli.local import probes
 from pistage.cli.local.home import Endpoint
@@ -15,7 +15,7 @@ from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.config import AgentConfig, MasterConfig, load
 from pistage.core.plans.languages import DEFAULTS, SHELL
-from pistage.core.runtimes import RUNTIMES
+from pistage.core.runtimes import RUNTIMES, WITH_IMAGES
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -123,6 +123,12 @@ def _settings_in(environ: Mapping[str, str]) -> MasterConfig:
     return load(MasterConfig, environ={key: environ[key] for key in keys if key in environ}).settings
 
 
+def _kubernetes_settings() -> dict[str, Any]:
+    """Those of the runtime `kubernetes`, from the environment."""
+    known = load(AgentConfig, environ={key: text for key, text in os.environ.items() if key.startswith("PISTAGE_KUBE")})
+    return known.settings.model_dump(exclude_unset=True)
+
+
 @asynccontextmanager
 async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None) -> AsyncIterator[None]:
     """Run an agent during the block; an error of either ends both and is raised as itself."""
@@ -138,6 +144,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         ignore_images=choice.ignores_images,
         allow_host_runtime=choice.runtime == "host",
         bind_paths=choice.open_paths,
+        **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
     )
     agent = AgentService(settings, token=token)
     failure: Exception | None = None
@@ -175,7 +182,7 @@ async def _chosen(asked: str | None, *, may_wait: bool) -> RuntimeChoice:
         )
     if asked is not None:
         assert asked in RUNTIMES
-        return RuntimeChoice(runtime=asked, ignores_images=asked != "docker", note=_note(asked, ""))
+        return RuntimeChoice(runtime=asked, ignores_images=asked not in WITH_IMAGES, note=_note(asked, ""))
     engine = await probes.probe_engine()
     if engine.is_usable:
         return RuntimeChoice(runtime="docker", ignores_images=False)

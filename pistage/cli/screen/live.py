@@ -148,7 +148,7 @@ class LiveScreen:
             if task.legs
             else [self._step(task, row, now) for row in _visible_rows(task)]
         )
-        if task.reason and task.state != "running":
+        if _has_reason_to_show(task):
             lines.append(Text(task.reason, style=_style(task.state), no_wrap=True, overflow="ellipsis"))
         title.append(f"  {about}" if about else "", style="bright_black")
         return Panel(
@@ -243,7 +243,7 @@ def _failed_legs(task: TaskProgress) -> list[Text]:
 
 def _height(task: TaskProgress) -> int:
     shown = 1 + len(_failed_legs(task)) if task.legs else len(_visible_rows(task))
-    return shown + bool(task.reason and task.state != "running")
+    return shown + bool(_has_reason_to_show(task))
 
 
 def _glyph(work: Work, now: datetime) -> str:
@@ -254,3 +254,8 @@ def _glyph(work: Work, now: datetime) -> str:
 
 def _style(state: str) -> str:
     return STATE_COLOURS.get(state, "")
+
+
+def _has_reason_to_show(task: TaskProgress) -> bool:
+    """A running task has one only while its attempt waits for a place."""
+    return bool(task.reason) and (task.state != "running" or task.reason.startswith("waits"))

@@ -105,6 +105,8 @@ class PlainScreen:
             case "task_assigned" if task:
                 again = f", attempt {task.attempts}" if task.attempts > 1 else ""
                 line = f"task {task.name}: started{again}"
+            case "attempt_waits" if task and task.reason:
+                line = f"task {task.name}: {task.reason}"
             case "step_started" if task and step:
                 note = terminal.one_line(str(fields.get("note") or ""))
                 line = f"step {name}: started{note and '; '}{note}"

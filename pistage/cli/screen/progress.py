@@ -135,6 +135,8 @@ class RunProgress:
             case "attempt_accepted" | "attempt_noted":
                 is_known = self._is_runtime_known and event.kind == "attempt_accepted"
                 self._note([] if is_known else fields.get("notes") or [])
+            case "attempt_waits":
+                task.reason = waits(str(fields["reason"])) if fields["reason"] else ""
             case "step_started":
                 step = task.steps.setdefault(str(fields["step"]), Work(str(fields.get("step_name") or fields["step"])))
                 step.state, step.started_at, step.finished_at = "running", at, None

@@ -52,10 +52,25 @@ class Check:
     metavar="IMAGE",
     help="Also check that the engine has this image or can pull it.",
 )
+@click.option(
+    "--kubernetes",
+    "is_for_kubernetes",
+    is_flag=True,
+    help="Check the rights and the admission of an agent on Kubernetes, instead of this machine.",
+)
+@click.option(
+    "--agent-config",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="The configuration of that agent, besides its variables. Implies --kubernetes.",
+)
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
-def doctor_verb(*, images: tuple[str, ...], fmt: str, config: Config[ClientConfig]) -> int:
-    checks = asyncio.run(_examine(config, images))
+def doctor_verb(*, images: tuple[str, ...], fmt: str, config: Config[ClientConfig], is_for_kubernetes: bool = False, agent_config: Path | None = None) -> int:
+    is_for_kubernetes |= agent_config is not None
+    if is_for_kubernetes and images:
+        raise click.UsageError("--image asks an engine, and does not go with --kubernetes")
+    checks = asyncio.run(_kubernetes(agent_config) if is_for_kubernetes else _examine(config, images))
     if fmt == "table":
         colours = {"fine": "green", "note": "yellow", "bad": "red"}
         for check in checks:
@@ -79,6 +94,17 @@ async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[
         checks += [await _image(image) for image in images]
     checks += await _server(config)
     return checks
+
+
+async def _kubernetes(file: Path | None) -> list[Check]:
+    refuse_unless_linux()
+    from pistage.agent.runtimes.kubernetes.checks import examine_cluster
+    from pistage.config import AgentConfig, load
+
+    return [
+        Check(name=one.name, verdict="bad" if one.hint else "fine", text=one.text, hint=one.hint)
+        async for one in examine_cluster(load(AgentConfig, file=file).settings)
+    ]
 
 
 def _python() -> Check:

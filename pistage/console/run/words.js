@@ -20,6 +20,7 @@ function stateLine({ state, reason, needs, running, waiting, approval, kept_from
   }
   if (running) {
     const where = inText`${running.agent_name ?? running.agent_id}, attempt ${running.attempt}`
+    if (reason) return `Has been waiting on ${where}, for ${since(running.since, now)}. ${sentence(reason)}`
     return running.is_accepted ? `Runs on ${where}, for ${since(running.since, now)}.` : `Was given to ${where}, ${since(running.since, now)} ago.`
   }
   if (waiting) {

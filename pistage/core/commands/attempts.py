@@ -78,6 +78,17 @@ class Accepted:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AttemptWaits:
+    """The attempt waits for a place that its runtime does not have yet. `reason` says why; "" once it has one."""
+
+    kind: Literal["attempt_waits"] = "attempt_waits"
+    at: Instant
+    attempt_id: str
+    fence: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StepStarted:
     """A step started. `container` is the id of its container, "" if there is none. `note` tells of its cache."""
 
@@ -152,7 +163,7 @@ class CacheStored:
 
 
 AttemptEvent = Annotated[
-    Accepted | StepStarted | StepFinished | Finished | ArtifactStored | CacheStored, Discriminator("kind")
+    Accepted | AttemptWaits | StepStarted | StepFinished | Finished | ArtifactStored | CacheStored, Discriminator("kind")
 ]
 
 

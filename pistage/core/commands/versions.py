@@ -19,6 +19,7 @@ from pistage.core.commands import (
     AdoptAdmissions,
     ArtifactStored,
     AssignAgent,
+    AttemptWaits,
     CacheStored,
     CancelRun,
     CancelTask,
@@ -80,6 +81,8 @@ APPROVALS_SINCE: Final = 4
 STRANGERS_SINCE: Final = 4
 #: From this version on, the tickets in addresses of files name a credential.
 BOUND_TICKETS_SINCE: Final = 4
+#: From this version on, agents can ask for a lease of their own, refuse traits, and say what attempts wait for.
+OFFERS_SINCE: Final = 4
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = (
     dict.fromkeys(
@@ -132,6 +135,8 @@ def _uses_fields_of_version_4(command: Command) -> bool:
             return any(key.stranger or key.action for key in keys)
         case InviteAgents():
             return any((command.token, command.maker, command.name, command.labels, command.projects))
+        case RecordEvents(events=events):
+            return any(isinstance(event, AttemptWaits) for event in events)
         case MakeLoginLink(inviter=inviter):
             return bool(inviter)
         case _:

@@ -61,7 +61,7 @@ class FailureDetector:
         for run_id in cleaning:
             reason = "it was cancelled, and its time to clean up is over"
             await self._replica.propose(CancelRun(run_id=run_id, owner="", reason=reason, is_final=True))
-        silent = [agent for agent in up if self._sessions.silent_s(agent.agent_id) > self._patience_s]
+        silent = [agent for agent in up if self._is_silent(agent)]
         now = self._replica.now_ms()
         if not silent or now < paused_until:
             return
@@ -71,6 +71,9 @@ class FailureDetector:
             return
         for agent in silent:
             await self._declare_lost(agent)
+
+    def _is_silent(self, agent: agent_queries.AgentUp) -> bool:
+        return self._sessions.silent_s(agent.agent_id) > max(self._patience_s, patience_s(agent.lease_s))
 
     async def _suspect_this_master(self, silent: int, up: int) -> None:
         """Declare nobody lost for a while, and hand leadership to another master if there is one."""
@@ -82,7 +85,7 @@ class FailureDetector:
 
     async def _declare_lost(self, agent: agent_queries.AgentUp) -> None:
         silent_s = self._sessions.silent_s(agent.agent_id)
-        if silent_s <= self._patience_s:  # it was heard again meanwhile
+        if not self._is_silent(agent):  # it was heard again meanwhile
             return
         log.warning("agent=%s silent for %.0f s: lost", agent.name, silent_s)
         reason = f"agent {agent.name} was not heard of for {silent_s:.0f} s"

@@ -192,6 +192,9 @@ class Sessions:
         is_understated = self._replica.command_version == versions.FIRST
         if is_understated:
             info = replace(info, is_ephemeral=False, features=())
+        is_early = self._replica.command_version < versions.OFFERS_SINCE and bool(info.lease_s or info.refuses)
+        if is_early:  # an older leader would not wait for its lease, and give it what it refuses
+            info = replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
         await self._refuse_twin(info)
         self._last_heard[info.id] = time.monotonic()  # even if it cannot be registered now, because the disk is full
         outcome = await self._replica.propose(RegisterAgent(info=info))
@@ -200,6 +203,9 @@ class Sessions:
         session.is_leaving, session.refusal = message.is_leaving, shortened(message.refusal, _REFUSAL_CHARS)
         session.is_ephemeral = info.is_ephemeral
         session.is_understated, session.invited = is_understated, invited_in(request)
+        session.lease_s, session.is_early = max(self._lease_s, info.lease_s), is_early
+        if is_early:
+            session.is_leaving, session.refusal = True, "its runtime needs newer masters: upgrade all of them"
         if older := self._sessions.pop(info.id, None):
             older.is_closing.set()
         self._sessions[info.id] = session  # from here on no decision about the agent is missed
@@ -247,7 +253,7 @@ class Sessions:
         if self._sessions.get(session.agent_id) is session:
             del self._sessions[session.agent_id]
             self._on_change()
-            if session.is_leaving and session.is_ephemeral:
+            if session.is_leaving and session.is_ephemeral and not session.is_early:
                 self._on_left(session.agent_id, session.epoch)
 
     async def _welcome(self, session: AgentSession, held: Sequence[wire.HeldAttempt], heard_at: int, note: str) -> None:
@@ -272,7 +278,7 @@ class Sessions:
             cluster_id=cluster_id,
             epoch=session.epoch,
             heartbeat_s=self._heartbeat_s,
-            lease_s=self._lease_s,
+            lease_s=session.lease_s,
             codecs=wire.available_codecs(),
             name=session.name,
             note=note,

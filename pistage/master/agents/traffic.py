@@ -46,6 +46,8 @@ class AgentSession:
     refusal: str = ""  # and why, if it said so
     is_ephemeral: bool = False  # once it has left, it does not come back
     is_understated: bool = False  # registered without what masters of the first release do not know
+    is_early: bool = False  # registered without its runtime, which not all masters know
+    lease_s: float = 0.0
     clock_offset_ms: int | None = None  # of its machine, as reported by the agent
     invited: InvitedAgent | None = None  # None if it has the cluster's token
     pongs: int = 0
@@ -115,7 +117,7 @@ class SessionTraffic:
                     await self._reports.put(report)
                 case wire.AgentHeartbeat(number=number, clock_offset_ms=offset_ms):
                     self._session.clock_offset_ms = offset_ms
-                    if self._session.is_understated and self._replica.command_version > versions.FIRST:
+                    if self._has_more_to_say():
                         self._session.is_closing.set()  # it connects again, and is registered with all that it can do
                     answer = partial(self._answer, wire.now_ms())
                     self._heartbeats.heard(self._session.agent_id, number, answer)
@@ -126,6 +128,12 @@ class SessionTraffic:
                     break
                 case other:
                     raise PistageError(Code.INVALID, f"an agent does not send {type(other).__name__}")
+
+    def _has_more_to_say(self) -> bool:
+        session, version = self._session, self._replica.command_version
+        return (session.is_understated and version > versions.FIRST) or (
+            session.is_early and version >= versions.OFFERS_SINCE
+        )
 
     async def _write(self) -> None:
         while True:

@@ -53,13 +53,11 @@ def owner_of(users: Iterable[str | None]) -> str:
     return owners.pop() if len(owners) == 1 else DirectoryOwner.SEVERAL
 
 
-def own_check(check: Mapping[str, Any]) -> HealthCheck | None:
-    """An image's `Healthcheck`, run more often but with the same total patience; its command is the image's."""
-    if (check.get("Test") or ["NONE"])[0] == "NONE":
-        return None
-    interval_s = (check.get("Interval") or 0) / 1e9 or _CHECK_INTERVAL_S
+def own_check(interval_s: float, retries: int) -> HealthCheck:
+    """An image's own health check, run more often but with the same total patience. 0 stands for the default."""
+    interval_s = interval_s or _CHECK_INTERVAL_S
     every_s = min(interval_s, _CHECK_EVERY_S)
-    patience_s = interval_s * (check.get("Retries") or _CHECK_RETRIES)
+    patience_s = interval_s * (retries or _CHECK_RETRIES)
     return HealthCheck(command="", interval_s=every_s, retries=math.ceil(patience_s / every_s))
 
 

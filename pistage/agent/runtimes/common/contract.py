@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.file_trees import FileTree, shown
 from pistage.core import limits
+from pistage.core.model import Capacity, Trait
 from pistage.core.plans.plan import Context, FailureClass, Program, Step
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
@@ -29,6 +30,8 @@ _WORD_BYTES_MAX = 120_000  # a quarter as many characters of four bytes still fi
 #: Asks the masters for the login that they keep for a registry, for an attempt; None if it is gone. PistageError for a
 #: refusal.
 FetchLogin = Callable[[Assign, str], Awaitable[RegistryLogin | None]]
+#: Tells the masters, in a sentence, what an attempt waits for.
+TellWaiting = Callable[[str], Awaitable[None]]
 
 
 async def no_login(_: Assign, registry: str) -> RegistryLogin | None:
@@ -131,6 +134,19 @@ class Exit:
     is_oom: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RuntimeOffer:
+    """What a runtime offers if its steps do not run on the agent's machine, which is measured otherwise.
+
+    `lease_s` is the lease that the agent asks the masters for, if theirs is shorter.
+    """
+
+    capacity: Capacity | None = None
+    labels: Mapping[str, str] = field(default_factory=dict)
+    refuses: tuple[Trait, ...] = ()
+    lease_s: int = 0
+
+
 class Sink(Protocol):
     """Receives the output of one command."""
 
@@ -195,6 +211,12 @@ class Notebook(Protocol):
 class Executor(Protocol):
     """Executes the steps of one attempt, and owns everything the attempt has on this machine."""
 
+    async def wait_for_place(self, tell: TellWaiting) -> bool:
+        """Wait until there is a place for the attempt, and `tell` why there is none. ExecutionError if none will come.
+
+        Returns whether the task's time begins only now. Called before `prepare`, by each agent process.
+        """
+
     async def prepare(self) -> None:
         """Create what all contexts need: networks, volumes, services. ExecutionError if that fails."""
 
@@ -224,7 +246,10 @@ class Executor(Protocol):
         """`context` is finished, and the results of its steps are in the journal: remove it in the background."""
 
     async def kill(self) -> None:
-        """Kill all processes of the attempt. Their output can still be read. May be called again."""
+        """Kill all processes of the attempt. Their output can still be read. May be called again.
+
+        Where they cannot be reached, it returns once they have ended by themselves, with their lease.
+        """
 
     async def close(self) -> None:
         """Remove everything of the attempt. On return nothing of it runs. May be called more than once."""
@@ -240,6 +265,10 @@ class Runtime(Protocol):
     @property
     def trouble(self) -> str:
         """Why nothing can be started now; "" if it can."""
+
+    @property
+    def offer(self) -> RuntimeOffer:
+        """What it offers and refuses, as far as that is known yet."""
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Wait until the runtime can be used; PistageError `usage`, with a hint, if it never can.

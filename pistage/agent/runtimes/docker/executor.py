@@ -20,6 +20,7 @@ from pistage.agent.runtimes.common.contract import (
     no_login,
     script_argv,
 )
+from pistage.agent.runtimes.common.contract import RuntimeOffer, TellWaiting
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.docker import policy
@@ -75,6 +76,10 @@ class DockerExecutor:
         self._workspace_lock = asyncio.Lock()
         self._programs = DockerPrograms(self._engine, self._images, resources.packages, assign, create=self._create_as)
         self._services = Services(self._engine, self._images, assign, self._create_service, network=self._prefix)
+
+    async def wait_for_place(self, tell: TellWaiting) -> bool:
+        """See `Executor`: the masters have reserved it."""
+        return False
 
     async def prepare(self) -> None:
         """See `Executor`."""

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from pistage.agent import gpus
 from pistage.agent.gpus import Gpu, GpuPool
-from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, no_login
+from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
 from pistage.agent.runtimes.docker import mounts
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.executor import DockerExecutor
@@ -34,6 +34,7 @@ class DockerRuntime(DockerResources):
 
     name = "docker"
     is_lasting = True
+    offer = RuntimeOffer()
 
     @property
     def trouble(self) -> str:

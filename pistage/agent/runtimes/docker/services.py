@@ -15,7 +15,7 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage, retry_during_shortage
 from pistage.core import limits
-from pistage.core.plans.plan import FailureClass, Service
+from pistage.core.plans.plan import FailureClass, HealthCheck, Service
 from pistage.core.values.text import beginning_of, end_of
 from pistage.wire import Assign
 
@@ -62,7 +62,7 @@ class Services:
             command=service.command,
             env=service_environment(service),
             networks=[(self._network, (service.name,))],
-            health=service.health or own_check((image.get("Config") or {}).get("Healthcheck") or {}),
+            health=service.health or _check_of(image),
         )
         await self._create(name.removeprefix(f"{self._network}-"), spec)
         try:
@@ -117,3 +117,10 @@ class Services:
         said = [untimed(text) async for _, text in self._engine.logs(name, is_following=False, tail=_LAST_LINES)]
         text = b"".join(said).decode("utf-8", "replace").strip()
         return f": {end_of(text, LAST_WORDS_CHARS)}" if text else ""
+
+
+def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:
+    check = (image.get("Config") or {}).get("Healthcheck") or {}
+    if (check.get("Test") or ["NONE"])[0] == "NONE":
+        return None
+    return own_check((check.get("Interval") or 0) / 1e9, check.get("Retries") or 0)

@@ -12,6 +12,7 @@ from pathlib import Path
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError, Notebook, Running, StepCommand
+from pistage.agent.runtimes.common.contract import RuntimeOffer, TellWaiting
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.process.child import ChildProcess
@@ -47,6 +48,7 @@ class ProcessRuntime:
 
     is_lasting = False
     trouble = ""
+    offer = RuntimeOffer()
 
     def __init__(self, settings: AgentConfig, interpreters: Interpreters, *, is_sandboxed: bool) -> None:
         self._settings = settings
@@ -129,6 +131,10 @@ class ProcessExecutor(ABC):
     @abstractmethod
     def refusals(self) -> Iterator[tuple[bool, str]]:
         """Pairs of whether the task asks for something unsupported, and the sentence that says so."""
+
+    async def wait_for_place(self, tell: TellWaiting) -> bool:
+        """See `Executor`: the masters have reserved it."""
+        return False
 
     async def prepare(self) -> None:
         """See `Executor`."""

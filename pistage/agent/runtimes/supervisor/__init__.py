@@ -10,6 +10,7 @@ import functools
 import io
 import platform
 import tarfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -46,6 +47,17 @@ def archive(architecture: str, *, is_ready: bool = False) -> bytes:
         if is_ready:
             tar.addfile(tarfile.TarInfo(f"{home.name}/ready"))
     return packed.getvalue()
+
+
+@functools.cache
+def programs() -> Mapping[str, bytes]:
+    """The program for each architecture."""
+    return {file.name: file.read_bytes() for file in sorted(_HERE.iterdir()) if file.is_file() and not file.suffix}
+
+
+def version() -> str:
+    """The hash of the sources that it was built from."""
+    return (_HERE / "sources.sha256").read_text(encoding="ascii").strip()
 
 
 def _found(architecture: str) -> Path:

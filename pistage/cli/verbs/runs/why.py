@@ -79,6 +79,8 @@ def _state(task: Any) -> str:
     if running:
         where = f"{running['agent_name'] or running['agent_id']}, attempt {running['attempt']}"
         since = stdio.elapsed_of({"started_at": running["since"]})
+        if task.get("reason"):
+            return f"waits on {where}, for {since}: {task['reason']}"
         return f"running on {where}, for {since}" if running["is_accepted"] else f"given to {where}, {since} ago"
     if waiting:
         left = stdio.elapsed_s({"started_at": waiting["until"]}) if waiting.get("until") else None

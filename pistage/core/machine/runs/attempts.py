@@ -45,6 +45,8 @@ def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> 
     match event:
         case c.Accepted():
             _accept(tx, event, run_id, task)
+        case c.AttemptWaits():
+            _wait(tx, event, run_id, task)
         case c.StepStarted():
             _start_step(tx, event, run_id, task)
         case c.StepFinished():
@@ -75,6 +77,21 @@ def _accept(tx: Transaction, event: c.Accepted, run_id: str, task: str) -> None:
     tx.record(
         run_id, "attempt_accepted", task=task, attempt=event.attempt_id, runtime=event.runtime, notes=list(event.notes)
     )
+
+
+def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> None:
+    """A running task has a reason only while its attempt waits."""
+    reason = event.reason[: limits.REASON_CHARS_MAX]
+    if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id}).rowcount:
+        tx.record(run_id, "attempt_waits", task=task, attempt=event.attempt_id, reason=reason)
+
+
+# An agent that was restarted repeats its events: none of these counts once a step has begun.
+_WAIT = """
+UPDATE task SET reason = :reason
+WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = :attempt) AND reason != :reason
+AND NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt)
+"""
 
 
 def _note(tx: Transaction, run_id: str, notes: tuple[str, ...]) -> None:

@@ -17,12 +17,19 @@ class AgentUp:
     agent_id: str
     epoch: int
     name: str
+    lease_s: int = 0  # that it has asked for
 
 
 async def agents_up(snapshot: Snapshot) -> list[AgentUp]:
     """Every agent that is not lost."""
-    rows = await snapshot.rows("SELECT id, epoch, name FROM agent WHERE state = 'up' ORDER BY id")
-    return [AgentUp(row[0], row[1], row[2]) for row in rows]
+    rows = await snapshot.rows(_UP)
+    return [AgentUp(row[0], row[1], row[2], row[3] or 0) for row in rows]
+
+
+_UP = """
+SELECT id, epoch, name, CASE WHEN json_valid(info) THEN json_extract(info, '$.lease_s') END
+FROM agent WHERE state = 'up' ORDER BY id
+"""
 
 
 async def resolve_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:

@@ -21,6 +21,7 @@ from pistage.core.plans.changes import as_approved, with_shared_mounts_read_only
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
 from pistage.core.plans.plan import FailureClass, Plan, Task
 from pistage.core.plans.registries import registries_of
+from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.resolved_tasks import texts_of, with_late_values
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
 from pistage.core.plans.shared_parameters import with_shared_parameters
@@ -87,6 +88,8 @@ def _assignment(row: Row) -> wire.Assign:
     head, task = _plan_from(row["plan"]), with_late_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
     if row["has_walls"]:
         head, task = with_external_names(head, task, row["project"])
+    if any(one.kind is LateKind.AGENT for one in _task_from(row["spec"]).late):  # labels may choose a template of pods
+        task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
     if task.approval is not None:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
     if row["is_untrusted"]:

@@ -42,6 +42,9 @@ class Machine:
     def retire(self, context: Context) -> None:
         pass
 
+    async def wait_for_place(self, _: object) -> bool:
+        return False
+
     async def prepare(self) -> None:
         pass
 

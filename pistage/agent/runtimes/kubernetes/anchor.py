@@ -1,0 +1,79 @@
+"""The anchor: a Job without pods that owns all that an agent makes, for Kubernetes to remove if the agent stays away.
+
+The agent keeps moving the Job's deadline. Once that passes, the Job fails, is deleted at once, and takes along its
+pods, claims, Secrets and the ConfigMap with the supervisor.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from datetime import datetime
+from typing import Final
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.kubernetes import specs
+from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+
+_OVER: Final = frozenset({"Failed", "FailureTarget", "Complete"})
+
+
+class Anchor:
+    """The anchor of one agent. `owner` is None until `renew` has succeeded."""
+
+    def __init__(self, api: KubernetesApi, agent_id: str, *, keep_s: float) -> None:
+        self._api = api
+        self._agent_id = agent_id
+        self._keep_s = keep_s
+        self.name = f"pistage-agent-{agent_id.lower()}"
+        self.owner: specs.ObjectOwner | None = None
+
+    async def renew(self) -> None:
+        """Move its deadline; make it, and the ConfigMap, if they are not there."""
+        job = await self._api.fetch("jobs", self.name)
+        if job is not None and _is_over(job):
+            await self._api.delete("jobs", self.name)
+            job = None
+        if job is None:
+            job = await self._api.create("jobs", job_of(self.name, self._agent_id, self._keep_s))
+            if job is None:
+                raise KubernetesGoneError(f"the Job {self.name} is still being removed")
+        else:
+            began = (job.get("status") or {}).get("startTime") or job["metadata"]["creationTimestamp"]
+            age_s = max(0.0, self._api.now_s() - datetime.fromisoformat(began).timestamp())
+            later = {"spec": {"activeDeadlineSeconds": math.ceil(age_s + self._keep_s)}}
+            await self._api.call("PATCH", self._api.path_of("jobs", self.name), later)
+        uid = job["metadata"]["uid"]
+        if self.owner is None or self.owner.uid != uid:
+            program = f"pistage-supervisor-{uid[:8]}-{supervisor.version()[:8]}"
+            owner = specs.ObjectOwner(agent_id=self._agent_id, job=self.name, uid=uid, program=program)
+            programs = {name: base64.b64encode(content).decode() for name, content in supervisor.programs().items()}
+            body = {"metadata": owner.metadata(program), "immutable": True, "binaryData": programs}
+            await self._api.create("configmaps", body)
+            self.owner = owner
+
+    async def remove(self) -> None:
+        """Remove it with all that it owns."""
+        if self.owner is not None:
+            await self._api.delete("jobs", self.name)
+
+
+def job_of(name: str, agent_id: str, keep_s: float) -> Manifest:
+    """An anchor. It never has a pod, but its template must pass admission."""
+    container = {"name": "none", "image": "none", "securityContext": specs.RESTRICTED}
+    return {
+        "metadata": {"name": name, "labels": specs.labels_of_agent(agent_id)},
+        "spec": {
+            "parallelism": 0,
+            "activeDeadlineSeconds": math.ceil(keep_s),
+            "ttlSecondsAfterFinished": 0,
+            "template": {"spec": {"restartPolicy": "Never", "containers": [container]}},
+        },
+    }
+
+
+def _is_over(job: Manifest) -> bool:
+    conditions = (job.get("status") or {}).get("conditions") or ()
+    is_finished = any(one["type"] in _OVER and one["status"] == "True" for one in conditions)
+    return is_finished or "deletionTimestamp" in job["metadata"]

@@ -1,0 +1,259 @@
+"""Requests to the API server: bounded in number and time, and repeated where the server asks for that."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from typing import Any, Final
+
+import aiohttp
+
+from pistage import __version__
+from pistage.agent.runtimes.kubernetes.api.credentials import ApiCredentials, Presented
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess
+from pistage.core import limits
+
+#: An object of Kubernetes, as JSON has it.
+Manifest = dict[str, Any]
+
+REQUESTS_MAX: Final = 32  # at one time; others wait for their turn
+_REQUEST_S: Final = 30.0
+_TRIES: Final = 4
+_RETRY_MIN_S: Final = 0.25
+_RETRY_MAX_S: Final = 30.0
+_PAGE_ITEMS: Final = 250
+_WATCH_S: Final = 60  # a connection that has silently died is noticed after about this long
+_EVENT_BYTES_MAX: Final = 16 * limits.MIB
+_SAID_CHARS: Final = 1_000
+_GROUPS: Final = {"jobs": "apis/batch/v1"}
+_EXEC_PROTOCOLS: Final = ("v5.channel.k8s.io", "v4.channel.k8s.io")
+
+
+class KubernetesApi:
+    """One namespace of an API server. Methods raise KubernetesError and KubernetesGoneError."""
+
+    def __init__(self, access: ApiAccess) -> None:
+        self.address = access.server.server.rstrip("/")
+        self.namespace = access.namespace
+        self._server = access.server
+        self._credentials = ApiCredentials(access)
+        self._turns = asyncio.Semaphore(REQUESTS_MAX)
+        self._session: aiohttp.ClientSession | None = None
+        self._ahead_s = 0.0
+
+    async def close(self) -> None:
+        """Close all connections."""
+        if self._session is not None:
+            await self._session.close()
+
+    def now_s(self) -> float:
+        """Seconds UTC by the server's clock, to a second or so."""
+        return time.time() + self._ahead_s
+
+    def path_of(self, kind: str, name: str = "") -> str:
+        """The path of the objects of a kind, such as `pods`, or of one of them."""
+        return f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.namespace}/{kind}{name and '/'}{name}"
+
+    async def fetch(self, kind: str, name: str) -> Manifest | None:
+        """An object; None if there is none."""
+        with _unless(HTTPStatus.NOT_FOUND):
+            return await self.call("GET", self.path_of(kind, name))
+        return None
+
+    async def create(self, kind: str, body: Manifest, *, is_dry: bool = False) -> Manifest | None:
+        """Create an object; None if one has its name, which an earlier try may have made."""
+        query = {"fieldValidation": "Strict"} | ({"dryRun": "All"} if is_dry else {})
+        try:
+            return await self.call("POST", self.path_of(kind), body, query)
+        except KubernetesError as error:
+            if error.reason != "AlreadyExists":
+                raise
+        return None
+
+    async def delete(self, kind: str, name: str, *, grace_s: int | None = None) -> None:
+        """Delete an object, if it is there, and what it owns."""
+        options: Manifest = {"propagationPolicy": "Background", "gracePeriodSeconds": grace_s}
+        with _unless(HTTPStatus.NOT_FOUND):
+            await self.call("DELETE", self.path_of(kind, name), options)
+
+    async def pages(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[Manifest, None]:
+        """A list in pages, each with its `items`."""
+        rest = ""
+        while True:
+            more = {"limit": str(_PAGE_ITEMS)} | ({"continue": rest} if rest else {})
+            page = await self.call("GET", self.path_of(kind), None, {**query, **more})
+            yield page
+            if not (rest := page["metadata"].get("continue")):
+                return
+
+    async def listed(self, kind: str, **query: str) -> list[Manifest]:
+        """All objects of a kind that the query selects."""
+        return [item async for page in self.pages(kind, query) for item in page["items"] or ()]
+
+    async def call(
+        self, method: str, path: str, body: Manifest | None = None, query: Mapping[str, str] | None = None
+    ) -> Manifest:
+        """One request, which must be safe to repeat. It keeps its turn while it waits, so that 429 slows all down."""
+        async with self._turns:
+            for number in range(_TRIES):
+                wait_s = _RETRY_MIN_S * 2**number * random.uniform(0.5, 1.5)
+                try:
+                    return await self._call_once(method, path, body, query)
+                except _RetryError as retry:
+                    failure, wait_s = retry.failure, max(wait_s, retry.after_s)
+                except KubernetesGoneError as gone:
+                    failure = gone
+                if number + 1 < _TRIES:
+                    await asyncio.sleep(min(wait_s, _RETRY_MAX_S))
+        raise failure
+
+    async def _call_once(
+        self, method: str, path: str, body: Manifest | None, query: Mapping[str, str] | None
+    ) -> Manifest:
+        presented = await self._credentials.current()
+        kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        with _connected():
+            async with self._http().request(
+                method,
+                self.address + path,
+                params=query,
+                data=None if body is None else json.dumps(body),
+                timeout=aiohttp.ClientTimeout(total=_REQUEST_S),
+                allow_redirects=False,
+                **self._options(presented, {"Content-Type": kind}),
+            ) as response:
+                await self._check(response, presented)
+                return _manifest_in(await response.read())
+
+    async def watch(self, kind: str, query: Mapping[str, str]) -> AsyncGenerator[tuple[str, Manifest], None]:
+        """Changes, each with its type, for about a minute. KubernetesError 410 if the query's version is too old."""
+        presented = await self._credentials.current()
+        more = {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
+        timeout = aiohttp.ClientTimeout(connect=_REQUEST_S, sock_read=_WATCH_S + _REQUEST_S / 2)
+        url, options = self.address + self.path_of(kind), self._options(presented, {})
+        with _connected():
+            async with self._http().get(
+                url, params={**query, **more}, timeout=timeout, allow_redirects=False, **options
+            ) as response:
+                try:
+                    await self._check(response, presented)
+                except _RetryError as retry:
+                    await asyncio.sleep(min(retry.after_s, _RETRY_MAX_S))
+                    raise retry.failure from None
+                rest = b""
+                async for chunk in response.content.iter_any():
+                    *lines, rest = (rest + chunk).split(b"\n")
+                    if len(rest) > _EVENT_BYTES_MAX:
+                        raise KubernetesGoneError("it sends an event without an end")
+                    for event in map(_manifest_in, lines):
+                        if event["type"] == "ERROR":  # in an answer that began with 200
+                            raise _refusal(event["object"].get("code", 0), event["object"])
+                        yield event["type"], event["object"]
+
+    async def execute(self, pod: str, container: str, words: Sequence[str]) -> aiohttp.ClientWebSocketResponse:
+        """Start a process in a container. Its words stand in a URL. The caller sets a deadline."""
+        presented = await self._credentials.current()
+        streams = [(name, "true") for name in ("stdin", "stdout", "stderr")]
+        with _connected():
+            try:
+                socket: aiohttp.ClientWebSocketResponse = await self._http().ws_connect(
+                    f"{self.address}{self.path_of('pods', pod)}/exec",
+                    params=[("container", container), *streams, *(("command", word) for word in words)],
+                    protocols=_EXEC_PROTOCOLS,
+                    timeout=aiohttp.ClientWSTimeout(ws_close=1.0),
+                    **self._options(presented, {}),
+                )
+            except aiohttp.WSServerHandshakeError as error:
+                if error.status == HTTPStatus.FORBIDDEN:
+                    raise KubernetesError(error.status, "the agent may not use pods/exec") from None
+                if error.status == HTTPStatus.UNAUTHORIZED:
+                    self._credentials.note_refused(presented)
+                await asyncio.sleep(min(_retry_after_s(error.headers or {}), _RETRY_MAX_S))
+                raise KubernetesGoneError(f"an exec is answered with HTTP {error.status}") from None
+        return socket
+
+    def _http(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=0),  # an exec keeps its connection
+                timeout=aiohttp.ClientTimeout(),
+                headers={"User-Agent": f"pistage/{__version__}"},
+                cookie_jar=aiohttp.DummyCookieJar(),
+            )
+        if self._session.closed:
+            raise KubernetesGoneError("the agent is stopping")
+        return self._session
+
+    def _options(self, presented: Presented, headers: Mapping[str, str]) -> dict[str, Any]:
+        return {
+            "headers": {**presented.headers, **headers},
+            "ssl": presented.tls,
+            "server_hostname": self._server.tls_server_name,
+            "proxy": self._server.proxy_url,
+        }
+
+    async def _check(self, response: aiohttp.ClientResponse, presented: Presented) -> None:
+        with suppress(ValueError):
+            self._ahead_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp() - time.time()
+        status = response.status
+        if status < HTTPStatus.MULTIPLE_CHOICES:
+            return
+        said = await response.read()
+        try:
+            refusal = _refusal(status, _manifest_in(said))
+        except KubernetesGoneError:
+            refusal = _refusal(status, {"message": said[:_SAID_CHARS].decode(errors="replace").strip()})
+        if status == HTTPStatus.UNAUTHORIZED:
+            self._credentials.note_refused(presented)
+            raise _RetryError(refusal, 0.0)
+        is_busy = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        if is_busy or refusal.reason == "Conflict":  # as when two pods count against a quota at once
+            gone = KubernetesGoneError(f"HTTP {status}: {refusal.message}")
+            raise _RetryError(gone, _retry_after_s(response.headers))
+        raise refusal
+
+
+class _RetryError(Exception):
+    def __init__(self, failure: KubernetesError | KubernetesGoneError, after_s: float) -> None:
+        self.failure, self.after_s = failure, after_s
+
+
+@contextmanager
+def _unless(status: int) -> Iterator[None]:
+    try:
+        yield
+    except KubernetesError as error:
+        if error.status != status:
+            raise
+
+
+@contextmanager
+def _connected() -> Iterator[None]:
+    try:
+        yield
+    except (aiohttp.ClientError, OSError) as error:
+        raise KubernetesGoneError(str(error) or "no answer came in time") from None
+
+
+def _manifest_in(text: bytes) -> Manifest:
+    with suppress(ValueError):
+        if isinstance(found := json.loads(text), dict):
+            return found
+    raise KubernetesGoneError("its answer is not one of Kubernetes")
+
+
+def _refusal(status: int, said: Manifest) -> KubernetesError:
+    message = str(said.get("message") or f"HTTP {status}")[:_SAID_CHARS]
+    return KubernetesError(status, message, str(said.get("reason", "")))
+
+
+def _retry_after_s(headers: Mapping[str, str]) -> float:
+    text = headers.get("Retry-After", "")
+    return float(text) if text.isascii() and text.isdigit() else 0.0

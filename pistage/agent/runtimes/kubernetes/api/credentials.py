@@ -1,0 +1,136 @@
+"""The agent's credentials for the API server, which are read again as they expire or are replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+import ssl
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, CredentialPlugin, ServerEntry
+from pistage.core.values.text import end_of
+
+_FILES_READ_EVERY_S: Final = 60.0
+_PLUGIN_S: Final = 60.0
+_EARLY_S: Final = 10.0  # before a plugin's credential expires
+_SAID_CHARS: Final = 300
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Presented:
+    """What a request is sent with."""
+
+    tls: ssl.SSLContext
+    headers: Mapping[str, str] = field(repr=False)
+
+
+class ApiCredentials:
+    """The credentials of a user of a kubeconfig."""
+
+    def __init__(self, access: ApiAccess) -> None:
+        self._access = access
+        self._lock = asyncio.Lock()
+        self._known: Presented | None = None
+        self._until = 0.0  # seconds UTC
+        self._tls_of: tuple[bytes, ...] = ()
+
+    async def current(self) -> Presented:
+        """Those to use now; KubernetesGoneError if they cannot be had."""
+        async with self._lock:
+            if self._known is None or time.time() >= self._until:
+                try:
+                    self._known = await self._load()
+                except (OSError, ValueError) as error:
+                    raise KubernetesGoneError(f"the credentials for it cannot be used: {error}") from None
+            return self._known
+
+    def note_refused(self, presented: Presented) -> None:
+        """The server has answered 401 to these."""
+        if presented is self._known:
+            self._until = 0.0
+
+    async def _load(self) -> Presented:
+        server, user = self._access.server, self._access.user
+        authority = _content(server.certificate_authority_data, server.certificate_authority)
+        certificate = _content(user.client_certificate_data, user.client_certificate)
+        key = _content(user.client_key_data, user.client_key)
+        token = _content(None, user.token_file).decode().strip() or user.token
+        until = time.time() + _FILES_READ_EVERY_S
+        if user.plugin is not None and not (token or certificate):
+            status = await _ask(user.plugin, server, authority)
+            token = status.get("token")
+            certificate, key = (status.get(name, "").encode() for name in ("clientCertificateData", "clientKeyData"))
+            ends = status.get("expirationTimestamp")
+            until = datetime.fromisoformat(ends).timestamp() - _EARLY_S if ends else float("inf")
+        if token and not (token.isascii() and token.isprintable()):
+            raise ValueError("the token is not one line of ASCII")
+        # The same context as long as possible: connections are kept for it.
+        is_same = self._known is not None and self._tls_of == (authority, certificate, key)
+        tls = self._known.tls if self._known and is_same else _tls(server, authority, certificate, key)
+        self._tls_of, self._until = (authority, certificate, key), until
+        return Presented(tls=tls, headers={"Authorization": f"Bearer {token}"} if token else {})
+
+
+def _content(data: bytes | None, file: Path | None) -> bytes:
+    return data or (b"" if file is None else file.read_bytes())
+
+
+def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) -> ssl.SSLContext:
+    context = ssl.create_default_context(cadata=authority.decode() or None)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the authorities of older clusters lack what that demands
+    if server.insecure_skip_tls_verify:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if certificate:
+        with _in_memory(certificate + b"\n" + key) as path:
+            context.load_cert_chain(path, password="")
+    return context
+
+
+@contextmanager
+def _in_memory(content: bytes) -> Iterator[str]:
+    """The path of a file that is on no disk: OpenSSL takes a key only from a file."""
+    with os.fdopen(os.memfd_create("key"), "wb") as file:
+        file.write(content)
+        file.flush()
+        yield f"/proc/self/fd/{file.fileno()}"
+
+
+async def _ask(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) -> dict[str, str]:
+    """The `status` of the ExecCredential that a plugin prints; ValueError if it prints none."""
+    cluster = {"server": server.server, "certificate-authority-data": base64.b64encode(authority).decode()}
+    spec = {"interactive": False} | ({"cluster": cluster} if plugin.provides_cluster else {})
+    told = json.dumps({"apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec})
+    own = {one.get("name", ""): one.get("value", "") for one in plugin.env or ()}
+    process = await asyncio.create_subprocess_exec(
+        plugin.command,
+        *plugin.args or (),
+        env={**os.environ, **own, "KUBERNETES_EXEC_INFO": told},
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    try:
+        async with asyncio.timeout(_PLUGIN_S):
+            out, err = await process.communicate()
+    except TimeoutError:
+        raise ValueError(f"{plugin.command} did not end within {_PLUGIN_S:g} s") from None
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+    if process.returncode:
+        said = end_of(err.decode(errors="replace").strip(), _SAID_CHARS)
+        raise ValueError(f"{plugin.command} ended with exit code {process.returncode}: {said}")
+    with suppress(ValueError):
+        match json.loads(out):
+            case {"status": {"token": str()} | {"clientCertificateData": str()} as status}:
+                return {name: value for name, value in status.items() if isinstance(value, str)}
+    raise ValueError(f"{plugin.command} printed no ExecCredential with a token or a certificate")

@@ -1,0 +1,147 @@
+"""Where the API server is and who the agent is there: from a kubeconfig, or from the pod that the agent runs in."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, Literal, TypeVar
+
+import yaml
+from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, ValidationError
+
+from pistage.config import AgentConfig
+from pistage.errors import Code, PistageError
+
+ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_FILE_BYTES_MAX: Final = 16 * 1024**2
+
+
+class _Entry(BaseModel):
+    model_config = ConfigDict(frozen=True, alias_generator=lambda name: name.replace("_", "-"), populate_by_name=True)
+
+
+class ServerEntry(_Entry):
+    """A `cluster` of a kubeconfig."""
+
+    server: str = Field(pattern=r"^https?://[^\s/]")
+    certificate_authority: Path | None = None
+    certificate_authority_data: Base64Bytes | None = None
+    insecure_skip_tls_verify: bool = False
+    tls_server_name: str | None = None
+    proxy_url: str | None = Field(None, pattern=r"^https?://", repr=False)
+
+
+class CredentialPlugin(_Entry):
+    """The `exec` of a user: a program that prints credentials."""
+
+    api_version: str = Field(alias="apiVersion")
+    command: str
+    args: Sequence[str] | None = Field(None, repr=False)
+    env: Sequence[Mapping[Literal["name", "value"], str]] | None = Field(None, repr=False)
+    provides_cluster: bool = Field(False, alias="provideClusterInfo")
+
+
+class UserEntry(_Entry):
+    """A `user` of a kubeconfig."""
+
+    client_certificate: Path | None = None
+    client_certificate_data: Base64Bytes | None = None
+    client_key: Path | None = None
+    client_key_data: Base64Bytes | None = Field(None, repr=False)
+    token: str | None = Field(None, repr=False)
+    token_file: Path | None = Field(None, alias="tokenFile")
+    plugin: CredentialPlugin | None = Field(None, alias="exec")
+
+
+#: Keys of a user that would change who the agent is, and that it does not heed.
+_UNKNOWN_WAYS: Final = ("auth-provider", "username", "as", "as-uid", "as-groups")
+_PATHS: Final = ("certificate-authority", "client-certificate", "client-key", "tokenFile")
+Entry = TypeVar("Entry", ServerEntry, UserEntry)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ApiAccess:
+    """A server, a user and a namespace."""
+
+    server: ServerEntry
+    user: UserEntry
+    namespace: str
+
+
+def find_access(
+    settings: AgentConfig, environ: Mapping[str, str], *, account: Path = ACCOUNT, home: Path | None = None
+) -> ApiAccess:
+    """By `kubeconfig`, else KUBECONFIG, the agent's pod, or ~/.kube/config. PistageError `usage` says what is wrong."""
+    files = [settings.kubeconfig] if settings.kubeconfig else []
+    files = files or [Path(name) for name in environ.get("KUBECONFIG", "").split(":") if name and Path(name).exists()]
+    if not files and environ.get("KUBECONFIG"):
+        raise _wrong(f"KUBECONFIG names no file that exists: {environ['KUBECONFIG']}")
+    if not files and (host := environ.get("KUBERNETES_SERVICE_HOST")) and (account / "token").exists():
+        address = f"https://{f'[{host}]' if ':' in host else host}:{environ.get('KUBERNETES_SERVICE_PORT', '443')}"
+        return ApiAccess(
+            server=ServerEntry(server=address, certificate_authority=account / "ca.crt"),
+            user=UserEntry(tokenFile=account / "token"),
+            namespace=settings.kubernetes_namespace or (account / "namespace").read_text(encoding="ascii").strip(),
+        )
+    return _of_files(files or [(home or Path.home()) / ".kube/config"], settings)
+
+
+def read_yaml(file: Path, what: str) -> dict[str, Any]:
+    """The mapping in a file. PistageError `usage` if there is none; it quotes nothing, for the file may have keys."""
+    try:
+        with file.open("rb") as opened:
+            found = yaml.safe_load(opened.read(_FILE_BYTES_MAX))
+    except OSError as error:
+        raise PistageError(Code.USAGE, f"{what} {file} cannot be read: {error.strerror}") from None
+    except (yaml.YAMLError, ValueError, RecursionError) as error:
+        mark = getattr(error, "problem_mark", None)
+        raise PistageError(Code.USAGE, f"{what} {file} is no YAML{f', line {mark.line + 1}' if mark else ''}") from None
+    if not isinstance(found or {}, dict):
+        raise PistageError(Code.USAGE, f"{what} {file} is no mapping")
+    return found or {}
+
+
+def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
+    """As kubectl merges them: the first file that has a name counts."""
+    documents = [(file, read_yaml(file, "the kubeconfig")) for file in files]
+    current = next((one["current-context"] for _, one in documents if one.get("current-context")), "")
+    if not (name := settings.kubernetes_context or current):
+        raise _wrong(f"the kubeconfig {files[0]} has no current-context")
+    context = _named(documents, "context", name)
+    user = _named(documents, "user", context["user"]) if context.get("user") else {}
+    if way := next((key for key in _UNKNOWN_WAYS if user.get(key)), None):
+        hint = "use a certificate, a token or a credential plugin (exec)"
+        raise PistageError(Code.USAGE, f"the user {context['user']} of the kubeconfig has `{way}`", hint=hint)
+    return ApiAccess(
+        server=_checked(ServerEntry, _named(documents, "cluster", context.get("cluster"))),
+        user=_checked(UserEntry, user),
+        namespace=settings.kubernetes_namespace or str(context.get("namespace") or "default"),
+    )
+
+
+def _named(documents: Sequence[tuple[Path, dict[str, Any]]], kind: str, name: object) -> dict[str, Any]:
+    """An entry, with its paths as they are from the directory of its file."""
+    for file, document in documents:
+        listed = document.get(f"{kind}s")
+        for one in listed if isinstance(listed, list) else ():
+            if isinstance(one, dict) and one.get("name") == name and isinstance(entry := one.get(kind) or {}, dict):
+                beside = file.absolute().parent
+                entry = {key: value for key, value in entry.items() if value not in ("", None)}
+                entry |= {key: beside / str(entry[key]) for key in _PATHS if key in entry}
+                if isinstance(plugin := entry.get("exec"), dict) and "/" in str(plugin.get("command")):
+                    entry["exec"] = plugin | {"command": str(beside / str(plugin["command"]))}
+                return entry
+    raise _wrong(f"the kubeconfig {documents[0][0]} has no {kind} {name!r}")
+
+
+def _checked(kind: type[Entry], entry: Mapping[str, Any]) -> Entry:
+    try:
+        return kind.model_validate(entry)
+    except ValidationError as error:
+        first = error.errors(include_url=False, include_input=False)[0]
+        raise _wrong(f"{'.'.join(map(str, first['loc']))} of the kubeconfig: {first['msg']}") from None
+
+
+def _wrong(message: str) -> PistageError:
+    return PistageError(Code.USAGE, message, hint="set kubeconfig, and kubernetes_context, to what kubectl works with")

@@ -1,0 +1,133 @@
+"""A command in a pod: started once whatever breaks, and followed by the offsets of its spools up to their trailers."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.frames import PodAnswer, PodOrder, order
+from pistage.agent.runtimes.kubernetes.link import ContainerLink
+from pistage.agent.runtimes.kubernetes.pod import RESTARTED, AttemptPod
+from pistage.agent.runtimes.kubernetes.specs import SPOOLS
+from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.core.plans.plan import FailureClass
+
+_STREAMS: Final = {PodAnswer.STDOUT: STDOUT, PodAnswer.STDERR: STDERR}
+_TAIL_BYTES: Final = 8_192
+
+
+class PodCommand:
+    """See `Running`. `key` is unique in the pod."""
+
+    def __init__(self, pod: AttemptPod, container: str, key: str) -> None:
+        self._pod = pod
+        self._container = container
+        self._key = key
+        self._link: ContainerLink | None = None  # that has started it
+        self.nonce = hashlib.sha256(f"{pod.uid}/{key}".encode()).hexdigest()[:24]
+        self.container = f"{pod.name}/{container}"
+
+    async def start(
+        self,
+        words: Sequence[str],
+        env: Mapping[str, str],
+        *,
+        workdir: str,
+        stdin: str = "",
+        before: Sequence[bytes] = (),
+        launch: LaunchGate | None = None,
+    ) -> None:
+        """Start it after the orders `before`, unless that has been done."""
+        variables = [f"{name}={value}" for name, value in env.items()]
+        about = (self._key, self.nonce, workdir, stdin or "/dev/null")
+        start = order(PodOrder.START, len(variables), *variables, *about, *words)
+
+        async def send() -> None:
+            link = await self._pod.open(self._container)
+            try:
+                await self._pod.refuse_if_ending()
+                self._pod.note_use(self._container)
+                (launch or LaunchGate()).begin()
+                await link.carry_out(*before, start)
+            except BaseException:
+                self._pod.drop(link)
+                raise
+            self._link = link
+
+        await self._pod.refuse_if_ending()
+        await self._pod.persist(send)
+
+    def let_go(self) -> None:
+        """Nobody is going to follow it."""
+        if self._link is not None:
+            self._pod.drop(self._link)
+            self._link = None
+
+    async def ended(self, sink: Sink) -> Exit:
+        """See `Running`."""
+        return await self._pod.persist(lambda: self._follow(sink))
+
+    async def _follow(self, sink: Sink) -> Exit:
+        link, self._link = self._link or await self._pod.open(self._container), None
+        scanners = {number: TrailerScanner(self.nonce) for number in _STREAMS.values()}
+        offsets = {number: sink.length_of(number) for number in scanners}
+        has_begun = False
+        try:
+            await link.send(order(PodOrder.FOLLOW, self._key, *offsets.values()))
+            while (code := scanners[STDOUT].code) is None or scanners[STDERR].code is None:
+                kind, data = await link.next()
+                if (number := _STREAMS.get(kind)) is not None:
+                    if text := scanners[number].feed(data):
+                        await sink.write(number, offsets[number], text)
+                        offsets[number] += len(text)
+                elif kind is PodAnswer.BEGUN:
+                    has_begun = True
+                elif kind in {PodAnswer.UNKNOWN, PodAnswer.GONE, PodAnswer.OVER}:
+                    return await self._untold(kind, data.decode(errors="replace"), has_begun=has_begun)
+        finally:
+            self._pod.drop(link)
+        return Exit(code=code, is_oom=scanners[STDOUT].is_oom)
+
+    async def _untold(self, kind: PodAnswer, why: str, *, has_begun: bool) -> Exit:
+        """Without a trailer a command has no result of its own, unless the kernel has killed all of its container."""
+        if why == RESTARTED and await self._pod.was_oom(self._container):
+            if has_begun:
+                return Exit(code=137, is_oom=True)
+            reason = "its container was killed as a whole for using too much memory, and nothing more runs in it"
+            raise ExecutionError(FailureClass.OOM, reason)
+        reason = {
+            PodAnswer.UNKNOWN: f"a step has removed what was in {SPOOLS}",
+            PodAnswer.GONE: "what ran it has ended without its result: it was killed, or the disk of its node is full",
+        }.get(kind, "its container has ended while it ran")
+        raise await self._pod.lose(reason, is_cut_off=has_begun)
+
+    async def signal(self, name: str) -> None:
+        """See `Running`."""
+        with suppress(KubernetesGoneError, ExecutionError):  # the caller repeats it
+            await self._pod.try_once(self._container, order(PodOrder.SIGNAL, name, self._key))
+
+
+class OutputTail:
+    """A `Sink` that keeps the end of both streams together, for a message."""
+
+    is_discarding = False
+
+    def __init__(self) -> None:
+        self.text = b""
+        self._lengths = {STDOUT: 0, STDERR: 0}
+
+    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
+        """See `Sink`."""
+        self._lengths[stream] = offset + len(chunk)
+        self.text = (self.text + chunk)[-_TAIL_BYTES:]
+
+    def length_of(self, stream: int) -> int:
+        """See `Sink`."""
+        return self._lengths[stream]
+
+    async def note_gap(self, stream: int, offset: int) -> None:
+        """See `Sink`."""

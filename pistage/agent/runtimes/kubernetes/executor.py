@@ -1,0 +1,232 @@
+"""Executes an attempt in a pod, and owns that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.agent.runtimes.common import output_files
+from pistage.agent.runtimes.common.containers import WORKSPACE, DirectoryOwner, owner_of, secret_paths, words_of
+from pistage.agent.runtimes.common.contract import (
+    ExecutionError,
+    FetchLogin,
+    Notebook,
+    Running,
+    StepCommand,
+    TellWaiting,
+)
+from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.agent.runtimes.kubernetes import specs
+from pistage.agent.runtimes.kubernetes.api.client import Manifest
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.command import PodCommand
+from pistage.agent.runtimes.kubernetes.files import PodTree, file_orders
+from pistage.agent.runtimes.kubernetes.frames import PodOrder, order
+from pistage.agent.runtimes.kubernetes.images import PodImages
+from pistage.agent.runtimes.kubernetes.placement import CREATED, Placement
+from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.kubernetes.scripts import PodScripts
+from pistage.agent.runtimes.kubernetes.services import PodService
+from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
+from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
+from pistage.wire import Assign
+
+_POD: Final = "pod:running"  # note: its uid, the length of its lease, and its containers
+_STARTED: Final = "exec:"  # note, before the key of a command: its container
+_COMPLAINTS_S: Final = 30.0
+
+
+class KubernetesExecutor:
+    """The pod of an attempt. It is named by the attempt, so that none is created twice."""
+
+    def __init__(
+        self,
+        site: PodSite,
+        assign: Assign,
+        notebook: Notebook,
+        *,
+        template: Manifest,
+        registries: RegistryClient,
+        fetch_login: FetchLogin,
+    ) -> None:
+        self._site = site
+        self._assign = assign
+        self._notebook = notebook
+        self._name = specs.pod_name(assign)
+        self._containers = {one.name: one for one in specs.containers_of(assign.task, site.settings)}
+        logins = AttemptLogins(assign, fetch_login)
+        self._placement = Placement(site, assign, notebook, logins, template)
+        self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template))
+        self._scripts: dict[str, PodScripts] = {}
+        self._furnished: set[str] = set()  # containers that have their directories
+        self._is_closed = False
+        self._running: AttemptPod | None = None
+        if notebook.read(_POD) is not None:
+            self._hold(used=list(self._containers))
+
+    def _hold(self, *, used: Sequence[str] = ()) -> None:
+        uid, lease_s = self._notebook.read(_POD)
+        self._running = AttemptPod(
+            self._site,
+            self._name,
+            uid,
+            list(self._containers),
+            lease_s=lease_s,
+            outlasts_agents_lease=self._assign.task.on_partition is OnPartition.CONTINUE,
+            used=used,
+        )
+
+    def _pod(self) -> AttemptPod:
+        if self._running is None:
+            raise ExecutionError(FailureClass.LOST, "its pod has never started")
+        return self._running
+
+    async def wait_for_place(self, tell: TellWaiting | None) -> bool:
+        """See `Executor`: until all containers of its pod run."""
+        if self._running is not None:
+            return False
+        state = await self._placement.place(tell)
+        self._notebook.write(_POD, [state.uid, self._site.settings.kubernetes_lease])
+        await self._notebook.flush()  # else a later agent process could run the steps again, in a new pod
+        self._hold()
+        return True
+
+    async def prepare(self) -> None:
+        """See `Executor`: starts the services."""
+        await self.wait_for_place(None)
+        for outcome in await asyncio.gather(*(one.start() for one in self._services()), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    def _services(self) -> list[PodService]:
+        containers = [one for one in self._containers.values() if one.context is None]
+        return [
+            PodService(self._pod(), container, service, self._images, self._notebook)
+            for container, service in zip(containers, self._assign.task.services, strict=True)
+        ]
+
+    async def start(self, context: Context, command: StepCommand) -> Running:
+        """See `Executor`."""
+        container = self._containers[context.id]
+        running = PodCommand(self._pod(), container.name, command.key)
+        if self._notebook.read(_STARTED + command.key) is not None:
+            return running
+        before = await self._directories(container, context)
+        if command.program is not None:
+            scripts = self._scripts.setdefault(context.id, PodScripts(self._pod(), context.id, self._site.settings))
+            command, files = await scripts.prepared(command, command.program)
+            before += files
+        before.append(await self._become(container, command.user))
+        paths = secret_paths(command)
+        for name, content in command.secret_files.items():
+            before += file_orders(paths[name], content.encode())
+        is_complete = command.script is not None or command.entrypoint is not None
+        image = ImageConfiguration(digest="") if is_complete else await self._image(container)
+        outputs = {output_files.VARIABLE: output_files.DIRECTORY} if self._assign.task.outputs else {}
+        await running.start(
+            words_of(command, image.entrypoint, image.command),
+            {**command.env, **paths, **outputs},
+            workdir=command.workdir,
+            stdin=command.input,
+            before=before,
+            launch=command.launch,
+        )
+        self._notebook.write(_STARTED + command.key, container.name)
+        self._furnished.add(container.name)
+        return running
+
+    async def _directories(self, container: specs.PodContainer, context: Context) -> list[bytes]:
+        """They are made with a context's first command, and not before: an earlier step may want an empty workspace."""
+        if container.name in self._furnished:
+            return []
+        steps = [step for step in self._assign.task.steps() if step.context == context.id]
+        owner = owner_of([await self._user(container, step.user) for step in steps]) if container.switches else ""
+        own = {one.name for one in self._assign.volumes if not one.is_external}
+        volumes = [one.target for one in context.mounts if one.source in own and not one.is_read_only]
+        workdirs = dict.fromkeys(step.workdir for step in steps)
+        return [
+            order(PodOrder.DIRECTORIES, owner, *workdirs, "--", *volumes),
+            order(PodOrder.DIRECTORIES, DirectoryOwner.SEVERAL, output_files.DIRECTORY),
+        ]
+
+    async def _image(self, container: specs.PodContainer) -> ImageConfiguration:
+        return await self._images.of(container, self._pod().container(container.name).image_id)
+
+    async def _user(self, container: specs.PodContainer, user: str | None) -> str:
+        return user or (await self._image(container)).user
+
+    async def _become(self, container: specs.PodContainer, user: str | None) -> bytes:
+        """The order to become a step's user; none in a container that has only one."""
+        name = await self._user(container, user) if container.switches else ""
+        return order(PodOrder.USER, name) if name else b""
+
+    async def forget_secrets(self, context: Context, command: StepCommand) -> None:
+        """See `Executor`."""
+        removals = (order(PodOrder.REMOVE, path) for path in secret_paths(command).values())
+        await self._pod().carry_out(context.id, *removals)
+
+    async def outputs(self, context: Context) -> Mapping[str, bytes]:
+        """See `Executor`."""
+        return await PodTree(self._pod(), context.id, top=output_files.DIRECTORY).small_files()
+
+    async def workspace(self) -> FileTree:
+        """See `Executor`: as the first step sees it, whose container lives as long as the pod."""
+        steps = list(self._assign.task.steps())
+        return await self._tree(next((step for step in steps if step.skip_reason is None), steps[0]), WORKSPACE)
+
+    async def files_of(self, step: Step) -> FileTree:
+        """See `Executor`."""
+        return await self._tree(step, "/")
+
+    async def _tree(self, step: Step, top: str) -> FileTree:
+        become = await self._become(self._containers[step.context], step.user)
+        return PodTree(self._pod(), step.context, top=top, become=become)
+
+    async def complaints(self) -> Sequence[str]:
+        """See `Executor`: failures of services."""
+        with suppress(ExecutionError, TimeoutError):
+            async with asyncio.timeout(_COMPLAINTS_S):
+                return [said for one in self._services() if (said := await one.complaint()) is not None]
+        return ()
+
+    def retire(self, context: Context) -> None:
+        """See `Executor`. The container stays with its pod, so what its steps have left running is killed."""
+        task = self._assign.task
+        keys = [key.removeprefix(_STARTED) for key, name in self._notebook.notes(_STARTED) if name == context.id]
+        if keys and self._running is not None and (len(task.contexts) > 1 or task.artifacts):  # else the pod goes next
+            self._site.begin(self._kill_leftovers(context.id, keys))
+
+    async def _kill_leftovers(self, container: str, keys: Sequence[str]) -> None:
+        with suppress(KubernetesGoneError, ExecutionError):  # they end with the pod at the latest
+            await self._pod().try_once(container, *(order(PodOrder.SIGNAL, "KILL", key) for key in keys))
+
+    async def kill(self) -> None:
+        """See `Executor`."""
+        if self._running is not None:
+            await self._running.kill()
+
+    async def close(self) -> None:
+        """See `Executor`."""
+        if self._notebook.read(CREATED) and not self._is_closed:
+            await self._notebook.flush()
+            with translated_errors():
+                await self._remove()
+            self._is_closed = True
+        self._site.watch.forget(self._name)
+
+    async def _remove(self) -> None:
+        api, pod = self._site.api, self._running
+        if pod is not None:
+            pod.note_deletion()
+        if pod is None or not pod.is_unreachable:
+            await api.delete("pods", self._name, grace_s=1)
+        await self._placement.forget_logins()
+        if pod is not None:
+            await pod.wait_stopped()
+            if pod.is_unreachable:  # no kubelet is going to confirm its end
+                await api.delete("pods", self._name, grace_s=0)

@@ -1,0 +1,151 @@
+"""A link: one exec of the supervisor in a container. It may break at any time, and its end says nothing of a step."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import aiohttp
+
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.frames import FrameReader, PodAnswer, PodFrame, PodOrder, order
+from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass
+
+SILENCE_S: Final = 20.0  # after a question; an exec to a node that is cut off hangs for ever
+_VERB_SILENCE_S: Final = 120.0
+_MESSAGE_BYTES: Final = 256 * limits.KIB
+_STDIN: Final = b"\0"
+_STATUS: Final = 3  # the channel on which the exec says how it has ended
+_SAID_BYTES: Final = 4_096
+
+
+class VerbOutput(NamedTuple):
+    """What a verb has printed."""
+
+    stream: int
+    data: bytes
+
+
+class ContainerLink:
+    """Sends orders and reads answers; it renews the pod's lease while it is read. KubernetesGoneError if it breaks.
+
+    `on_over` is told why no command runs in the container any more, if the supervisor says so.
+    """
+
+    def __init__(
+        self, socket: aiohttp.ClientWebSocketResponse, lease: PodLease, on_over: Callable[[str], None]
+    ) -> None:
+        self._socket = socket
+        self._lease = lease
+        self._on_over = on_over
+        self._frames = FrameReader()
+        self._asked: deque[float] = deque()  # when, for each ping without an answer
+        self._asked_at = 0.0
+        self._is_verb = False
+        self._said = b""  # on its second stream
+
+    async def send(self, *orders: bytes) -> None:
+        """Send orders."""
+        data = b"".join(orders)
+        for at in range(0, len(data), _MESSAGE_BYTES):
+            async with self._lease.patience(_VERB_SILENCE_S):
+                try:
+                    await self._socket.send_bytes(_STDIN + data[at : at + _MESSAGE_BYTES])
+                except (aiohttp.ClientError, OSError) as error:
+                    raise KubernetesGoneError(f"the exec broke off: {error}") from None
+
+    async def carry_out(self, *orders: bytes) -> None:
+        """Send orders, and wait until all are carried out. ExecutionError if one fails."""
+        await self._ping(*orders)
+        while self._asked:
+            await self.next()
+
+    async def _ping(self, *before: bytes) -> None:
+        self._asked_at = asyncio.get_running_loop().time()
+        self._asked.append(self._asked_at)
+        await self.send(*before, order(PodOrder.PING))
+
+    async def next(self) -> PodFrame:
+        """The next answer. One comes at least as often as the lease is renewed."""
+        while (found := self._frames.next()) is None:
+            left_s = self._asked_at + self._lease.interval_s - asyncio.get_running_loop().time()
+            if self._asked or self._is_verb:
+                async with self._lease.patience(SILENCE_S):
+                    await self._receive()
+            elif left_s <= 0:
+                await self._ping()
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(left_s):
+                        await self._receive()
+        match found.kind:
+            case PodAnswer.CLOCK if self._asked and found.data.isdigit() and len(found.data) <= 10:
+                asked_at = self._asked.popleft()
+                if not self._is_verb and (until := self._lease.renew(int(found.data), asked_at=asked_at)) is not None:
+                    await self.send(order(PodOrder.LEASE, until))
+            case PodAnswer.OVER:
+                self._on_over(found.data.decode(errors="replace"))
+            case PodAnswer.ERROR:
+                raise ExecutionError(FailureClass.FAILURE, found.data.decode(errors="replace"))
+        return found
+
+    async def _receive(self) -> None:
+        message = await self._socket.receive()
+        if message.type is not aiohttp.WSMsgType.BINARY:
+            said = self._said.decode(errors="replace").strip()
+            raise KubernetesGoneError(f"the exec broke off{said and ': '}{said}")
+        channel, data = message.data[:1], memoryview(message.data)[1:]
+        if channel == bytes([STDOUT]):
+            self._frames.feed(data)
+        elif channel == bytes([STDERR]):
+            self._said = (self._said + data)[-_SAID_BYTES:]
+        elif channel == bytes([_STATUS]) and data:
+            # The supervisor never ends unasked. Even `Success` means only that: it is said when a node dies.
+            raise KubernetesGoneError(f"the exec has ended: {_status_in(bytes(data))}")
+
+    async def turn_into(self, *words: str, before: bytes = b"") -> None:
+        """From here on the link is the streams of a verb for files."""
+        self._is_verb = True
+        await self.send(before, order(PodOrder.VERB, *words))
+        while (await self.next()).kind is not PodAnswer.VERB:
+            pass
+
+    async def read_out(self) -> VerbOutput:
+        """See `VerbStreams`."""
+        while True:
+            if printed := self._frames.rest():
+                return VerbOutput(STDOUT, printed)
+            if self._said:
+                return VerbOutput(STDERR, self._said)
+            async with self._lease.patience(_VERB_SILENCE_S):
+                await self._receive()
+
+    async def write_in(self, data: bytes) -> None:
+        """See `VerbStreams`."""
+        await self.send(data)
+
+    async def close(self) -> None:
+        """End the supervisor's process, as far as it can be reached, and the connection."""
+        try:
+            with suppress(KubernetesGoneError, TimeoutError):
+                async with asyncio.timeout(1.0):
+                    await self.send(order(PodOrder.QUIT))
+        finally:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(2.0):
+                    await self._socket.close()
+
+
+def _status_in(text: bytes) -> str:
+    with suppress(ValueError):
+        match json.loads(text):
+            case {"message": str(said)} | {"status": str(said)}:
+                return said[:300]
+    return "without a word"

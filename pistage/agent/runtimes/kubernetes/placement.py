@@ -1,0 +1,187 @@
+"""Placement: creates the pod of an attempt and waits until it runs, saying in a sentence what it waits for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError, Notebook, TellWaiting
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
+from pistage.agent.runtimes.kubernetes import specs
+from pistage.agent.runtimes.kubernetes.api.client import Manifest
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.api.pod_states import PodState
+from pistage.agent.runtimes.kubernetes.site import PodSite
+from pistage.core.plans.plan import FailureClass, RegistryAuth
+from pistage.core.plans.registries import registry_of
+from pistage.wire import Assign
+
+#: Notes: that a pod may exist, and how many Secrets with logins may.
+CREATED: Final = "pod:created"
+_LOGINS: Final = "pod:logins"
+_RETRY_MIN_S: Final = 0.5
+_RETRY_MAX_S: Final = 15.0
+_EVENTS_MIN_S: Final = 5.0  # most pods run by then, and cost no request for their events
+_EVENTS_MAX_S: Final = 60.0
+_REASONS_OFTEN: Final = 10  # then one in `_EVENTS_MAX_S`: each is a command of the masters' log
+_NOT_PULLED: Final = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
+_NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError", "CreateContainerConfigError"})
+#: In the messages of refusals that pass by themselves.
+_PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account")
+
+
+class Placement:
+    """The pod of one attempt until its containers run. `template` is the operator's for its task."""
+
+    def __init__(
+        self, site: PodSite, assign: Assign, notebook: Notebook, logins: AttemptLogins, template: Manifest
+    ) -> None:
+        self._site, self._api = site, site.api
+        self._assign = assign
+        self._notebook = notebook
+        self._logins = logins
+        self._template = template
+        self._name = specs.pod_name(assign)
+        self._containers = specs.containers_of(assign.task, site.settings)
+        self._auths: list[tuple[str, RegistryAuth]] = []
+        self._tell: TellWaiting | None = None
+        self._told = ("", 0, 0.0)  # the last reason, how many there were, and when
+
+    async def place(self, tell: TellWaiting | None) -> PodState:
+        """The pod, once all its containers run. ExecutionError if they never will."""
+        self._tell = tell
+        specs.refuse_unless_possible(self._assign, self._site.settings)
+        watched = self._site.watch.follow(self._name)
+        if self._site.pending.locked():
+            most = self._site.settings.kubernetes_pending_max
+            await self._say(f"{most} pods of its agent are pending, and no more are made (kubernetes_pending_max)")
+        async with self._site.pending:
+            if watched.state is None:
+                await self._create()
+            state = await self._wait_until_running()
+        self._site.begin(self._forget_logins_if_possible())
+        return state
+
+    async def _say(self, reason: str) -> None:
+        last, count, at = self._told
+        now = asyncio.get_running_loop().time()
+        if self._tell is not None and reason != last and (count < _REASONS_OFTEN or now - at > _EVENTS_MAX_S):
+            self._told = (reason, count + 1, now)
+            await self._tell(reason)
+
+    # --- creation -------------------------------------------------------------------------------------------
+
+    async def _create(self) -> None:
+        for container in self._containers:
+            auth = await self._logins.login_for(container.image, container.auth)
+            if auth is not None and (login := (registry_of(container.image), auth)) not in self._auths:
+                self._auths.append(login)
+        self._notebook.write(CREATED, True)
+        if self._auths:
+            self._notebook.write(_LOGINS, len(self._auths))
+        await self._until_taken(self._create_all)
+
+    async def _until_taken(self, job: Callable[[], Awaitable[None]]) -> None:
+        wait_s = _RETRY_MIN_S
+        while True:
+            try:
+                await job()
+                return
+            except KubernetesGoneError as gone:
+                await self._say(f"Kubernetes does not answer: {gone}")
+            except KubernetesError as error:
+                if error.status != HTTPStatus.UNAUTHORIZED and not any(part in error.message for part in _PASSING):
+                    raise ExecutionError(FailureClass.REFUSED, f"Kubernetes refuses its pod: {error.message}") from None
+                said = error.message.partition(" is forbidden: ")[2] or error.message
+                await self._say(f"Kubernetes does not take its pod yet: {said}")
+            await asyncio.sleep(wait_s)
+            wait_s = min(2 * wait_s, _RETRY_MAX_S)
+
+    async def _create_all(self) -> None:
+        site, assign = self._site, self._assign
+        if (owner := site.anchor.owner) is None:
+            raise KubernetesGoneError("the agent has no Job there yet")
+        logins = self._login_names(len(self._auths))
+        pod = specs.pod_of(assign, site.settings, self._template, owner, logins=logins)
+        for claim in specs.own_claims(assign):
+            site.claims.setdefault(assign.run_id, set()).add(claim)
+            await self._api.create("persistentvolumeclaims", specs.claim_of(claim, assign, owner, site.settings))
+        for name, (registry, auth) in zip(logins, self._auths, strict=True):
+            await self._api.create("secrets", specs.login_of(name, registry, auth, owner))
+        if site.watch.follow(self._name).state is not None:
+            return  # an earlier try has made it, and a quota would count it twice
+        made = await self._api.create("pods", pod) or await self._api.fetch("pods", self._name)
+        if made is None:
+            raise KubernetesGoneError("its pod was there, and is gone")
+        site.watch.note_created(made)
+
+    def _login_names(self, count: int) -> Sequence[str]:
+        return [f"{self._name}-{at}" for at in range(count)]
+
+    async def forget_logins(self) -> None:
+        """Delete the Secrets with logins: only pulls need them."""
+        if count := self._notebook.read(_LOGINS):
+            for name in self._login_names(count):
+                await self._api.delete("secrets", name)
+            self._notebook.write(_LOGINS, 0)
+
+    async def _forget_logins_if_possible(self) -> None:
+        with suppress(KubernetesError, KubernetesGoneError, OSError):  # the attempt's end does it again, and meets what is wrong
+            await self.forget_logins()
+
+    # --- from pending to running ----------------------------------------------------------------------------
+
+    async def _wait_until_running(self) -> PodState:
+        watched, now = self._site.watch.follow(self._name), asyncio.get_running_loop().time
+        most_s, wait_s = self._site.settings.pull_timeout, _EVENTS_MIN_S
+        since = looked_at = now()
+        while True:
+            state = watched.state
+            assert state is not None, "it was created"
+            self._raise_failure(state)
+            if all(one.name in state.containers and state.containers[one.name].is_running for one in self._containers):
+                return state
+            if not state.node:
+                since = looked_at = now()
+                if state.unscheduled:
+                    await self._say(f"no node can take its pod: {state.unscheduled}")
+            elif not state.containers and now() - since > self._site.settings.kubernetes_lease:
+                raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not taken up its pod")
+            elif now() - since > most_s:
+                reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._told[0]}"
+                raise ExecutionError(FailureClass.PULL, reason)
+            elif now() - looked_at >= wait_s:
+                await self._say(await self._reason_in_events(state))
+                looked_at, wait_s = now(), min(2 * wait_s, _EVENTS_MAX_S)
+            if state is watched.state:
+                await watched.wait(max(_RETRY_MIN_S, min(looked_at + wait_s, since + most_s) - now()))
+
+    def _raise_failure(self, state: PodState) -> None:
+        if state.end:
+            raise ExecutionError(FailureClass.LOST, state.end)
+        for container in self._containers:
+            known = state.containers.get(container.name)
+            if known is not None and known.waits in _NOT_PULLED:
+                said = known.message or known.waits
+                for _, auth in self._auths:
+                    said = mask_password(said, auth)
+                failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {said}")
+                raise self._logins.explained(failure)
+            if known is not None and (known.ended or known.waits in _NOT_STARTED):
+                reason = f"the container of image {container.image} could not be started: {known.message or known.ended}"
+                raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
+
+    async def _reason_in_events(self, state: PodState) -> str:
+        """A pod's status says only that its containers are being created."""
+        starting = f"its pod is starting on the node {state.node}"
+        try:
+            events = await self._api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
+        except (KubernetesError, KubernetesGoneError):
+            return starting
+        telling = [one for one in events if one.get("type") == "Warning" or one.get("reason") in {"Pulling", "Pulled"}]
+        telling = [one for one in telling if one.get("reason") not in {"FailedScheduling", "MissingClusterDNS"}]
+        last = max(reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={})
+        return starting if last.get("reason", "Pulled") == "Pulled" else f"{starting}: {last.get('message', '')}"

@@ -1,0 +1,51 @@
+"""The capacity that an agent offers: from its configuration, else from the quotas of its namespace."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from fractions import Fraction
+from typing import Final
+
+from pistage.agent.runtimes.kubernetes.api.client import Manifest
+from pistage.config import AgentConfig
+from pistage.core.model import Capacity
+
+SLOTS_DEFAULT: Final = 100
+#: Where nothing bounds them, Kubernetes says whether a task fits.
+_CPUS_MILLI_ANY: Final = 10**9
+_MEMORY_BYTES_ANY: Final = 1 << 50
+_GPUS_MAX: Final = 100_000
+_QUANTITY: Final = re.compile(r"\+?([0-9]{1,30}\.?[0-9]{0,30}|\.[0-9]{1,30})(?:[eE]([-+]?[0-9]{1,2})|([A-Za-z]{0,2}))")
+_UNITS: Final = {unit: Fraction(1000) ** (power - 3) for power, unit in enumerate(("n", "u", "m", "", *"kMGTPE"))} | {
+    f"{unit}i": Fraction(1024) ** (power + 1) for power, unit in enumerate("KMGTPE")
+}
+
+
+def amount_of(quantity: object) -> Fraction | None:
+    """A quantity of Kubernetes, such as 500m or 2Gi; None if it is none."""
+    found = _QUANTITY.fullmatch(str(quantity))
+    if found is None or (found[2] is None and found[3] not in _UNITS):
+        return None
+    return Fraction(found[1]) * (_UNITS[found[3]] if found[2] is None else Fraction(10) ** int(found[2]))
+
+
+def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
+    """The capacity. Quotas with scopes may be for other pods, so they do not count."""
+    specs = [quota.get("spec") or {} for quota in quotas]
+    bounds = [spec.get("hard") or {} for spec in specs if not (spec.get("scopes") or spec.get("scopeSelector"))]
+
+    def least(*names: str, times: int = 1, otherwise: int, most: int) -> int:
+        amounts = [amount_of(hard.get(name)) for hard in bounds for name in names]
+        return min(most, min((math.floor(times * one) for one in amounts if one is not None), default=otherwise))
+
+    cpus = least("cpu", "requests.cpu", "limits.cpu", times=1000, otherwise=_CPUS_MILLI_ANY, most=_CPUS_MILLI_ANY)
+    memory = least("memory", "requests.memory", "limits.memory", otherwise=_MEMORY_BYTES_ANY, most=_MEMORY_BYTES_ANY)
+    gpus = least(f"requests.{settings.kubernetes_gpu_resource}", otherwise=0, most=_GPUS_MAX)
+    return Capacity(
+        cpus_milli=round(settings.cpus * 1000) if settings.cpus else cpus,
+        memory_bytes=memory if settings.memory is None else settings.memory,
+        gpus=gpus if settings.gpus is None else settings.gpus,
+        slots=settings.slots or least("pods", "count/pods", otherwise=SLOTS_DEFAULT, most=_CPUS_MILLI_ANY),
+    )

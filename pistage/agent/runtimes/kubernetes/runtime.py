@@ -1,0 +1,197 @@
+"""The kubernetes runtime: hands attempts to a cluster as pods of one namespace."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from typing import Final
+
+from pistage.agent.gpus import Gpu, GpuPool
+from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
+from pistage.agent.runtimes.kubernetes import specs
+from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
+from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
+from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
+from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
+from pistage.agent.runtimes.kubernetes.executor import KubernetesExecutor
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.kubernetes.quotas import capacity_in
+from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
+from pistage.agent.runtimes.kubernetes.template import load_template
+from pistage.config import AgentConfig
+from pistage.wire import Assign
+
+log = logging.getLogger(__name__)
+
+_RETRY_S: Final = 2.0
+_TEND_EVERY_S: Final = 30.0
+_CLOSING_S: Final = 3.0
+_CLAIMS: Final = "persistentvolumeclaims"
+
+
+class KubernetesRuntime:
+    """Runs steps in pods. PistageError `usage` for a kubeconfig or a template that cannot be used."""
+
+    name = "kubernetes"
+    is_lasting = True
+
+    def __init__(self, settings: AgentConfig, agent_id: Callable[[], str], lease_left_s: Callable[[], float]) -> None:
+        self._settings = settings
+        self._agent_id = agent_id
+        self._lease_left_s = lease_left_s
+        self._template = load_template(settings.kubernetes_template)
+        self._api = KubernetesApi(find_access(settings, os.environ))
+        self._registries = RegistryClient(settings.registry_mirrors)
+        self._capacity = capacity_in(settings, ())
+        self._background: asyncio.TaskGroup | None = None
+        self._site: PodSite | None = None
+        self._services: list[asyncio.Task[None]] = []
+        self._trouble = ""
+        self._is_swept = False
+        self._strays: set[str] = set()  # pods that no attempt had when they were last looked at
+
+    @property
+    def trouble(self) -> str:
+        """See `Runtime`."""
+        return self._trouble or (self._site.watch.trouble if self._site else "")
+
+    @property
+    def offer(self) -> RuntimeOffer:
+        """See `Runtime`."""
+        return RuntimeOffer(
+            capacity=self._capacity,
+            labels={"arch": specs.architecture_of(self._settings, self._template.pod)} | self._template.labels,
+            refuses=specs.refused_by(self._settings),
+            lease_s=math.ceil(self._settings.kubernetes_lease),
+        )
+
+    async def open(self, background: asyncio.TaskGroup) -> None:
+        """See `Runtime`. Waits for the API server and for the agent's rights, and logs once what is missing."""
+        self._background = background
+        site = PodSite(self._api, self._settings, self._agent_id(), background, self._lease_left_s)
+        while True:
+            try:
+                await site.watch.relist()
+                await self._tend(site)
+                break
+            except (KubernetesError, KubernetesGoneError) as error:
+                self._note_trouble(error)
+                await asyncio.sleep(_RETRY_S)
+        self._serve(site)
+        log.info("kubernetes=%s namespace=%s", self._api.address, self._api.namespace)
+
+    def _serve(self, site: PodSite) -> None:
+        self._site = site
+        self._services += filter(None, (site.begin(site.watch.serve()), site.begin(self._keep_tending(site))))
+
+    def _current_site(self) -> PodSite:
+        """An agent that turns out to be a copy gets a new id, and from then on has pods and an anchor of its own."""
+        assert self._site is not None and self._background is not None, "it was opened"
+        if self._site.agent_id != self._agent_id():
+            self._serve(PodSite(self._api, self._settings, self._agent_id(), self._background, self._lease_left_s))
+        return self._site
+
+    def _note_trouble(self, error: Exception) -> None:
+        trouble = f"Kubernetes at {self._api.address} cannot be used: {error}"
+        if not self._trouble:
+            log.warning("%s; `pistage doctor --kubernetes` says more. Waiting for it.", trouble)
+        self._trouble = trouble
+
+    async def _keep_tending(self, site: PodSite) -> None:
+        every_s = min(_TEND_EVERY_S, self._settings.kubernetes_abandon_after / 5)
+        while site is self._site:
+            await asyncio.sleep(_RETRY_S if self._trouble or site.anchor.owner is None else every_s)
+            try:
+                await self._tend(site)
+                await self._remove_strays(site)
+            except (KubernetesError, KubernetesGoneError) as error:
+                self._note_trouble(error)
+
+    async def _tend(self, site: PodSite) -> None:
+        await site.anchor.renew()
+        self._capacity = capacity_in(self._settings, await self._api.listed("resourcequotas"))
+        self._trouble = ""
+
+    async def _remove_strays(self, site: PodSite) -> None:
+        """Remove pods that stay without an attempt: one whose node is gone, or that a cancelled request made late."""
+        strays = {name for name in site.watch.pods if not site.watch.is_followed(name)} if self._is_swept else set()
+        for name in strays & self._strays:
+            if not site.watch.is_followed(name):
+                await self._api.delete("pods", name, grace_s=0)
+        self._strays = strays
+
+    async def close(self) -> None:
+        """See `Runtime`: pods keep running. An agent that has none, and no volumes, takes its anchor along."""
+        site = self._site
+        for service in self._services:
+            service.cancel()
+        try:
+            if site is not None and all(pod.is_deleted for pod in site.watch.pods.values()):
+                with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
+                    async with asyncio.timeout(_CLOSING_S):
+                        kept = await self._api.listed(_CLAIMS, labelSelector=site.selector)
+                        kept += await self._api.listed("pods", labelSelector=site.selector)
+                        if all("deletionTimestamp" in one["metadata"] for one in kept):
+                            await site.anchor.remove()
+        finally:
+            await self._registries.close()
+            await self._api.close()
+
+    def notes(self) -> tuple[str, ...]:
+        """See `Runtime`: what is different in a pod, and cannot be known of an image beforehand."""
+        note = f"on Kubernetes, {WORKSPACE} hides what an image has there"
+        if self._settings.kubernetes_security == "restricted":
+            note += f", and what names no `user` runs as user {self._settings.kubernetes_user}, whatever its image says"
+        return (note,)
+
+    def languages(self) -> tuple[str, ...]:
+        """See `Runtime`: images provide them."""
+        return ()
+
+    def installs(self) -> tuple[str, ...]:
+        """See `Runtime`: images provide the installers."""
+        return ()
+
+    async def gpus(self) -> Sequence[Gpu]:
+        """See `Runtime`. Only their number means something: Kubernetes chooses the devices."""
+        is_amd = self._settings.kubernetes_gpu_resource.startswith("amd.com/")
+        return [Gpu(vendor="amd" if is_amd else "nvidia", id=str(at), index=at) for at in range(self._capacity.gpus)]
+
+    def executor(
+        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+    ) -> Executor:
+        """See `Runtime`."""
+        template, site = self._template.of(assign.task), self._current_site()
+        return KubernetesExecutor(
+            site, assign, notebook, template=template, registries=self._registries, fetch_login=fetch_login
+        )
+
+    async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
+        """See `Runtime`."""
+        with translated_errors():
+            if self._site is None:
+                raise KubernetesGoneError(self._trouble)
+            site = self._current_site()
+            for name, pod in list(site.watch.pods.items()):
+                if pod.cluster_id == cluster_id and pod.attempt_id not in attempts:
+                    await self._api.delete("pods", name, grace_s=1)
+            for claim in await self._api.listed(_CLAIMS, labelSelector=f"{site.selector},{LABEL}cluster={cluster_id}"):
+                name, run_id = claim["metadata"]["name"], claim["metadata"]["labels"].get(f"{LABEL}run", "")
+                if run_id in runs:
+                    site.claims.setdefault(run_id, set()).add(name)
+                else:
+                    await self._api.delete(_CLAIMS, name)
+        self._is_swept = True
+
+    async def release(self, run_id: str) -> None:
+        """See `Runtime`."""
+        if self._site is not None:
+            with translated_errors():
+                for name in sorted(self._site.claims.get(run_id, ())):
+                    await self._api.delete(_CLAIMS, name)
+            self._site.claims.pop(run_id, None)

@@ -1,0 +1,100 @@
+"""Scripts in pods: their files come with the order to start, and each attempt installs their requirements itself."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from pistage.agent.runtimes.common import programs
+from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
+from pistage.agent.runtimes.common.file_trees import Piece
+from pistage.agent.runtimes.kubernetes.command import OutputTail, PodCommand
+from pistage.agent.runtimes.kubernetes.files import PodTree, file_orders
+from pistage.agent.runtimes.kubernetes.frames import PodOrder, order
+from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.config import AgentConfig, Interpreter
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass, Program
+from pistage.wire.bundles import BundleEntry
+
+_INDEX_BYTES_MAX: Final = limits.GIB  # copied into each pod that needs it
+
+
+class PodScripts:
+    """Prepares the scripts of one container."""
+
+    def __init__(self, pod: AttemptPod, container: str, settings: AgentConfig) -> None:
+        self._pod = pod
+        self._container = container
+        self._settings = settings
+        self._lock = asyncio.Lock()
+        self._installed: set[str] = set()
+
+    async def prepared(self, command: StepCommand, program: Program) -> tuple[StepCommand, list[bytes]]:
+        """The command with its words, and the orders that write its files. Its requirements are installed."""
+        directory = programs.directory_of(command, program)
+        packages = await self._install(program) if program.requirements else ""
+        return programs.in_container(command, program, packages), list(_orders(program, directory, packages))
+
+    async def _install(self, program: Program) -> str:
+        """Returns the directory of the packages."""
+        source = programs.source_of(self._settings, program)
+        if source.packages is None and "@" in urlsplit(source.index or "").netloc:
+            reason = "the agent's index of packages has a password, which steps could read where it is used in a pod"
+            raise ExecutionError(FailureClass.REFUSED, reason)
+        key = programs.packages_key(program, program.command, source)
+        packages = f"{programs.PACKAGES}/{key}"
+        async with self._lock:
+            if key not in self._installed:
+                await self._run_installer(program, source, key, packages)
+                self._installed.add(key)
+        return packages
+
+    async def _run_installer(self, program: Program, source: Interpreter, key: str, packages: str) -> None:
+        index = f"{programs.INDEX}/{key}"
+        words = programs.install_words(program, program.command, source, packages=packages, index=index)
+        command, said = PodCommand(self._pod, self._container, f"install-{key}"), OutputTail()
+        try:
+            async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
+                if source.packages is not None:
+                    await self._copy(source.packages, index)
+                await command.start(words, {"HOME": "/tmp"}, workdir="/")
+                ended = await command.ended(said)
+        except TimeoutError:
+            await command.signal("KILL")
+            reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
+            raise ExecutionError(FailureClass.FAILURE, reason) from None
+        if ended.code != 0:
+            raise programs.failed_install(program, ended.code, said.text)
+
+    async def _copy(self, directory: Path, index: str) -> None:
+        """A pod cannot mount the agent's directory of packages."""
+        try:
+            sizes = await asyncio.to_thread(_sizes_in, directory)
+            if sum(sizes.values()) > _INDEX_BYTES_MAX:
+                reason = f"the agent's directory of packages {directory} has more than 1 GiB: set `index` instead"
+                raise ExecutionError(FailureClass.REFUSED, reason)
+
+            async def contents() -> AsyncIterator[Piece]:
+                for file, size in sizes.items():
+                    if size:
+                        yield file
+
+            entries = [BundleEntry(path=file.name, size=size, mode=0o644) for file, size in sizes.items()]
+            await PodTree(self._pod, self._container, top=index).write(entries, contents())
+        except OSError as error:
+            raise programs.unreadable(directory, error) from None
+
+
+def _sizes_in(directory: Path) -> dict[Path, int]:
+    return {file: file.stat().st_size for file in sorted(directory.iterdir()) if file.is_file()}
+
+
+def _orders(program: Program, directory: str, packages: str) -> Iterator[bytes]:
+    for name, content in programs.files_of(program).items():
+        yield from file_orders(f"{directory}/{name}", content, 0o644)
+    for name, target in programs.links_of(program, packages).items():
+        yield order(PodOrder.LINK, f"{directory}/{name}", target)

@@ -1,0 +1,337 @@
+"""The only place that writes pods and claims.
+
+A definition gives images, limits, names of hosts and mounts of claims. Its commands, variables and secrets are in no
+specification, and it has no way to any other field.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Final
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common import programs
+from pistage.agent.runtimes.common.containers import SECRETS, WORKSPACE
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.kubernetes.api.client import Manifest
+from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
+from pistage.agent.runtimes.kubernetes.quotas import amount_of
+from pistage.agent.runtimes.kubernetes.template import merged
+from pistage.config import AgentConfig
+from pistage.core import limits
+from pistage.core.demand import REFUSALS, traits_of
+from pistage.core.model import Trait
+from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Resources, Task
+from pistage.core.plans.registries import DOCKER_HUB
+from pistage.core.plans.users import numbers_of
+from pistage.wire import Assign
+
+PROGRAM: Final = "/.pistage-program/supervisor"
+SPOOLS: Final = "/.pistage"
+RESTRICTED: Final[Manifest] = {
+    "runAsNonRoot": True,
+    "allowPrivilegeEscalation": False,
+    "capabilities": {"drop": ["ALL"]},
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+_OURS: Final = "pistage-"
+_ARCH: Final = "kubernetes.io/arch"
+_CLAIM: Final = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
+#: Requested for a task that reserves nothing, so that the scheduler does not take it for free.
+_CPUS_MILLI_LEAST: Final = 10
+_MEMORY_BYTES_LEAST: Final = 32 * limits.MIB
+#: A mesh's proxy would hold the pod, and an autoscaler would end it to save a node. A template may say otherwise.
+_DEFAULTS: Final[Manifest] = {
+    "metadata": {
+        "labels": {"sidecar.istio.io/inject": "false"},
+        "annotations": {
+            "linkerd.io/inject": "disabled",
+            "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
+            "karpenter.sh/do-not-disrupt": "true",
+        },
+    },
+    "spec": {"enableServiceLinks": False, "nodeSelector": {"kubernetes.io/os": "linux"}},
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ObjectOwner:
+    """An agent's anchor, and the ConfigMap with the supervisor."""
+
+    agent_id: str
+    job: str
+    uid: str
+    program: str
+
+    def metadata(self, name: str, **labels: str) -> Manifest:
+        """That of an object which it owns."""
+        return {
+            "name": name,
+            "labels": labels_of_agent(self.agent_id) | {LABEL + key: value for key, value in labels.items()},
+            "ownerReferences": [{"apiVersion": "batch/v1", "kind": "Job", "name": self.job, "uid": self.uid}],
+        }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PodContainer:
+    """The container of a context, or without one of a service.
+
+    If it `switches`, it is root's, and the supervisor becomes each step's user. Else all run as the container's user:
+    `user`, or that of the image.
+    """
+
+    name: str
+    image: str
+    auth: RegistryAuth | None
+    context: Context | None = None
+    user: str | None = None
+    switches: bool = False
+
+
+def labels_of_agent(agent_id: str) -> dict[str, str]:
+    """The labels of all that an agent makes."""
+    return {"app.kubernetes.io/managed-by": "pistage", f"{LABEL}agent": agent_id}
+
+
+def pod_name(assign: Assign) -> str:
+    """The name of an attempt's pod."""
+    return _OURS + assign.attempt_id.lower()
+
+
+def architecture_of(settings: AgentConfig, template: Manifest) -> str:
+    """That of a pod's node, which is chosen beforehand because the supervisor has to fit."""
+    chosen = template.get("spec", {}).get("nodeSelector", {}).get(_ARCH)
+    return str(chosen or settings.labels.get("arch") or supervisor.of_this_machine().name)
+
+
+def refused_by(settings: AgentConfig) -> tuple[Trait, ...]:
+    """What no pod of this agent can have."""
+    is_restricted = settings.kubernetes_security == "restricted"
+    return (Trait.BINDS, Trait.NETWORKS, Trait.SHARED_GPUS, *([Trait.USERS] if is_restricted else []))
+
+
+def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
+    """ExecutionError `refused` for what a pod cannot have. The masters know most of it, and do not send such tasks."""
+    task = assign.task
+    if trait := next((one for one in traits_of(task) if one in refused_by(settings)), None):
+        raise _refused(f"an agent on Kubernetes {REFUSALS[trait]}")
+    joined = {one.network for context in task.contexts for one in context.networks}
+    if external := next((one.name for one in assign.networks if one.is_external and one.name in joined), None):
+        raise _refused(f"an agent on Kubernetes has no network {external}: the containers of a task share their pod's")
+    if not all(one.image for one in containers_of(task, settings)):
+        raise _refused("this agent runs steps in containers, and the step names no image")
+
+
+def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
+    """The containers of a task's pod. A context whose steps are all skipped has none, so its image is not pulled."""
+    steps = [step for step in task.steps() if step.skip_reason is None] or list(task.steps())[:1]
+    is_restricted = settings.kubernetes_security == "restricted"
+    found = []
+    for context in {step.context: task.context_of(step) for step in steps}.values():
+        user = next((step.user for step in steps if step.context == context.id and step.user), None)
+        switches = user is not None and not is_restricted
+        found.append(
+            PodContainer(
+                name=context.id,
+                image=context.image,
+                auth=context.auth,
+                context=context,
+                user=None if switches else user,
+                switches=switches,
+            )
+        )
+    return found + [PodContainer(name=f"s{at}", image=one.image, auth=one.auth) for at, one in enumerate(task.services)]
+
+
+def claims_of(assign: Assign) -> dict[str, str]:
+    """The claim of each volume that the task mounts; ExecutionError `refused` for one that no task may have."""
+    mounted = {one.source for context in assign.task.contexts for one in context.mounts if one.kind == "volume"}
+    claims = {}
+    for at, volume in enumerate(assign.volumes):
+        if volume.name not in mounted:
+            continue
+        if volume.is_external and volume.name.startswith(_OURS):
+            raise _refused(f"the volume {volume.name} belongs to another run")
+        if volume.is_external and not _CLAIM.fullmatch(volume.name):
+            raise _refused(f"{volume.name!r} is not the name of a claim")
+        claims[volume.name] = volume.name if volume.is_external else f"{_OURS}{assign.run_id.lower()}-{at}"
+    if undeclared := mounted - claims.keys():
+        raise _refused(f"the plan declares no volume {min(undeclared)!r}")
+    return claims
+
+
+def own_claims(assign: Assign) -> list[str]:
+    """Those of them that are made for the run."""
+    return [claim for claim in claims_of(assign).values() if claim.startswith(_OURS)]
+
+
+def claim_of(name: str, assign: Assign, owner: ObjectOwner, settings: AgentConfig) -> Manifest:
+    """The claim for a volume of a run."""
+    spec = {
+        "accessModes": [settings.kubernetes_volume_access],
+        "resources": {"requests": {"storage": str(settings.kubernetes_volume_size)}},
+        "storageClassName": settings.kubernetes_volume_class or None,
+    }
+    return {"metadata": owner.metadata(name, cluster=assign.cluster_id, run=assign.run_id), "spec": spec}
+
+
+def login_of(name: str, registry: str, auth: RegistryAuth, owner: ObjectOwner) -> Manifest:
+    """The Secret with which a kubelet pulls from a registry."""
+    address = "https://index.docker.io/v1/" if registry == DOCKER_HUB else registry
+    pair = base64.b64encode(f"{auth.username}:{auth.password}".encode()).decode()
+    return {
+        "metadata": owner.metadata(name),
+        "type": "kubernetes.io/dockerconfigjson",
+        "immutable": True,
+        "stringData": {".dockerconfigjson": json.dumps({"auths": {address: {"auth": pair}}})},
+    }
+
+
+def pod_of(
+    assign: Assign, settings: AgentConfig, template: Manifest, owner: ObjectOwner, *, logins: Sequence[str] = ()
+) -> Manifest:
+    """The pod of an attempt. `template` is the operator's for its task; `logins` are names of Secrets."""
+    task, claims = assign.task, claims_of(assign)
+    architecture = architecture_of(settings, template)
+    base = merged(merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}}), template)
+    base = merged(_for_own_claims(assign, settings), base)
+    spec = dict(base["spec"])
+    (model,) = spec.pop("containers", None) or [{}]
+    sources = {one["name"]: one for one in spec.pop("volumes", ())}
+    containers = containers_of(task, settings)
+    mounts = {one.name: list(_mounts(one, task, list(claims))) for one in containers}
+    volumes = _volumes({one["name"] for some in mounts.values() for one in some}, sources)
+    volumes += [{"name": f"claim-{at}", "persistentVolumeClaim": {"claimName": one}} for at, one in enumerate(claims.values())]
+    volumes.append(_program(owner.program, architecture))
+    resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
+    hosts = [one.name for one in task.services]
+    hosts += [alias for context in task.contexts for one in context.networks for alias in one.aliases]
+    ours = {
+        # Not Never: a container that the kernel has killed as a whole must come back for its spools to be read.
+        "restartPolicy": "OnFailure",
+        "automountServiceAccountToken": False,
+        "terminationGracePeriodSeconds": math.ceil(settings.stop_grace),
+        "imagePullSecrets": [{"name": name} for name in logins],
+        "hostAliases": [{"ip": "127.0.0.1", "hostnames": sorted({one.lower() for one in hosts})}] if hosts else [],
+        "volumes": volumes,
+        "containers": [
+            merged(_model(one, settings, model), _container(one, settings) | {"volumeMounts": mounts[one.name]})
+            | {"resources": resources[one.name]}
+            for one in containers
+        ],
+    }
+    labels = {"cluster": assign.cluster_id, "run": assign.run_id, "attempt": assign.attempt_id}
+    about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
+    metadata = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
+    return {"metadata": merged(base["metadata"], metadata), "spec": merged(spec, ours)}
+
+
+def _for_own_claims(assign: Assign, settings: AgentConfig) -> Manifest:
+    """Every user can write to a new volume, and pods that have it at the same time share its node."""
+    if not own_claims(assign):
+        return {}
+    spec: Manifest = {"securityContext": {"fsGroup": settings.kubernetes_user, "fsGroupChangePolicy": "OnRootMismatch"}}
+    if settings.kubernetes_volume_access != "ReadWriteOnce":
+        return {"spec": spec}
+    gang = {f"{LABEL}volumes-of": assign.run_id}
+    term = {"labelSelector": {"matchLabels": gang}, "topologyKey": "kubernetes.io/hostname"}
+    spec["affinity"] = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    return {"metadata": {"labels": gang}, "spec": spec}
+
+
+def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
+    """What a template may change."""
+    # Only root could give the workspace to its user, and Git refuses a repository that is another's.
+    env = {"GIT_CONFIG_PARAMETERS": f"'safe.directory={WORKSPACE}'"} if container.context else {}
+    if settings.kubernetes_security == "restricted" and container.user is None:
+        env["HOME"] = f"{SPOOLS}/home"
+    if container.context is None or not container.context.resources.gpus:
+        env["NVIDIA_VISIBLE_DEVICES"] = "void"  # images with CUDA say `all`, and some nodes obey
+    defaults = {
+        "imagePullPolicy": "IfNotPresent",
+        "env": [{"name": name, "value": value} for name, value in env.items()],
+        "securityContext": {"seccompProfile": RESTRICTED["seccompProfile"]},
+    }
+    found: Manifest = merged(defaults, model)
+    return found
+
+
+def _container(container: PodContainer, settings: AgentConfig) -> Manifest:
+    security: Manifest = {"runAsUser": 0, "runAsGroup": 0} if container.switches else {}
+    if settings.kubernetes_security == "restricted":
+        user, group = numbers_of(container.user or "") or (settings.kubernetes_user, settings.kubernetes_user)
+        security = {key: value for key, value in RESTRICTED.items() if key != "seccompProfile"}
+        security |= {"runAsUser": user} | ({} if group is None else {"runAsGroup": group})
+    return {"name": container.name, "image": container.image, "command": [PROGRAM, "hold"], "securityContext": security}
+
+
+def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iterator[Manifest]:
+    """Containers share only the lease and what the task says: an action may be isolated from its caller."""
+    own = container.name
+    yield {"name": "pistage-program", "mountPath": PROGRAM.rpartition("/")[0], "readOnly": True}
+    yield {"name": "pistage-lease", "mountPath": "/.pistage-pod"}
+    yield {"name": f"output-{own}", "mountPath": SPOOLS}
+    yield {"name": f"shm-{own}", "mountPath": SECRETS}
+    if container.context is None:
+        return
+    yield {"name": f"files-{own}", "mountPath": programs.ROOT}
+    if all(mount.target != WORKSPACE for mount in container.context.mounts):
+        yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
+    for mount in container.context.mounts:
+        yield {"name": f"claim-{claimed.index(mount.source)}", "mountPath": mount.target, "readOnly": mount.is_read_only}
+
+
+def _volumes(mounted: set[str], sources: dict[str, Manifest]) -> list[Manifest]:
+    """A template's volumes `workspace`, `output` and `shm` say what each of that kind is made of."""
+    kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files")}
+    kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
+    volumes = [source for name, source in sources.items() if name not in kinds]
+    volumes.append({"name": "pistage-lease", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
+    for name in sorted(mounted):
+        if (kind := name.partition("-")[0]) in kinds:
+            volumes.append(sources.get(kind, kinds[kind]) | {"name": name})
+    return volumes
+
+
+def _program(config_map: str, architecture: str) -> Manifest:
+    if architecture not in supervisor.programs():
+        raise _refused(f"there is no Pistage for steps on machines of type {architecture}")
+    items = [{"key": architecture, "path": PROGRAM.rpartition("/")[2]}]
+    return {"name": "pistage-program", "configMap": {"name": config_map, "defaultMode": 0o555, "items": items}}
+
+
+def _resources(
+    containers: Sequence[PodContainer], reserved: Resources, model: Manifest, settings: AgentConfig
+) -> dict[str, Manifest]:
+    """Each container has its own limits. Kubernetes adds up requests, so the reservation is dealt out among them.
+
+    All have a request, for a quota refuses those without. A template's requests are the least, its limits the default.
+    """
+    left = {
+        "cpu": Fraction(reserved.cpus_milli or _CPUS_MILLI_LEAST, 1000),
+        "memory": Fraction(reserved.memory_bytes or _MEMORY_BYTES_LEAST),
+    }
+    found = {}
+    for container in containers:
+        own = container.context.resources if container.context else Resources()
+        asked = {"cpu": own.cpus_milli and f"{own.cpus_milli}m", "memory": own.memory_bytes}
+        asked[settings.kubernetes_gpu_resource] = own.gpus
+        bounds = dict(model.get("limits") or {}) | {name: str(amount) for name, amount in asked.items() if amount}
+        requests = dict(model.get("requests") or {})
+        for name, rest in left.items():
+            share = max(rest, amount_of(requests.get(name)) or Fraction(0))
+            share = min(share, amount_of(bounds.get(name)) or share)
+            left[name] = max(Fraction(0), rest - share)
+            requests[name] = f"{math.floor(share * 1000)}m" if name == "cpu" else str(math.floor(share))
+        found[container.name] = model | {"requests": requests, "limits": bounds}
+    return found
+
+
+def _refused(reason: str) -> ExecutionError:
+    return ExecutionError(FailureClass.REFUSED, reason)

@@ -1,0 +1,136 @@
+"""The operator's template of pods: what all have, and what those have whose tasks ask for a label."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from pistage.agent.runtimes.kubernetes.api.client import Manifest
+from pistage.agent.runtimes.kubernetes.api.kubeconfig import read_yaml
+from pistage.core.plans.plan import Task
+from pistage.errors import Code, PistageError
+
+#: The container of a template that every container of a pod is made from.
+BASE: Final = "step"
+#: What the supervisor and the lease depend on.
+_OURS_IN_POD: Final = (
+    "restartPolicy",
+    "shareProcessNamespace",
+    "hostPID",
+    "automountServiceAccountToken",
+    "terminationGracePeriodSeconds",
+)
+_OURS_IN_CONTAINER: Final = ("image", "command", "args", "workingDir", "restartPolicy")
+#: What the agent itself reads, by its path.
+_SHAPES: Final = {
+    "metadata": dict,
+    "metadata.labels": dict,
+    "metadata.annotations": dict,
+    "spec": dict,
+    "spec.nodeSelector": dict,
+    "spec.containers": list,
+    "spec.volumes": list,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PodTemplate:
+    """`parts` are by the label, with its value, that a task asks for."""
+
+    pod: Manifest = field(default_factory=dict)
+    parts: Mapping[tuple[str, str], Manifest] = field(default_factory=dict)
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The labels that the agent has by it."""
+        return dict(self.parts.keys())
+
+    def of(self, task: Task) -> Manifest:
+        """The template for a task. A task with GPUs asks for `gpu`."""
+        found = self.pod
+        for (key, value), part in self.parts.items():
+            asked = (one for one in task.constraints if one.key == key)
+            is_asked = any(one.operator == "present" or (one.operator == "in" and value in one.values) for one in asked)
+            if is_asked or (key == "gpu" and task.resources.gpus):
+                found = merged(found, part)
+        return found
+
+
+def load_template(file: Path | None) -> PodTemplate:
+    """The template in a file; PistageError `usage` says what is wrong with it. Kubernetes checks the rest."""
+    if file is None:
+        return PodTemplate()
+    try:
+        return template_in(read_yaml(file, "kubernetes_template"))
+    except ValueError as error:
+        hint = "it has `pod` and, by label, `labels`; each of them has `metadata` and `spec` as a pod does"
+        raise PistageError(Code.USAGE, f"kubernetes_template {file}: {error}", hint=hint) from None
+
+
+def template_in(document: Mapping[str, Any]) -> PodTemplate:
+    """The template in a document; ValueError if it is none."""
+    _refuse_others(document, "", {"pod", "labels"})
+    if not isinstance(labelled := document.get("labels") or {}, dict):
+        raise ValueError("labels is no mapping")
+    parts: dict[tuple[str, str], Manifest] = {}
+    for label, part in labelled.items():
+        key, equals, value = str(label).partition("=")
+        if any(key == other for other, _ in parts):
+            raise ValueError(f"the label {key} stands twice, and an agent has one value of each: name them apart")
+        parts[key, value if equals else "true"] = _checked(part, f"labels.{label}")
+    return PodTemplate(pod=_checked(document.get("pod"), "pod"), parts=parts)
+
+
+def merged(base: Any, more: Any) -> Any:
+    """Mappings are merged by key, and items of lists by name; others are appended. Of two values, `more` counts."""
+    if isinstance(base, dict) and isinstance(more, dict):
+        return base | {key: merged(base.get(key), value) for key, value in more.items()}
+    if not (isinstance(base, list) and isinstance(more, list)):
+        return more
+    found = list(base)
+    for item in more:
+        at = next((at for at, one in enumerate(found) if _identity(one) == _identity(item)), None)
+        if at is None:
+            found.append(item)
+        else:
+            found[at] = merged(found[at], item)
+    return found
+
+
+def _identity(item: Any) -> Any:
+    """One volume may be mounted at several paths."""
+    return item.get("mountPath") or item.get("name") or item if isinstance(item, dict) else item
+
+
+def _checked(part: Any, where: str) -> Manifest:
+    try:
+        part = json.loads(json.dumps(part or {}))
+    except (TypeError, ValueError):
+        raise ValueError(f"{where} has a value that JSON has not, such as a date: quote it") from None
+    if not isinstance(part, dict):
+        raise ValueError(f"{where} is no mapping")
+    for path, kind in _SHAPES.items():
+        above, _, key = path.rpartition(".")
+        if not isinstance((part.get(above, {}) if above else part).get(key, kind()), kind):
+            raise ValueError(f"{where}.{path} is no {'mapping' if kind is dict else 'list'}")
+    spec = part.get("spec", {})
+    _refuse_others(part, f"{where}.", {"metadata", "spec"})
+    _refuse_others(part.get("metadata", {}), f"{where}.metadata.", {"labels", "annotations"})
+    if not all(isinstance(one, dict) and "name" in one for one in spec.get("volumes", ())):
+        raise ValueError(f"{where}.spec.volumes has one without a name")
+    ours = [key for key in _OURS_IN_POD if key in spec]
+    for container in spec.get("containers", ()):
+        if not isinstance(container, dict) or container.get("name") != BASE:
+            raise ValueError(f"{where}.spec.containers may have only `{BASE}`; a sidecar is one of initContainers")
+        ours += [f"containers.{key}" for key in _OURS_IN_CONTAINER if key in container]
+    if ours:
+        raise ValueError(f"{where}.spec.{ours[0]} is set by the agent")
+    return part
+
+
+def _refuse_others(mapping: Mapping[str, Any], where: str, known: set[str]) -> None:
+    if others := [key for key in mapping if key not in known]:
+        raise ValueError(f"unknown key {where}{others[0]}")

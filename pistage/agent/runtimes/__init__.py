@@ -12,7 +12,9 @@ from pistage.config import AgentConfig
 from pistage.errors import Code, PistageError
 
 
-def create(settings: AgentConfig, agent_id: Callable[[], str], lease_left_s: Callable[[], float] = lambda: math.inf) -> Runtime:
+def create(
+    settings: AgentConfig, agent_id: Callable[[], str], lease_left_s: Callable[[], float] = lambda: math.inf
+) -> Runtime:
     """Create the configured runtime; PistageError `usage` if it is not allowed.
 
     `lease_left_s` says how long work may go on if no master answers any more.

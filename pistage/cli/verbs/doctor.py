@@ -66,7 +66,14 @@ class Check:
 )
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
-def doctor_verb(*, images: tuple[str, ...], fmt: str, config: Config[ClientConfig], is_for_kubernetes: bool = False, agent_config: Path | None = None) -> int:
+def doctor_verb(
+    *,
+    images: tuple[str, ...],
+    fmt: str,
+    config: Config[ClientConfig],
+    is_for_kubernetes: bool = False,
+    agent_config: Path | None = None,
+) -> int:
     is_for_kubernetes |= agent_config is not None
     if is_for_kubernetes and images:
         raise click.UsageError("--image asks an engine, and does not go with --kubernetes")

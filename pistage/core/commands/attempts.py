@@ -163,7 +163,8 @@ class CacheStored:
 
 
 AttemptEvent = Annotated[
-    Accepted | AttemptWaits | StepStarted | StepFinished | Finished | ArtifactStored | CacheStored, Discriminator("kind")
+    Accepted | AttemptWaits | StepStarted | StepFinished | Finished | ArtifactStored | CacheStored,
+    Discriminator("kind"),
 ]
 
 

@@ -17,19 +17,10 @@ from typing import Any, Final
 import pytest
 import yaml
 
+from pistage.agent.runtimes.kubernetes.checks import RIGHTS
 from tests.support.paths import ROOT
 
-#: All that an agent may do in its namespace: (API group, resource, verbs).
-AGENT_RIGHTS: Final = (
-    ("", "pods", ("create", "delete", "get", "list", "watch")),
-    ("", "pods/exec", ("create", "get")),
-    ("", "events", ("list",)),
-    ("", "resourcequotas", ("list",)),
-    ("", "configmaps", ("create",)),
-    ("", "secrets", ("create", "delete")),
-    ("", "persistentvolumeclaims", ("create", "delete", "list")),
-    ("batch", "jobs", ("create", "delete", "get", "patch")),
-)
+AGENT_RIGHTS: Final = RIGHTS
 #: The registry that has the same images as the others, and its login.
 PRIVATE_REGISTRY: Final = "private.example.org"
 PRIVATE_LOGIN: Final = {"username": "puller", "password": "password"}

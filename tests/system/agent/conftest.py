@@ -7,5 +7,21 @@ from tests.support.agent.fixtures import (
     start_agent,
     stop_agent,
 )
+from tests.support.kubernetes.agents import baseline, restricted
+from tests.support.kubernetes.fixtures import kubernetes, namespace, spare_api_server, spare_node
 
-__all__ = ["docker_agent", "engine", "master", "no_wait_for_a_release", "running", "start_agent", "stop_agent"]
+__all__ = [
+    "baseline",
+    "kubernetes",
+    "namespace",
+    "restricted",
+    "spare_api_server",
+    "spare_node",
+    "docker_agent",
+    "engine",
+    "master",
+    "no_wait_for_a_release",
+    "running",
+    "start_agent",
+    "stop_agent",
+]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
-from typing import Any, Final
+from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand, script_argv
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service

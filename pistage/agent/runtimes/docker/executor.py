@@ -17,10 +17,10 @@ from pistage.agent.runtimes.common.contract import (
     Notebook,
     Running,
     StepCommand,
+    TellWaiting,
     no_login,
     script_argv,
 )
-from pistage.agent.runtimes.common.contract import RuntimeOffer, TellWaiting
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.docker import policy

@@ -81,7 +81,14 @@ def _samples(settings: AgentConfig, template: PodTemplate) -> Mapping[str, tuple
     body = Block(kind="sequence", children=(Step(id="1", name="1", context="c1", script="true"),))
     task = Task(name="doctor", body=body, contexts=(Context(id="c1", image="alpine:3"),))
     assign = Assign(
-        attempt_id=new_id(), fence=1, run_id=new_id(), run_number=1, run_name="doctor", number=1, cluster_id="", task=task
+        attempt_id=new_id(),
+        fence=1,
+        run_id=new_id(),
+        run_number=1,
+        run_name="doctor",
+        number=1,
+        cluster_id="",
+        task=task,
     )
     pods = {"a pod": template.pod} | {
         f"a pod for the label {key}": merged(template.pod, part) for (key, _), part in template.parts.items()

@@ -18,9 +18,9 @@ from pistage.agent.runtimes.common.contract import (
     TellWaiting,
 )
 from pistage.agent.runtimes.common.file_trees import FileTree
-from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError

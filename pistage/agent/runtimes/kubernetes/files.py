@@ -136,7 +136,9 @@ class PodTree(ListedTree):
                         yield frame(PodOrder.APPEND, piece)
                     yield self._mode(entry)
         await contents.finish()
-        for entry in reversed(entries):  # last, and inner ones first: they may be closed, and writing changes their time
+        for entry in reversed(
+            entries
+        ):  # last, and inner ones first: they may be closed, and writing changes their time
             if entry.kind is FileKind.DIRECTORY:
                 yield self._mode(entry)
 
@@ -159,7 +161,9 @@ class PodTree(ListedTree):
                 if await self.find(Selection(["*"])) == found:
                     raise
                 continue  # a step beside it is writing there
-            return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
+            return {one.path: b"" for one in files} | {
+                one.path: data for one, data in zip(filled, contents, strict=True)
+            }
 
 
 class _ContentCutter:

@@ -129,7 +129,9 @@ class Placement:
             self._notebook.write(_LOGINS, 0)
 
     async def _forget_logins_if_possible(self) -> None:
-        with suppress(KubernetesError, KubernetesGoneError, OSError):  # the attempt's end does it again, and meets what is wrong
+        with suppress(
+            KubernetesError, KubernetesGoneError, OSError
+        ):  # the attempt's end does it again, and meets what is wrong
             await self.forget_logins()
 
     # --- from pending to running ----------------------------------------------------------------------------
@@ -171,7 +173,9 @@ class Placement:
                 failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {said}")
                 raise self._logins.explained(failure)
             if known is not None and (known.ended or known.waits in _NOT_STARTED):
-                reason = f"the container of image {container.image} could not be started: {known.message or known.ended}"
+                reason = (
+                    f"the container of image {container.image} could not be started: {known.message or known.ended}"
+                )
                 raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
 
     async def _reason_in_events(self, state: PodState) -> str:
@@ -183,5 +187,7 @@ class Placement:
             return starting
         telling = [one for one in events if one.get("type") == "Warning" or one.get("reason") in {"Pulling", "Pulled"}]
         telling = [one for one in telling if one.get("reason") not in {"FailedScheduling", "MissingClusterDNS"}]
-        last = max(reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={})
+        last = max(
+            reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={}
+        )
         return starting if last.get("reason", "Pulled") == "Pulled" else f"{starting}: {last.get('message', '')}"

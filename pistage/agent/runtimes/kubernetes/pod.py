@@ -53,7 +53,9 @@ class AttemptPod:
         self._site = site
         self._loop = asyncio.get_running_loop()
         self._containers = containers
-        self._lease = PodLease(lease_s, (lambda: math.inf) if outlasts_agents_lease else site.lease_left_s, self._loop.time)
+        self._lease = PodLease(
+            lease_s, (lambda: math.inf) if outlasts_agents_lease else site.lease_left_s, self._loop.time
+        )
         self._watched = site.watch.follow(name)
         self._busy = set(used)  # where commands may run
         self._links: set[ContainerLink] = set()

@@ -13,13 +13,13 @@ from typing import Final
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.containers import WORKSPACE
 from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
+from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.executor import KubernetesExecutor
-from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.kubernetes.quotas import capacity_in
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.kubernetes.template import load_template

@@ -49,7 +49,9 @@ class PodService:
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
                 if check is not None:
-                    kind, *test = image.health.test if image.health and not check.command else ("CMD-SHELL", check.command)
+                    kind, *test = (
+                        image.health.test if image.health and not check.command else ("CMD-SHELL", check.command)
+                    )
                     await self._wait_until_healthy(check, ["/bin/sh", "-c", *test] if kind == "CMD-SHELL" else test)
                 elif (complaint := await self.complaint(is_starting=True)) is not None:
                     raise ExecutionError(FailureClass.FAILURE, complaint)

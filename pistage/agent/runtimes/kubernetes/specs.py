@@ -207,7 +207,9 @@ def pod_of(
     containers = containers_of(task, settings)
     mounts = {one.name: list(_mounts(one, task, list(claims))) for one in containers}
     volumes = _volumes({one["name"] for some in mounts.values() for one in some}, sources)
-    volumes += [{"name": f"claim-{at}", "persistentVolumeClaim": {"claimName": one}} for at, one in enumerate(claims.values())]
+    volumes += [
+        {"name": f"claim-{at}", "persistentVolumeClaim": {"claimName": one}} for at, one in enumerate(claims.values())
+    ]
     volumes.append(_program(owner.program, architecture))
     resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
     hosts = [one.name for one in task.services]
@@ -284,7 +286,11 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
     if all(mount.target != WORKSPACE for mount in container.context.mounts):
         yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
     for mount in container.context.mounts:
-        yield {"name": f"claim-{claimed.index(mount.source)}", "mountPath": mount.target, "readOnly": mount.is_read_only}
+        yield {
+            "name": f"claim-{claimed.index(mount.source)}",
+            "mountPath": mount.target,
+            "readOnly": mount.is_read_only,
+        }
 
 
 def _volumes(mounted: set[str], sources: dict[str, Manifest]) -> list[Manifest]:

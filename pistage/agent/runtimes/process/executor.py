@@ -11,8 +11,15 @@ from pathlib import Path
 
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError, Notebook, Running, StepCommand
-from pistage.agent.runtimes.common.contract import RuntimeOffer, TellWaiting
+from pistage.agent.runtimes.common.contract import (
+    SHORTAGE_ERRNOS,
+    ExecutionError,
+    Notebook,
+    Running,
+    RuntimeOffer,
+    StepCommand,
+    TellWaiting,
+)
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.process.child import ChildProcess

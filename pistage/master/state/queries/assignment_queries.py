@@ -19,9 +19,9 @@ from pistage.core.machine.runs.legs import SPEC
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.changes import as_approved, with_shared_mounts_read_only
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
+from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import FailureClass, Plan, Task
 from pistage.core.plans.registries import registries_of
-from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.resolved_tasks import texts_of, with_late_values
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
 from pistage.core.plans.shared_parameters import with_shared_parameters

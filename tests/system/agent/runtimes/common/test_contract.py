@@ -14,12 +14,26 @@ from pistage.wire import Cancel, OutputRefused
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.claims import each
+from tests.support.kubernetes.agents import all_deleted, settings_in
 
 Start = Callable[[], Awaitable[AgentService]]
 
 
-@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine)])
+@pytest.fixture(
+    params=[
+        "sandbox",
+        "host",
+        pytest.param("docker", marks=pytest.mark.engine),
+        pytest.param("kubernetes", marks=pytest.mark.kubernetes),
+    ]
+)
 async def agent(request: pytest.FixtureRequest, start_agent: StartAgent):
+    if request.param == "kubernetes":
+        namespace = request.getfixturevalue("restricted")
+        agent = await start_agent(**settings_in(namespace))
+        yield agent
+        await all_deleted(namespace, agent.agent_id, "pods")
+        return
     if request.param != "docker":
         yield await start_agent(request.param)
         return

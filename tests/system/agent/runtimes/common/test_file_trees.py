@@ -19,9 +19,11 @@ from pistage.config import AgentConfig
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.kept_files import Cache
 from pistage.core.plans.plan import Task
+from pistage.core.runtimes import WITH_IMAGES
 from pistage.wire import new_id
 from pistage.wire.bundles import BundleEntry, FileKind
 from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.kubernetes.agents import settings_in
 
 CACHE = Cache(paths=("x",), key="x")
 
@@ -82,7 +84,14 @@ class Room:
         return sink.text[1].decode("utf-8", "surrogateescape")
 
 
-@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine)])
+@pytest.fixture(
+    params=[
+        "sandbox",
+        "host",
+        pytest.param("docker", marks=pytest.mark.engine),
+        pytest.param("kubernetes", marks=pytest.mark.kubernetes),
+    ]
+)
 def runtime(request: pytest.FixtureRequest) -> str:
     if request.param == "docker":
         request.getfixturevalue("engine")
@@ -103,7 +112,10 @@ async def room(
         "allow_host_runtime": True,
         "ignore_images": runtime != "docker",
     }
-    of = runtimes.create(AgentConfig.model_validate(values), lambda: "an-agent")
+    if runtime == "kubernetes":
+        values |= settings_in(request.getfixturevalue("restricted"))
+    agent_id = new_id()
+    of = runtimes.create(AgentConfig.model_validate(values), lambda: agent_id)
     steps = [script("true", cache=CACHE, user=user), script("true", id="2", user=user)]
     made = task(*steps, image=image, shares_workspace=True)
     opened = asyncio.Event()
@@ -232,11 +244,11 @@ async def test_what_a_step_sees_is_found_by_absolute_paths(room: Room) -> None:
 async def test_a_link_is_no_way_out_of_the_workspace(room: Room, runtime: str, tmp_path: Path) -> None:
     (tmp_path / "outside").mkdir()
     (tmp_path / "outside/secret").write_text("secret")
-    outside = tmp_path / "outside" if runtime != "docker" else "/etc"
+    outside = tmp_path / "outside" if runtime not in WITH_IMAGES else "/etc"
     await room.run(f"ln -s {outside} out")
     tree = await room.executor.workspace()
     assert [entry.kind for entry in (await tree.find(Selection(["out"]))).entries] == [FileKind.LINK]
-    if runtime == "docker":
+    if runtime in WITH_IMAGES:
         return  # what it leads to is the container's own
     assert (await tree.find(Selection(["out/secret", "out/*"]))).entries == []
     with pytest.raises(ExecutionError, match="cannot be written"):

@@ -12,9 +12,18 @@ from typing import Any
 
 import pytest
 
+from pistage.agent.runtimes.kubernetes.specs import pod_name
+from pistage.core.commands import AttemptWaits
+from pistage.wire import Assign
+from tests.support.agent.fake_master import FakeMaster
 from tests.support.kubernetes.cluster import Namespace, require_cluster
 
 OWNED = "pods,secrets,persistentvolumeclaims"
+#: As the runtime of a suite of which one test by day shows the like.
+ON_KUBERNETES_BY_NIGHT = pytest.param(
+    "kubernetes",
+    marks=[pytest.mark.kubernetes, pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_language.py")],
+)
 
 
 @pytest.fixture(scope="session")
@@ -72,3 +81,32 @@ async def all_deleted(namespace: Namespace, agent_id: str, kinds: str = OWNED) -
     await namespace.until(
         kinds, lambda found: all("deletionTimestamp" in one["metadata"] for one in of_agent(found, agent_id))
     )
+
+
+async def pod_of(namespace: Namespace, assign: Assign) -> dict[str, Any]:
+    """The pod of an attempt, as it is now."""
+    pod: dict[str, Any] = json.loads(await namespace.kubectl("get", "pod", pod_name(assign), "--output=json"))
+    return pod
+
+
+async def in_pod(namespace: Namespace, assign: Assign, text: str) -> str:
+    """What a script prints in the first container of an attempt."""
+    return await namespace.kubectl("exec", pod_name(assign), "--container=c1", "--", "sh", "-c", text)
+
+
+async def printed(master: FakeMaster, assign: Assign, text: bytes, step: str = "1") -> None:
+    """Return once a step has printed this; it must not end before."""
+    await master.until(lambda: text in master.stdout(assign.attempt_id, step) or master.end_of(assign) is not None)
+    assert text in master.stdout(assign.attempt_id, step), master.end_of(assign)
+
+
+async def waits_for(master: FakeMaster, assign: Assign, part: str) -> str:
+    """The reason that an attempt gives for waiting, once one has this in it."""
+
+    def said() -> list[str]:
+        own = (one for one in master.events if isinstance(one, AttemptWaits) and one.attempt_id == assign.attempt_id)
+        return [one.reason for one in own if part in one.reason]
+
+    await master.until(lambda: bool(said()) or master.end_of(assign) is not None)
+    assert said(), master.events
+    return said()[0]

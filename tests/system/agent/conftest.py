@@ -12,16 +12,16 @@ from tests.support.kubernetes.fixtures import kubernetes, namespace, spare_api_s
 
 __all__ = [
     "baseline",
-    "kubernetes",
-    "namespace",
-    "restricted",
-    "spare_api_server",
-    "spare_node",
     "docker_agent",
     "engine",
+    "kubernetes",
     "master",
+    "namespace",
     "no_wait_for_a_release",
+    "restricted",
     "running",
+    "spare_api_server",
+    "spare_node",
     "start_agent",
     "stop_agent",
 ]

@@ -15,14 +15,18 @@ from pistage.wire import Cancel, Evict, StoredFiles
 from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.kubernetes.agents import ON_KUBERNETES_BY_NIGHT, settings_in
 
 
-@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine)])
+@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine), ON_KUBERNETES_BY_NIGHT])
 async def agent(
     request: pytest.FixtureRequest, start_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[AgentService]:
     (tmp_path / "home").mkdir()
     monkeypatch.setenv("HOME", str(tmp_path / "home"))  # of plain processes
+    if request.param == "kubernetes":
+        yield await start_agent(**settings_in(request.getfixturevalue("restricted"), output_wait=2.0))
+        return
     if request.param != "docker":
         yield await start_agent(request.param, output_wait=2.0)
         return

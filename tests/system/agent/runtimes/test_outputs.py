@@ -12,10 +12,16 @@ from pistage.core.plans.plan import FailureClass, When
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.claims import each
+from tests.support.kubernetes.agents import ON_KUBERNETES_BY_NIGHT, settings_in
 
 
-@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine)], autouse=True)
+@pytest.fixture(
+    params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine), ON_KUBERNETES_BY_NIGHT], autouse=True
+)
 async def agent(request: pytest.FixtureRequest, start_agent: StartAgent):
+    if request.param == "kubernetes":
+        yield await start_agent(**settings_in(request.getfixturevalue("restricted")))
+        return
     if request.param != "docker":
         yield await start_agent(request.param, ignore_images=True)
         return

@@ -230,7 +230,7 @@ async def test_written_files_belong_to_the_user_of_the_steps(room: Room) -> None
 
 
 async def test_what_a_step_sees_is_found_by_absolute_paths(room: Room) -> None:
-    await room.run("mkdir -p ~/.cache-of-a-test /tmp/of-a-test; echo home >~/.cache-of-a-test/x; echo tmp >$TMPDIR/x")
+    await room.run("mkdir -p ~/.cache-of-a-test ${TMPDIR:-/tmp}/of-a-test; echo home >~/.cache-of-a-test/x")
     files = await room.executor.files_of(next(room.task.steps()))
     home = (await files.home()).strip("/")
     await files.write([BundleEntry(path=f"{home}/.cache-of-a-test/y", size=1)], pieces(b"y"))

@@ -30,12 +30,16 @@ from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.e2e.processes import until
 from tests.support.e2e.script_packages import write_both
 from tests.support.engine import remove_packages, require_engine
+from tests.support.kubernetes.agents import ON_KUBERNETES_BY_NIGHT, settings_in
 
 ARGUMENTS = ("", "a b", "'", '"', "$(id)", "`id`", "\\", "*", "{{ .x }}", "-x", "--", "\n", "é")
 
 
-@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine)])
+@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine), ON_KUBERNETES_BY_NIGHT])
 async def agent(request: pytest.FixtureRequest, start_agent: StartAgent) -> AsyncIterator[AgentService]:
+    if request.param == "kubernetes":
+        yield await start_agent(**settings_in(request.getfixturevalue("restricted")))
+        return
     if request.param != "docker":
         yield await start_agent(request.param)
         return

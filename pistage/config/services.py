@@ -14,8 +14,8 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
 from pistage.config.texts import absolute_path, as_list, expand_home
 from pistage.core.access import Role
-from pistage.core.plans.registries import registry_host
 from pistage.core.limits import LEASE_MAX_S
+from pistage.core.plans.registries import registry_host
 from pistage.core.runtimes import RuntimeName
 from pistage.core.values.documents import read_tree
 from pistage.core.values.durations import seconds_of

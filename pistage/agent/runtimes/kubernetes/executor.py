@@ -28,7 +28,7 @@ from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree, file_orders
 from pistage.agent.runtimes.kubernetes.frames import PodOrder, order
 from pistage.agent.runtimes.kubernetes.images import PodImages
-from pistage.agent.runtimes.kubernetes.placement import CREATED, Placement
+from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
@@ -60,7 +60,7 @@ class KubernetesExecutor:
         self._name = specs.pod_name(assign)
         self._containers = {one.name: one for one in specs.containers_of(assign.task, site.settings)}
         logins = AttemptLogins(assign, fetch_login)
-        self._placement = Placement(site, assign, notebook, logins, template)
+        self._placement = PodPlacement(site, assign, notebook, logins, template)
         self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template))
         self._scripts: dict[str, PodScripts] = {}
         self._furnished: set[str] = set()  # containers that have their directories

@@ -33,7 +33,7 @@ _NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError", "C
 _PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account")
 
 
-class Placement:
+class PodPlacement:
     """The pod of one attempt until its containers run. `template` is the operator's for its task."""
 
     def __init__(

@@ -182,6 +182,11 @@ class MasterConfig(_Section):
     bootstrap_expect: int | None = Field(
         None, ge=1, le=9, description="how many masters bootstrap the cluster; unless set, as many as peers has"
     )
+    rejoin: bool = Field(
+        False,
+        description="with an empty data_dir and peers that have a group, join that as after `pistage cluster join`,"
+        " instead of refusing to start",
+    )
     advertise: str = Field("", description="URL at which the other masters reach this one; that of LISTEN unless set")
     public_url: Annotated[str, AfterValidator(_checked_public_url)] = Field(
         "",

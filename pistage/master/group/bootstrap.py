@@ -53,6 +53,7 @@ class Founder:
     tls: ssl.SSLContext | None = None  # for connections to the others
     cluster_keys: tuple[str, ...] = ()  # fingerprints
     key_proofs: tuple[str, ...] = field(default=(), repr=False)
+    may_join: bool = False  # a group that the others have already
 
 
 def advertised_url(settings: MasterConfig) -> str:
@@ -112,13 +113,14 @@ def founder_of(
         token=token,
         port_tls=port_tls,
         tls=tls,
+        may_join=settings.rejoin,
     )
 
 
 async def open_log(founder: Founder) -> RaftLog:
     """Open the Raft log in the master's directory. If there is none, found the group first, which waits for the others.
 
-    PistageError: `storage` if the log is damaged, `conflict` if the others have a group already.
+    PistageError: `storage` if the log is damaged, `conflict` if the others have a group that it may not join.
     """
     path = founder.data_dir / "raft.db"
     candidacy = founder.data_dir / "founding"
@@ -128,7 +130,8 @@ async def open_log(founder: Founder) -> RaftLog:
                 raise damaged(path, f"it is gone, but {founder.data_dir / left} is there")
         _refuse_data_without_state(founder.data_dir)
         identity = await _found_group(founder, candidacy)
-        base = raft.Base(config=raft.Membership(voters=tuple(identity.founders)))
+        is_founder = identity.node_id in identity.founders  # else it has no vote until the leader gives it one
+        base = raft.Base(config=raft.Membership(voters=tuple(identity.founders))) if is_founder else raft.Base()
         await asyncio.to_thread(RaftLog.create, path, identity, base)
     # From here on this id may vote, so it must never be used again without its log.
     candidacy.unlink(missing_ok=True)
@@ -185,7 +188,10 @@ async def _agree_on_founders(founder: Founder, hello: wire.PeerHello, session: a
         if identity := _group_of_another_founder(founder, hello, known) or _group_of_all_founders(
             founder, hello, known
         ):
-            log.info("the group of masters is founded: %s", ", ".join(sorted(identity.founders.values())))
+            if identity.node_id in identity.founders:
+                log.info("the group of masters is founded: %s", ", ".join(sorted(identity.founders.values())))
+            else:
+                log.warning("%s holds no master: it joins the group of its peers as a new member", founder.data_dir)
             return identity
         if rounds % _REMIND_EVERY == 0:
             missing = "; ".join(str(one) for one in answers if isinstance(one, PistageError))
@@ -206,9 +212,15 @@ async def _fetch_founder(
 def _group_of_another_founder(
     founder: Founder, hello: wire.PeerHello, known: Mapping[str, wire.PeerHello]
 ) -> Identity | None:
-    """The group that another founder has already begun with this master in it, if any."""
+    """The group that another founder has already begun, if any: with this master in it, or for it to join."""
+    if founder.may_join and len({one.group_id for one in known.values()} - {""}) > 1:
+        raise PistageError(
+            Code.CONFLICT,
+            f"the peers belong to different groups: {', '.join(sorted(known))}",
+            hint="name the masters of one group in peers",
+        )
     for url, one in known.items():
-        if one.group_id and hello.node_id in one.founders:
+        if one.group_id and (founder.may_join or hello.node_id in one.founders):
             return Identity(node_id=hello.node_id, group_id=one.group_id, founders=one.founders)
         if one.group_id:
             raise PistageError(

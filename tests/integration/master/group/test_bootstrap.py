@@ -15,6 +15,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.group import bootstrap
 from pistage.master.group.raft_log import RaftLog
 from pistage.master.secrets.cluster_key import make_key_file
+from tests.support.e2e.processes import until
 from tests.support.master.fakes import TOKEN, a_log, a_master, write
 from tests.support.master.group.replicas import eventually
 from tests.support.ports import free_ports
@@ -59,6 +60,30 @@ async def test_founders_with_different_cluster_keys_found_nothing_and_say_why(
 
     async with running(*map(start, places)):
         await eventually(lambda: "give every master the same cluster_key_file" in caplog.text)
+
+
+async def test_an_empty_master_that_may_rejoin_becomes_a_new_member_of_the_group_of_its_peers(tmp_path: Path) -> None:
+    first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
+    joining = {"listen": second, "peers": (f"http://{first}", f"http://{second}")}
+    async with a_master(tmp_path / "first", listen=first) as founder:
+        run = await founder.submit()
+        with pytest.raises(PistageError, match="belongs to a group already"):
+            async with a_master(tmp_path / "second", **joining):
+                pytest.fail("it has started")
+        async with a_master(tmp_path / "second", rejoin=True, **joining) as joined:
+
+            async def has_run() -> bool:
+                return (await joined.call("GET", f"/api/v1/runs/{run['id']}?stale=1"))[0] == 200
+
+            await until(has_run)
+
+
+async def test_an_empty_master_does_not_choose_between_two_groups(tmp_path: Path) -> None:
+    async with a_master(tmp_path / "one") as one, a_master(tmp_path / "other") as other:
+        place = f"127.0.0.1:{free_ports(1)[0]}"
+        with pytest.raises(PistageError, match="the peers belong to different groups"):
+            async with a_master(tmp_path / "third", listen=place, peers=(one.url, other.url), rejoin=True):
+                pytest.fail("it has started")
 
 
 @pytest.mark.parametrize(

@@ -2,5 +2,5 @@
 FROM python:3.12-slim
 COPY . /source
 RUN pip install --no-cache-dir '/source[archive,zstd]' && rm -rf /source \
- && useradd --system pistage && install -d -o pistage -g pistage /var/lib/pistage
+ && useradd --system --uid 999 pistage && install -d -o pistage -g pistage /var/lib/pistage
 ENTRYPOINT ["pistage"]

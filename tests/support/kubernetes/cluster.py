@@ -58,6 +58,13 @@ class Cluster:
             str(program), f"--kubeconfig={self.kubeconfig}", f"--cache-dir={cache}", *words, stdin=stdin
         )
 
+    async def helm(self, *words: str, values: dict[str, Any] | None = None) -> str:
+        """Helm, with none of this user's settings, and with these values if there are any."""
+        home = [f"HELM_{part}_HOME={self.directory}/cache/helm" for part in ("CACHE", "CONFIG", "DATA")]
+        program = (str(self.directory / "programs/bin/helm"), f"--kubeconfig={self.kubeconfig}")
+        more = () if values is None else ("--values=-",)
+        return await output_of("env", *home, *program, *words, *more, stdin=json.dumps(values))
+
     @contextlib.asynccontextmanager
     async def namespace(self, files: Path, *, security: str = "restricted") -> AsyncIterator[Namespace]:
         """A new namespace that enforces that level of Pod Security. Its kubeconfig is written into `files`."""

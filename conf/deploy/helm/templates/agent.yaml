@@ -1,0 +1,123 @@
+{{- $name := include "pistage.name" . }}
+{{- $agent := .Values.agent }}
+{{- $labels := include "pistage.labels" (list . "agent") }}
+{{- $tasks := $agent.namespace | default (printf "%s-tasks" .Release.Namespace) }}
+{{- if eq $tasks .Release.Namespace }}
+{{- fail "agent.namespace must not be that of the masters: whoever makes pods there can read the cluster key" }}
+{{- end }}
+{{- if $agent.replicas }}
+{{- $own := dict "data_dir" "/var/lib/pistage/agent" "runtime" "kubernetes" "kubernetes_namespace" $tasks }}
+{{- $_ := set $own "masters" (include "pistage.masters" . | fromJsonArray) }}
+{{- $_ := set $own "token_file" "/etc/pistage/secret/token" }}
+{{- $_ := set $own "tls_ca" "/tmp/authority" }}
+{{- $_ := set $own "kubernetes_template" "/etc/pistage/settings/template.yaml" }}
+{{- $settings := include "pistage.settings" (list "agent" $agent.settings $own) }}
+{{- if $agent.createNamespace }}
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: {{ quote $tasks }}
+  labels:
+    {{- $labels | nindent 4 }}
+    pod-security.kubernetes.io/enforce: {{ $agent.settings.kubernetes_security | default "restricted" | quote }}
+---
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}-agent
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}-agent
+  namespace: {{ quote $tasks }}
+  labels: {{- $labels | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [create, delete, get, list, watch]}
+  - {apiGroups: [""], resources: [pods/exec], verbs: [create, get]}
+  - {apiGroups: [""], resources: [events], verbs: [list]}
+  - {apiGroups: [""], resources: [resourcequotas], verbs: [list]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets], verbs: [create, delete]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [create, delete, list]}
+  - {apiGroups: [batch], resources: [jobs], verbs: [create, delete, get, patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}-agent
+  namespace: {{ quote $tasks }}
+  labels: {{- $labels | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-agent}
+subjects: [{kind: ServiceAccount, name: {{ $name }}-agent, namespace: {{ quote .Release.Namespace }}}]
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-agent
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+data:
+  agent.yaml: | {{- $settings | nindent 4 }}
+  template.yaml: | {{- toYaml $agent.template | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}-agent
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  replicas: {{ $agent.replicas }}
+  serviceName: {{ $name }}-agent
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  {{- include "pistage.claims" $agent.storage | nindent 2 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+      annotations: {{ merge (dict "pistage/settings" (print $settings (toYaml $agent.template) | sha256sum)) $agent.podAnnotations | toJson }}
+    spec:
+      {{- include "pistage.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}-agent
+      {{- range $key, $value := $agent.pod }}
+      {{ $key }}: {{ toJson $value }}
+      {{- end }}
+      initContainers:
+        # The masters' authority follows from the cluster key, which this container has, and the agent does not.
+        - name: authority
+          {{- include "pistage.container" . | nindent 10 }}
+          command: [sh, -c, pistage cluster authority /etc/pistage/secret/cluster-key >/tmp/authority]
+          resources: {{ toJson $agent.resources }}
+          volumeMounts:
+            - {name: cluster-key, mountPath: /etc/pistage/secret}
+            - {name: tmp, mountPath: /tmp}
+      containers:
+        - name: agent
+          {{- include "pistage.container" . | nindent 10 }}
+          args: [serve, --role, agent, --config, /etc/pistage/settings/agent.yaml]
+          env: {{ toJson $agent.env }}
+          resources: {{ toJson $agent.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/pistage}
+            - {name: settings, mountPath: /etc/pistage/settings}
+            - {name: token, mountPath: /etc/pistage/secret}
+            - {name: tmp, mountPath: /tmp}
+            {{- range $agent.volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - {name: settings, configMap: {name: {{ $name }}-agent}}
+        {{- range list "token" "cluster-key" }}
+        - name: {{ . }}
+          secret: {secretName: {{ include "pistage.secret" $ | quote }}, items: [{key: {{ . }}, path: {{ . }}}], defaultMode: 288}
+        {{- end }}
+        - {name: tmp, emptyDir: {}}
+        {{- range $agent.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+{{- end }}

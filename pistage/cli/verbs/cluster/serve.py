@@ -55,7 +55,10 @@ def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object],
         allow_many_open_files()
         asyncio.run(serve_master(load(MasterConfig, flags=known, file=config_file).settings))
     else:
-        asyncio.run(serve_agent(load(AgentConfig, flags=known, file=config_file).settings))
+        settings = load(AgentConfig, flags=known, file=config_file).settings
+        if settings.runtime == "kubernetes":  # a connection for each pod, and no step inherits the limit
+            allow_many_open_files()
+        asyncio.run(serve_agent(settings))
 
 
 async def serve_master(settings: MasterConfig) -> None:

@@ -1,0 +1,176 @@
+"""A simulated API server, for more pods than a machine can run. It speaks TLS, the larger part of a connection.
+
+Pods run at once. Each command prints a line, and goes on until `finish`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import copy
+import itertools
+import json
+import re
+import ssl
+import struct
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import trustme
+from aiohttp import WSMsgType, web
+
+from pistage.agent.runtimes.kubernetes.frames import PodAnswer, PodOrder, frame
+
+_HEAD = struct.Struct(">cI")
+_PODS_A_NODE = 50
+
+
+class SimulatedCluster:
+    """`requests` counts by verb and resource; `running` has the pods whose command has been started."""
+
+    def __init__(self) -> None:
+        self.requests: Counter[str] = Counter()
+        self.pods: dict[str, dict[str, Any]] = {}
+        self.running: dict[str, bytes] = {}  # with the nonce of each
+        self._followers: dict[web.WebSocketResponse, str] = {}  # with the pod of each
+        self._is_finished = False
+        self._others: dict[str, dict[str, Any]] = {}  # by path
+        self._changes: list[bytes] = []  # a version is the number of those before it
+        self._changed = asyncio.Event()
+        self._numbers = itertools.count()
+
+    async def finish(self) -> None:
+        """End all commands with 0, also those that nobody follows just now."""
+        self._is_finished = True
+        for socket in list(self._followers):
+            with suppress(ConnectionError):
+                await self._send_end(socket)
+
+    async def _send_end(self, socket: web.WebSocketResponse) -> None:
+        if socket in self._followers:
+            trailer = b"\x01" + self.running[self._followers.pop(socket)] + b":0\n"
+            await socket.send_bytes(b"\x01" + frame(PodAnswer.STDOUT, trailer) + frame(PodAnswer.STDERR, trailer))
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        kind, name, part = [*request.path.split("/namespaces/")[1].split("/")[1:], "", ""][:3]
+        verb = {"POST": "create", "GET": "get" if name else "list"}.get(request.method, request.method.lower())
+        asked = part or f"{'watch' if 'watch' in request.query else verb} {kind}"
+        self.requests[asked] += 1
+        if asked == "exec":
+            return await self._attend(request)
+        if asked == "watch pods":
+            return await self._watch(request)
+        found = self._carry_out(asked, request.path, await request.json() if request.can_read_body else {})
+        return web.json_response(found or {"reason": "NotFound"}, status=200 if found else 404)
+
+    def _carry_out(self, asked: str, path: str, body: dict[str, Any]) -> dict[str, Any] | None:
+        match asked.split():
+            case ["create", "pods"]:
+                return self._run(self._stored(body))
+            case ["delete", "pods"] if pod := self.pods.pop(path.rpartition("/")[2], None):
+                self._end(pod)
+                return pod
+            case ["list", kind]:
+                items = list(self.pods.values()) if kind == "pods" else []
+                return {"metadata": {"resourceVersion": str(len(self._changes))}, "items": items}
+            case ["create", _]:
+                return self._others.setdefault(f"{path}/{body['metadata']['name']}", self._stored(body))
+        return self._others.get(path)
+
+    def _stored(self, body: dict[str, Any]) -> dict[str, Any]:
+        body["metadata"] |= {"uid": f"{next(self._numbers):08}", "creationTimestamp": datetime.now(UTC).isoformat()}
+        return body
+
+    def _run(self, pod: dict[str, Any]) -> dict[str, Any]:
+        """Returns the pod as it was created."""
+        self.pods[pod["metadata"]["name"]] = pod
+        self._tell("ADDED", pod)
+        created = copy.deepcopy(pod)
+        pod["spec"]["nodeName"] = f"node{int(pod['metadata']['uid']) // _PODS_A_NODE}"
+        self._tell("MODIFIED", _with_state(pod, "Running", {"running": {}}))
+        return created
+
+    def _end(self, pod: dict[str, Any]) -> None:
+        pod["metadata"]["deletionTimestamp"] = datetime.now(UTC).isoformat()
+        self._tell("MODIFIED", pod)
+        self._tell("DELETED", _with_state(pod, "Succeeded", {"terminated": {"reason": "Completed"}}))
+
+    def _tell(self, kind: str, pod: dict[str, Any]) -> None:
+        pod["metadata"]["resourceVersion"] = str(len(self._changes) + 1)
+        self._changes.append(json.dumps({"type": kind, "object": pod}).encode() + b"\n")
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def _watch(self, request: web.BaseRequest) -> web.StreamResponse:
+        response, sent = web.StreamResponse(), int(request.query["resourceVersion"])
+        await response.prepare(request)
+        with suppress(TimeoutError, ConnectionError):
+            async with asyncio.timeout(int(request.query["timeoutSeconds"])):
+                while True:
+                    if sent == len(self._changes):
+                        await self._changed.wait()
+                    sent += 1
+                    await response.write(self._changes[sent - 1])
+        return response
+
+    async def _attend(self, request: web.BaseRequest) -> web.StreamResponse:
+        """The supervisor's side of an exec, as far as a step without files needs it."""
+        socket = web.WebSocketResponse(protocols=["v5.channel.k8s.io"])
+        await socket.prepare(request)
+        orders, pod = b"", request.path.split("/")[-2]
+        with suppress(ConnectionError):
+            async for message in socket:
+                orders += message.data[1:] if message.type is WSMsgType.BINARY else b""
+                while len(orders) >= _HEAD.size and len(orders) >= (end := _HEAD.size + _HEAD.unpack_from(orders)[1]):
+                    kind, words, orders = chr(orders[0]), orders[_HEAD.size : end].split(b"\0"), orders[end:]
+                    if kind == PodOrder.PING:
+                        await socket.send_bytes(b"\x01" + frame(PodAnswer.CLOCK, b"%d" % (10 * time.monotonic())))
+                    elif kind == PodOrder.START:
+                        self.running[pod] = words[int(words[0]) + 2]
+                    elif kind == PodOrder.FOLLOW:
+                        printed = frame(PodAnswer.STDOUT, b"at work\n"[int(words[1]) :])
+                        await socket.send_bytes(b"\x01" + frame(PodAnswer.BEGUN, b"") + printed)
+                        self._followers[socket] = pod
+                        if self._is_finished:
+                            await self._send_end(socket)
+        self._followers.pop(socket, None)
+        return socket
+
+
+@asynccontextmanager
+async def a_simulated_cluster(kubeconfig: Path) -> AsyncIterator[SimulatedCluster]:
+    """One on loopback; `kubeconfig` is written for it."""
+    authority, tls, cluster = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), SimulatedCluster()
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    runner = web.ServerRunner(web.Server(cluster.answer, handler_cancellation=True), shutdown_timeout=0.1)
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls, backlog=1024).start()
+        server = {
+            "server": f"https://127.0.0.1:{runner.addresses[0][1]}",
+            "certificate-authority-data": base64.b64encode(authority.cert_pem.bytes()).decode(),
+        }
+        entries = {"cluster": server, "user": {"token": "any"}, "context": {"cluster": "it", "user": "it"}}
+        config = {f"{kind}s": [{"name": "it", kind: entry}] for kind, entry in entries.items()}
+        kubeconfig.write_text(json.dumps(config | {"current-context": "it"}))
+        yield cluster
+    finally:
+        await runner.cleanup()
+
+
+def resident_bytes(pid: int) -> int:
+    """The most memory that a process has had."""
+    found = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text())
+    assert found is not None
+    return 1024 * int(found[1])
+
+
+def _with_state(pod: dict[str, Any], phase: str, state: dict[str, Any]) -> dict[str, Any]:
+    containers = [{"name": one["name"], "state": state} for one in pod["spec"]["containers"]]
+    pod["status"] = {"phase": phase, "containerStatuses": containers}
+    return pod

@@ -11,7 +11,8 @@ masters:
 # The cluster token, by file; the environment variable PISTAGE_TOKEN does as well.
 # token_file: /etc/pistage/token
 
-# docker: containers on a Docker-compatible engine. sandbox: processes in namespaces. host: plain processes.
+# docker: containers on a Docker-compatible engine. kubernetes: pods of a cluster. sandbox: processes in namespaces.
+# host: plain processes.
 runtime: docker
 
 # The engine's socket; DOCKER_HOST or unix:///var/run/docker.sock unless set.

@@ -26,6 +26,7 @@ static struct {
     unsigned since;
 } followed;
 
+static int is_told;             /* that nothing more will come */
 static int file = -1;           /* that is being written */
 static char file_path[PATH_MAX];
 
@@ -87,11 +88,12 @@ static void start_command(size_t count, char **words) {
 static void follow(char **words) {
     char path[256];
     JOIN(path, HOME "/", words[0]);
-    if (!is_there(path) && !is_there(AGAIN) && !end_of_pod()) {
-        send('N', 0);
+    if (!is_there(path)) {
+        ANSWER('N', is_there(AGAIN) ? "restarted" : end_of_pod());
         return;
     }
-    if (is_there(path)) send('B', 0);
+    send('B', 0);
+    is_told = 0;
     JOIN(followed.key, words[0]);
     followed.since = tenths_since_boot();
     for (int at = 0; at < 2; at++) followed.files[at] = -1, followed.offsets[at] = number_in(words[1 + at]);
@@ -119,7 +121,6 @@ static int is_wrapper_gone(void) {
 
 /* Sends more output; returns whether there was any. An end is looked for first, and told after all that came before it. */
 static int has_told_more(void) {
-    static int is_told;
     if (is_told) return 0;
     const char *end = is_there(EMPTY) ? end_of_pod() : NULL;
     if (*followed.key && !end && is_there(AGAIN)) end = "restarted";

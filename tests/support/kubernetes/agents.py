@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
@@ -16,7 +17,7 @@ from pistage.agent.runtimes.kubernetes.specs import pod_name
 from pistage.core.commands import AttemptWaits
 from pistage.wire import Assign
 from tests.support.agent.fake_master import FakeMaster
-from tests.support.kubernetes.cluster import Namespace, require_cluster
+from tests.support.kubernetes.cluster import Cluster, Namespace, require_cluster
 
 OWNED = "pods,secrets,persistentvolumeclaims"
 #: As the runtime of a suite of which one test by day shows the like.
@@ -70,6 +71,20 @@ def template_file(directory: Path, spec: dict[str, Any], **labels: dict[str, Any
     file = directory / "template.yaml"
     file.write_text(json.dumps({"pod": {"spec": spec}, "labels": {key: {"spec": one} for key, one in labels.items()}}))
     return file
+
+
+def with_directory(directory: Path, target: str) -> dict[str, Any]:
+    """The `spec` by which steps have a directory of this machine, in a namespace that is `privileged`."""
+    mounted = {"name": "step", "volumeMounts": [{"name": "machine", "mountPath": target}]}
+    return {"volumes": [{"name": "machine", "hostPath": {"path": str(directory)}}], "containers": [mounted]}
+
+
+async def claimed_resource(cluster: Cluster, count: int) -> str:
+    """The name of a new resource that the first node claims to have, as it would GPUs."""
+    name = f"example.org/r{secrets.token_hex(5)}"
+    offer = json.dumps({"status": {part: {name: str(count)} for part in ("capacity", "allocatable")}})
+    await cluster.kubectl("patch", "node", "node1", "--subresource=status", "--type=merge", f"--patch={offer}")
+    return name
 
 
 def of_agent(objects: list[dict[str, Any]], agent_id: str) -> list[dict[str, Any]]:

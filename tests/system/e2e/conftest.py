@@ -8,6 +8,10 @@ import pytest
 
 from tests.support.e2e.watching import Engine
 from tests.support.engine import require_engine
+from tests.support.kubernetes.agents import baseline, restricted
+from tests.support.kubernetes.fixtures import kubernetes
+
+__all__ = ["baseline", "kubernetes", "restricted"]
 
 
 @pytest.fixture

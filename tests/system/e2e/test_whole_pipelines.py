@@ -4,8 +4,10 @@ Their steps run in images with the names that they ask for, and with programs of
 """
 
 import json
+import re
 import subprocess
 from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,8 @@ from tests.support.e2e.fleets import Fleet, a_fleet, all_ended, attempts_of, con
 from tests.support.e2e.leaks import stored
 from tests.support.e2e.processes import output_of, until
 from tests.support.engine import require_engine
+from tests.support.kubernetes.agents import claimed_resource, flags_in, template_file, with_directory
+from tests.support.kubernetes.cluster import Cluster, Namespace, require_cluster
 from tests.support.master.fakes import Api
 from tests.support.paths import ROOT
 
@@ -27,6 +31,12 @@ SECRETS = {
     "datasets-key": "k3y-of-the-datasets",
 }
 
+IN_IMAGES = pytest.mark.parametrize(
+    "user",
+    [pytest.param("docker", marks=pytest.mark.engine), pytest.param("kubernetes", marks=pytest.mark.kubernetes)],
+    indirect=True,
+)
+
 
 class User:
     """Somebody with a cluster, its secrets, and a repository that steps find at /src."""
@@ -34,6 +44,7 @@ class User:
     def __init__(self, fleet: Fleet, api: Api) -> None:
         self.fleet, self.api = fleet, api
         self.repository = fleet.directory / "src"
+        self.mounts = True  # else the template of the pods does
 
     async def call(self, *words: str, stdin: bytes | None = None) -> str:
         code, out, err = await self.fleet.cli(*words, stdin=stdin)
@@ -43,7 +54,7 @@ class User:
     async def begin(self, file: str, **parameters: str) -> str:
         """The id of a new run."""
         given = [word for name, value in parameters.items() for word in ("--with", f"{name}={value}")]
-        if "repo" in parameters:
+        if "repo" in parameters and self.mounts:
             given += ["--mount", f"{self.repository}:/src"]
         return (await self.call("run", str(PIPELINES / file), "--now", "--detach", *given)).strip()
 
@@ -84,16 +95,30 @@ def states(run: Mapping[str, Any]) -> dict[str, str]:
     return {task["name"]: task["state"] for task in run["tasks"]}
 
 
+async def start_on_kubernetes(user: User, namespace: Namespace) -> None:
+    """The pipelines keep caches in /root, and the nodes see the files of this machine."""
+    user.repository.mkdir()
+    user.mounts = False
+    template = template_file(user.fleet.directory, with_directory(user.repository, "/src"))
+    flags = flags_in(namespace, kubernetes_security="baseline", kubernetes_template=template)
+    user.fleet.start_agent(*flags, name="cluster", runtime="kubernetes")
+    await connected(user.api, "cluster")
+
+
 @pytest.fixture
 async def user(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[User]:
     """With two agents that have containers, where a test needs those, else with none yet."""
-    has_containers = request.node.get_closest_marker("engine") is not None
+    has_containers = getattr(request, "param", "") == "docker"
     socket = require_engine("pistage-pipelines:1").removeprefix("unix://") if has_containers else ""
     key = tmp_path / "cluster-key"
     make_key_file(key)
     flags = ("--cluster-key-file", str(key), "--lease", "6s", "--heartbeat", "500ms")
-    async with a_fleet(tmp_path, master_flags=flags, socket=socket) as (fleet, api):
+    async with a_fleet(tmp_path, master_flags=flags, socket=socket) as (fleet, api), AsyncExitStack() as stack:
         user = User(fleet, api)
+        if getattr(request, "param", "") == "kubernetes":
+            await start_on_kubernetes(
+                user, await stack.enter_async_context(require_cluster().namespace(tmp_path, security="privileged"))
+            )
         if has_containers:
             for name in ("left", "right"):
                 fleet.start_agent("--bind-paths", str(user.repository), name=name, runtime="docker")
@@ -103,7 +128,7 @@ async def user(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         yield user
 
 
-@pytest.mark.engine
+@IN_IMAGES
 async def test_tests_install_once_though_they_fail_and_their_report_covers_all_legs(user: User) -> None:
     given = {"repo": "file:///src", "python": "3.12"}
     user.commit({"tests/cart": "works", "tests/till": "broken", "requirements-dev.txt": "pytest"})
@@ -117,7 +142,7 @@ async def test_tests_install_once_though_they_fail_and_their_report_covers_all_l
         assert await user.artifact(one, "report/html") == {"index.html": "covered by 3.12\ncovered by 3.14-rc\n"}
 
 
-@pytest.mark.engine
+@IN_IMAGES
 async def test_a_release_hands_on_what_it_built_and_its_secrets_are_found_nowhere(user: User) -> None:
     user.commit({"main.go": "package main", "go.sum": "example.org/left v1"})
     run = await user.run("release.yaml", repo="file:///src", tag="v1.2.3")
@@ -132,7 +157,7 @@ async def test_a_release_hands_on_what_it_built_and_its_secrets_are_found_nowher
     assert stored(user.fleet.directory, SECRETS) == []
 
 
-@pytest.mark.engine
+@IN_IMAGES
 async def test_a_nightly_load_copies_each_table_that_its_database_names(user: User) -> None:
     run = await user.run("nightly-load.yaml")
     assert set(states(run).values()) == {"succeeded"}
@@ -147,7 +172,7 @@ async def test_a_nightly_load_copies_each_table_that_its_database_names(user: Us
     assert stored(user.fleet.directory, SECRETS) == []
 
 
-@pytest.mark.engine
+@IN_IMAGES
 async def test_a_monorepo_builds_what_a_commit_changed_on_what_it_built_before(user: User) -> None:
     user.commit({"packages/a/source": "one", "packages/b/source": "one", "package-lock.json": "{}"})
     for text, said in (("two", ["fetched left-pad"]), ("three", ["cached left-pad", "packages/a was two"])):
@@ -187,3 +212,34 @@ async def test_a_training_goes_on_from_its_checkpoint_on_another_agent_and_in_a_
     again = (await user.call("retry", run_id, "--detach")).strip()
     (run,) = await all_ended(user.api, [again])
     assert await user.printed(run, "train") == [f"{told} 5"]
+
+
+@pytest.mark.kubernetes
+async def test_a_training_on_kubernetes_goes_on_from_its_checkpoint_when_its_pod_is_deleted(
+    user: User, kubernetes: Cluster
+) -> None:
+    """With a GPU that the node only claims to have, and the size and the image that the test cluster has."""
+    text = (PIPELINES / "train.yaml").read_text().replace("every: 10m", "every: 10s")
+    text = re.sub(r"image: .*", "image: python:3.12-slim", text.replace("cpus: 8, memory: 32Gi", "memory: 256Mi"))
+    (user.fleet.directory / "train.yaml").write_text(text)
+    async with kubernetes.namespace(user.fleet.directory, security="privileged") as namespace:
+        template = template_file(user.fleet.directory, with_directory(PIPELINES / "programs", "/usr/local/bin"))
+        flags = flags_in(
+            namespace,
+            kubernetes_template=template,
+            gpus=1,
+            kubernetes_gpu_resource=await claimed_resource(kubernetes, 1),
+        )
+        user.fleet.start_agent(*flags, name="cluster", runtime="kubernetes")
+        run_id = await user.begin(str(user.fleet.directory / "train.yaml"), epochs="5")
+
+        async def is_stored() -> bool:
+            return "checkpoints" in await user.call("artifact", "ls", run_id)
+
+        await until(is_stored)
+        await namespace.kubectl("delete", "pods", "--all", "--wait=false")
+        (run,) = await all_ended(user.api, [run_id])
+    assert [one["state"] for one in attempts_of(run)] == ["lost", "succeeded", "succeeded"]
+    told = f"s3://datasets/birds/v4 with {SECRETS['datasets-key'][::-1]} after epoch"
+    assert await user.printed(run, "train") == [f"{told} 0", f"{told} 3"]
+    assert await user.printed(run, "publish") == ["publish trained 5 epochs"]

@@ -11,7 +11,7 @@ from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionErro
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.frames import PodAnswer, PodOrder, order
 from pistage.agent.runtimes.kubernetes.link import ContainerLink
-from pistage.agent.runtimes.kubernetes.pod import RESTARTED, AttemptPod
+from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS
 from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
 from pistage.core.plans.plan import FailureClass
@@ -86,7 +86,7 @@ class PodCommand:
                         offsets[number] += len(text)
                 elif kind is PodAnswer.BEGUN:
                     has_begun = True
-                elif kind in {PodAnswer.UNKNOWN, PodAnswer.GONE, PodAnswer.OVER}:
+                elif kind is PodAnswer.UNKNOWN or (has_begun and kind in {PodAnswer.GONE, PodAnswer.OVER}):
                     return await self._untold(kind, data.decode(errors="replace"), has_begun=has_begun)
         finally:
             self._pod.drop(link)
@@ -99,10 +99,12 @@ class PodCommand:
                 return Exit(code=137, is_oom=True)
             reason = "its container was killed as a whole for using too much memory, and nothing more runs in it"
             raise ExecutionError(FailureClass.OOM, reason)
-        reason = {
-            PodAnswer.UNKNOWN: f"a step has removed what was in {SPOOLS}",
-            PodAnswer.GONE: "what ran it has ended without its result: it was killed, or the disk of its node is full",
-        }.get(kind, "its container has ended while it ran")
+        if why:
+            reason = ENDS.get(why, "its container has ended")
+        elif kind is PodAnswer.GONE:
+            reason = "what ran it has ended without its result: it was killed, or the disk of its node is full"
+        else:
+            reason = f"a step has removed what was in {SPOOLS}"
         raise await self._pod.lose(reason, is_cut_off=has_begun)
 
     async def signal(self, name: str) -> None:

@@ -37,7 +37,7 @@ from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
 from pistage.wire import Assign
 
 _POD: Final = "pod:running"  # note: its uid, the length of its lease, and its containers
-_STARTED: Final = "exec:"  # note, before the key of a command: its container
+_STARTED: Final = "exec:"  # note, before the key of a command
 _COMPLAINTS_S: Final = 30.0
 
 
@@ -114,7 +114,8 @@ class KubernetesExecutor:
         """See `Executor`."""
         container = self._containers[context.id]
         running = PodCommand(self._pod(), container.name, command.key)
-        if self._notebook.read(_STARTED + command.key) is not None:
+        if self._notebook.read(_STARTED + command.key):
+            self._furnished.add(container.name)
             return running
         before = await self._directories(container, context)
         if command.program is not None:
@@ -136,7 +137,7 @@ class KubernetesExecutor:
             before=before,
             launch=command.launch,
         )
-        self._notebook.write(_STARTED + command.key, container.name)
+        self._notebook.write(_STARTED + command.key, True)
         self._furnished.add(container.name)
         return running
 
@@ -197,13 +198,12 @@ class KubernetesExecutor:
     def retire(self, context: Context) -> None:
         """See `Executor`. The container stays with its pod, so what its steps have left running is killed."""
         task = self._assign.task
-        keys = [key.removeprefix(_STARTED) for key, name in self._notebook.notes(_STARTED) if name == context.id]
-        if keys and self._running is not None and (len(task.contexts) > 1 or task.artifacts):  # else the pod goes next
-            self._site.begin(self._kill_leftovers(context.id, keys))
+        if context.id in self._furnished and (len(task.contexts) > 1 or task.artifacts):  # else the pod goes next
+            self._site.begin(self._kill_leftovers(context.id))
 
-    async def _kill_leftovers(self, container: str, keys: Sequence[str]) -> None:
+    async def _kill_leftovers(self, container: str) -> None:
         with suppress(KubernetesGoneError, ExecutionError):  # they end with the pod at the latest
-            await self._pod().try_once(container, *(order(PodOrder.SIGNAL, "KILL", key) for key in keys))
+            await self._pod().try_once(container, order(PodOrder.SIGNAL, "KILL", ""))
 
     async def kill(self) -> None:
         """See `Executor`."""

@@ -43,7 +43,7 @@ class PodAnswer(StrEnum):
 
     CLOCK = "C"  # tenths of a second since the node's boot
     BEGUN = "B"  # the command that is to be followed has a spool
-    UNKNOWN = "N"  # it has none
+    UNKNOWN = "N"  # it has none; the pod may be over, as for OVER
     STDOUT = "1"
     STDERR = "2"
     GONE = "G"  # all is sent, and what ran the command has ended

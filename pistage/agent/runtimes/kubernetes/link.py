@@ -42,7 +42,7 @@ class ContainerLink:
     def __init__(
         self, socket: aiohttp.ClientWebSocketResponse, lease: PodLease, on_over: Callable[[str], None]
     ) -> None:
-        self._socket = socket
+        self.socket = socket
         self._lease = lease
         self._on_over = on_over
         self._frames = FrameReader()
@@ -57,7 +57,7 @@ class ContainerLink:
         for at in range(0, len(data), _MESSAGE_BYTES):
             async with self._lease.patience(_VERB_SILENCE_S):
                 try:
-                    await self._socket.send_bytes(_STDIN + data[at : at + _MESSAGE_BYTES])
+                    await self.socket.send_bytes(_STDIN + data[at : at + _MESSAGE_BYTES])
                 except (aiohttp.ClientError, OSError) as error:
                     raise KubernetesGoneError(f"the exec broke off: {error}") from None
 
@@ -97,7 +97,7 @@ class ContainerLink:
         return found
 
     async def _receive(self) -> None:
-        message = await self._socket.receive()
+        message = await self.socket.receive()
         if message.type is not aiohttp.WSMsgType.BINARY:
             said = self._said.decode(errors="replace").strip()
             raise KubernetesGoneError(f"the exec broke off{said and ': '}{said}")
@@ -131,16 +131,11 @@ class ContainerLink:
         """See `VerbStreams`."""
         await self.send(data)
 
-    async def close(self) -> None:
-        """End the supervisor's process, as far as it can be reached, and the connection."""
-        try:
-            with suppress(KubernetesGoneError, TimeoutError):
-                async with asyncio.timeout(1.0):
-                    await self.send(order(PodOrder.QUIT))
-        finally:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(2.0):
-                    await self._socket.close()
+    async def quit(self) -> None:
+        """End the supervisor's process, as far as it can be reached."""
+        with suppress(KubernetesGoneError, TimeoutError):
+            async with asyncio.timeout(1.0):
+                await self.send(order(PodOrder.QUIT))
 
 
 def _status_in(text: bytes) -> str:

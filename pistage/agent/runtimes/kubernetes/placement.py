@@ -13,7 +13,7 @@ from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_pa
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.api.pod_states import PodState
+from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
 from pistage.agent.runtimes.kubernetes.site import PodSite
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import registry_of
@@ -28,6 +28,7 @@ _EVENTS_MIN_S: Final = 5.0  # most pods run by then, and cost no request for the
 _EVENTS_MAX_S: Final = 60.0
 _REASONS_OFTEN: Final = 10  # then one in `_EVENTS_MAX_S`: each is a command of the masters' log
 _NOT_PULLED: Final = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
+_THROTTLED: Final = "pull QPS exceeded"
 _NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError", "CreateContainerConfigError"})
 #: In the messages of refusals that pass by themselves.
 _PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account")
@@ -47,6 +48,7 @@ class PodPlacement:
         self._name = specs.pod_name(assign)
         self._containers = specs.containers_of(assign.task, site.settings)
         self._auths: list[tuple[str, RegistryAuth]] = []
+        self._throttled: set[str] = set()  # containers
         self._tell: TellWaiting | None = None
         self._told = ("", 0, 0.0)  # the last reason, how many there were, and when
 
@@ -166,7 +168,7 @@ class PodPlacement:
             raise ExecutionError(FailureClass.LOST, state.end)
         for container in self._containers:
             known = state.containers.get(container.name)
-            if known is not None and known.waits in _NOT_PULLED:
+            if known is not None and known.waits in _NOT_PULLED and not self._is_throttled(container.name, known):
                 said = known.message or known.waits
                 for _, auth in self._auths:
                     said = mask_password(said, auth)
@@ -177,6 +179,14 @@ class PodPlacement:
                     f"the container of image {container.image} could not be started: {known.message or known.ended}"
                 )
                 raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
+
+    def _is_throttled(self, name: str, container: ContainerState) -> bool:
+        """Whether the kubelet has only put the pull off, as it does beyond five a second. It tries again by itself."""
+        if _THROTTLED in container.message:
+            self._throttled.add(name)
+        elif container.waits != "ImagePullBackOff":  # which need not say why
+            self._throttled.discard(name)
+        return name in self._throttled
 
     async def _reason_in_events(self, state: PodState) -> str:
         """A pod's status says only that its containers are being created."""

@@ -26,7 +26,8 @@ from pistage.core.plans.plan import FailureClass
 T = TypeVar("T")
 
 RESTARTED: Final = "restarted"
-_ENDS: Final = {
+#: What the supervisor's words for the end of a pod mean.
+ENDS: Final = {
     "expired": "its pod heard nothing from the agent for all of its lease, and has ended its steps",
     "stopped": "Kubernetes has stopped its pod",
 }
@@ -112,7 +113,11 @@ class AttemptPod:
         """Close a link in the background."""
         if link in self._links:
             self._links.remove(link)
-            self._site.begin(link.close())
+            self._site.begin(self._close(link))
+
+    async def _close(self, link: ContainerLink) -> None:
+        await link.quit()
+        await self._site.api.hang_up(link.socket)
 
     @asynccontextmanager
     async def linked(self, container: str) -> AsyncIterator[ContainerLink]:
@@ -188,7 +193,7 @@ class AttemptPod:
     def _note_over(self, container: str, why: str) -> None:
         self._busy.discard(container)
         if why != RESTARTED:
-            self._end(_ENDS.get(why, "its pod was ended"))
+            self._end(ENDS.get(why, "its pod was ended"))
         self._check_stopped()
 
     def _check_stopped(self) -> None:
@@ -212,6 +217,7 @@ class AttemptPod:
                 for task in asking:
                     task.cancel()
         except TimeoutError:
+            self._lease.give_up()
             self._stopped.set()
         if self._loop.time() >= self._lease.over_at:
             self._lease.give_up()
@@ -233,9 +239,9 @@ class AttemptPod:
         await self._stopped.wait()
         with suppress(TimeoutError):
             async with asyncio.timeout(_REASON_S):
-                while self._trouble == _ENDS["stopped"] and not (self._watched.state and self._watched.state.end):
+                while self._trouble == ENDS["stopped"] and not (self._watched.state and self._watched.state.end):
                     await self._watched.wait(_REASON_S)
-        said = self._watched.state.end if self._watched.state and self._trouble == _ENDS["stopped"] else ""
+        said = self._watched.state.end if self._watched.state and self._trouble == ENDS["stopped"] else ""
         return ExecutionError(FailureClass.LOST, said or self._trouble, is_cut_off=is_cut_off)
 
     async def was_oom(self, container: str) -> bool:

@@ -16,6 +16,7 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 
 _RENEWALS: Final = 6  # in a lease
 _RENEW_MIN_S: Final = 0.5
+_RENEW_MAX_S: Final = 30.0  # proxies close connections that are silent
 _DRIFT: Final = 1.1
 _KILL_S: Final = 1.0
 
@@ -34,7 +35,7 @@ class PodLease:
     @property
     def interval_s(self) -> float:
         """How often it is renewed."""
-        return max(_RENEW_MIN_S, self._grant_s() / _RENEWALS)
+        return max(_RENEW_MIN_S, min(_RENEW_MAX_S, self._grant_s() / _RENEWALS))
 
     def renew(self, clock: int, *, asked_at: float) -> int | None:
         """Until when, in tenths of a second, for a pod whose clock was this; None if it gets no more time."""

@@ -93,7 +93,7 @@ class PodService:
     async def _read_ends(self, sizes: dict[int, int]) -> tuple[TrailerScanner, str]:
         offsets = {number: max(0, size - LAST_WORDS_CHARS) for number, size in sizes.items()}
         scanners = {number: TrailerScanner(self._command.nonce) for number in sizes}
-        said = b""
+        said, has_begun = b"", False
         if any(sizes.values()):
             async with self._pod.linked(self._container.name) as link:
                 await link.send(order(PodOrder.FOLLOW, _KEY, *offsets.values()))
@@ -102,7 +102,9 @@ class PodService:
                     if kind in {PodAnswer.STDOUT, PodAnswer.STDERR}:
                         offsets[int(kind)] += len(data)
                         said = (said + scanners[int(kind)].feed(data))[-4 * LAST_WORDS_CHARS :]
-                    elif kind not in {PodAnswer.BEGUN, PodAnswer.CLOCK}:
+                    elif kind is PodAnswer.BEGUN:
+                        has_begun = True
+                    elif kind is PodAnswer.UNKNOWN or (has_begun and kind is not PodAnswer.CLOCK):
                         break
         text = said.decode(errors="replace").strip()
         return scanners[STDOUT], f": {end_of(text, LAST_WORDS_CHARS)}" if text else ""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import socket
 import time
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import Any, Final
+from weakref import WeakSet
 
 import aiohttp
 
@@ -28,6 +30,7 @@ _REQUEST_S: Final = 30.0
 _TRIES: Final = 4
 _RETRY_MIN_S: Final = 0.25
 _RETRY_MAX_S: Final = 30.0
+_CLOSING_LOOKS: Final = 100
 _PAGE_ITEMS: Final = 250
 _WATCH_S: Final = 60  # a connection that has silently died is noticed after about this long
 _EVENT_BYTES_MAX: Final = 16 * limits.MIB
@@ -46,12 +49,30 @@ class KubernetesApi:
         self._credentials = ApiCredentials(access)
         self._turns = asyncio.Semaphore(REQUESTS_MAX)
         self._session: aiohttp.ClientSession | None = None
+        self._sockets: WeakSet[socket.socket] = WeakSet()
+        self._execs: set[aiohttp.ClientWebSocketResponse] = set()
         self._ahead_s = 0.0
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._session is not None:
-            await self._session.close()
+        if self._session is None:
+            return
+        for one in list(self._sockets):  # TLS would wait for the server's goodbye, longer than the event loop lives
+            with suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+        await asyncio.gather(*map(self.hang_up, list(self._execs)))
+        await self._session.close()
+        for _ in range(_CLOSING_LOOKS):
+            if all(one.fileno() < 0 for one in self._sockets):
+                break
+            await asyncio.sleep(0.01)
+
+    async def hang_up(self, connection: aiohttp.ClientWebSocketResponse) -> None:
+        """Close the connection of an exec."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2.0):
+                await connection.close()
+        self._execs.discard(connection)
 
     def now_s(self) -> float:
         """Seconds UTC by the server's clock, to a second or so."""
@@ -158,12 +179,12 @@ class KubernetesApi:
                         yield event["type"], event["object"]
 
     async def execute(self, pod: str, container: str, words: Sequence[str]) -> aiohttp.ClientWebSocketResponse:
-        """Start a process in a container. Its words stand in a URL. The caller sets a deadline."""
+        """Start a process in a container. Its words stand in a URL. The caller sets a deadline, and hangs up."""
         presented = await self._credentials.current()
         streams = [(name, "true") for name in ("stdin", "stdout", "stderr")]
         with _connected():
             try:
-                socket: aiohttp.ClientWebSocketResponse = await self._http().ws_connect(
+                connection: aiohttp.ClientWebSocketResponse = await self._http().ws_connect(
                     f"{self.address}{self.path_of('pods', pod)}/exec",
                     params=[("container", container), *streams, *(("command", word) for word in words)],
                     protocols=_EXEC_PROTOCOLS,
@@ -177,12 +198,17 @@ class KubernetesApi:
                     self._credentials.note_refused(presented)
                 await asyncio.sleep(min(_retry_after_s(error.headers or {}), _RETRY_MAX_S))
                 raise KubernetesGoneError(f"an exec is answered with HTTP {error.status}") from None
-        return socket
+        self._execs.add(connection)
+        return connection
+
+    def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
+        self._sockets.add(made := socket.socket(*address[:3]))
+        return made
 
     def _http(self) -> aiohttp.ClientSession:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0),  # an exec keeps its connection
+                connector=aiohttp.TCPConnector(limit=0, socket_factory=self._new_socket),  # each exec keeps one
                 timeout=aiohttp.ClientTimeout(),
                 headers={"User-Agent": f"pistage/{__version__}"},
                 cookie_jar=aiohttp.DummyCookieJar(),

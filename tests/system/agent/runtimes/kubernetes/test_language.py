@@ -30,7 +30,16 @@ from tests.support.agent.fake_master import FakeMaster, info_of, program, script
 from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.e2e.script_packages import write_both
-from tests.support.kubernetes.agents import all_deleted, in_pod, of_agent, pod_of, printed, settings_in, template_file
+from tests.support.kubernetes.agents import (
+    all_deleted,
+    claimed_resource,
+    in_pod,
+    of_agent,
+    pod_of,
+    printed,
+    settings_in,
+    template_file,
+)
 from tests.support.kubernetes.cluster import PRIVATE_LOGIN, PRIVATE_REGISTRY, Cluster, Namespace
 
 pytestmark = pytest.mark.kubernetes
@@ -73,12 +82,14 @@ async def test_entrypoints_come_from_the_registry_and_images_need_no_shell(
         Step(id="2", name="2", context="c1", command=("other",)),
         Step(id="3", name="3", context="c2", entrypoint=("/echo", "bare")),
         script("false", id="4", context="c3", skip_reason="not today"),
+        script("git init -q . 2>/dev/null; git rev-parse --show-toplevel", id="5", context="c4"),
     )
-    images = ("java-pipeline:1.0.1", "noshell:1", "busybox:missing")
+    images = ("java-pipeline:1.0.1", "noshell:1", "busybox:missing", "alpine/git")
     contexts = tuple(replace(one, image=image) for one, image in zip(steps.contexts, images, strict=True))
     attempt = succeeded(await master.run(replace(steps, contexts=contexts)))
     said = b"java-pipeline 1.0.1 in /workspace with: "
     assert [master.stdout(attempt, step) for step in "123"] == [said + b"--defaults\n", said + b"other\n", b"bare\n"]
+    assert master.stdout(attempt, "5") == b"/workspace\n", "Git takes a workspace that is not the user's own"
 
 
 async def test_a_login_is_a_secret_only_while_its_image_is_pulled(
@@ -119,6 +130,15 @@ async def test_restricted_pods_have_one_user_no_token_and_nothing_of_other_conta
     assert master.stdout(attempt) == b"1234\nno token\nCapEff:\t0000000000000000\n"
     assert master.stdout(attempt, "2") == b"7\n8\n/dev/shm:\n"
     assert "runs as user 1234" in master.events[0].notes[0]
+
+
+async def test_what_the_steps_of_a_container_leave_running_ends_with_the_last_of_them(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    await start_agent(**settings_in(restricted))
+    leaves = "(while :; do : >>beat; sleep 0.1; done) >/dev/null 2>&1 &"
+    steps = script(leaves), script("until rm -f beat; sleep 1; [ ! -e beat ]; do :; done", id="2", context="c2")
+    succeeded(await master.run(task(*steps, shares_workspace=True, timeout_s=240.0)))
 
 
 async def test_with_root_allowed_steps_have_the_users_that_they_and_their_images_name(
@@ -199,9 +219,7 @@ async def test_a_task_with_gpus_gets_the_resource_and_the_template_of_its_labels
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, kubernetes: Cluster, tmp_path: Path
 ) -> None:
     """The resource is one that the node only claims to have."""
-    resource = f"example.org/{restricted.name}"
-    offer = json.dumps({"status": {"capacity": {resource: "2"}, "allocatable": {resource: "2"}}})
-    await kubernetes.kubectl("patch", "node", "node1", "--subresource=status", "--type=merge", f"--patch={offer}")
+    resource = await claimed_resource(kubernetes, 2)
     parts = {key: {"tolerations": [{"key": key, "operator": "Exists"}]} for key in ("gpu", "spot", "large")}
     template = template_file(tmp_path, {}, **parts)
     await start_agent(**settings_in(restricted, gpus=2, kubernetes_gpu_resource=resource, kubernetes_template=template))

@@ -41,9 +41,8 @@ async def test_200_mb_arrive_exact_while_the_agent_is_killed_the_exec_is_cut_and
         agent.start()
         await in_pod(restricted, assign, "touch /workspace/go1")
         await within(1)
-        await in_pod(
-            restricted, assign, "kill -9 $(ps -o pid,args | awk '$3 == \"attend\" {print $1}'); touch /workspace/go2"
-        )
+        execs = """$(ps -o pid,ppid,args | awk '!$2 && $4 == "attend" {print $1}')"""
+        await in_pod(restricted, assign, f"set -e; kill -9 {execs}; touch /workspace/go2")
         await within(2)
         await spare_api_server.restart()
         await in_pod(restricted, assign, "touch /workspace/go3")

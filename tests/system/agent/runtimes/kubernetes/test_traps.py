@@ -28,6 +28,7 @@ from tests.support.agent.fixtures import StartAgent, StopAgent
 from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.kubernetes.agents import (
     all_deleted,
+    claimed_resource,
     in_pod,
     of_agent,
     pod_of,
@@ -97,14 +98,11 @@ async def test_a_pod_that_is_preempted_is_lost(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     name, cluster = f"only-{new_id().lower()}", restricted.cluster
-    offer = json.dumps({"status": {part: {f"example.org/{name}": "1"} for part in ("capacity", "allocatable")}})
-    await cluster.kubectl("patch", "node", "node1", "--subresource=status", "--type=merge", f"--patch={offer}")
+    resource = await claimed_resource(cluster, 1)
     await cluster.kubectl("create", "priorityclass", name, "--value=1000")
     try:
         template = template_file(tmp_path, {}, urgent={"priorityClassName": name})
-        await start_agent(
-            **settings_in(restricted, kubernetes_gpu_resource=f"example.org/{name}", kubernetes_template=template)
-        )
+        await start_agent(**settings_in(restricted, kubernetes_gpu_resource=resource, kubernetes_template=template))
         one = Resources(gpus=1)
         first = await master.assign(with_contexts(task(script(UNTIL_GO), resources=one), resources=one))
         await printed(master, first, b"on")
@@ -212,7 +210,10 @@ async def test_a_quota_is_the_capacity_counts_a_reservation_once_and_is_waited_f
     first = await master.assign(with_contexts(both, resources=replace(size, cpus_milli=1000)))
     await printed(master, first, b"on")
     (quota,) = await namespace.listed("resourcequotas")
-    assert (quota["status"]["used"]["requests.cpu"], quota["status"]["used"]["requests.memory"]) == ("100m", "64Mi")
+    assert (quota["status"]["used"]["requests.cpu"], quota["status"]["used"]["requests.memory"]) == (
+        "100m",
+        str(64 * MIB),
+    )
     second = await master.assign(task(script("true"), resources=size))
     assert (await waits_for(master, second, "exceeded quota")).startswith("Kubernetes does not take its pod yet: ")
     await in_pod(namespace, first, "touch /workspace/go")

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import struct
 import subprocess
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,6 +15,8 @@ import pytest
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.kubernetes.files import file_orders
+from pistage.agent.runtimes.kubernetes.frames import FrameReader, PodAnswer, PodOrder, order
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.agent.runtimes.process.namespaces import SYSTEM
 from tests.support.paths import ROOT
@@ -75,7 +78,7 @@ def needed(name: str, package: str) -> str:
 
 
 #: Runs a script in a place like a container, where "$@" is the program; gives what it printed.
-Inside = Callable[[str], str]
+Inside = Callable[..., str]
 
 
 @pytest.fixture
@@ -85,13 +88,13 @@ def inside(program: list[str], tmp_path: Path) -> Inside:
     for path in SYSTEM:
         is_link = Path(path).is_symlink()
         words += ["--symlink", str(Path(path).readlink()), path] if is_link else ["--ro-bind-try", path, path]
-    for name in (".pistage", "etc", "own", "data"):
+    for name in (".pistage", ".pistage-pod", "etc", "own", "data"):
         (tmp_path / name).mkdir(mode=0o755)
         words += ["--bind", str(tmp_path / name), f"/{name}"]
     words += ["--ro-bind", program[-1], "/program", "--chdir", "/data", "/bin/sh", "-c"]
 
-    def run(script: str) -> str:
-        whole = [*words, script, "sh", *program[:-1], "/program"]
+    def run(script: str, *, is_first: bool = False) -> str:
+        whole = [words[0], *["--as-pid-1"] * is_first, *words[1:], script, "sh", *program[:-1], "/program"]
         return subprocess.run(whole, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout
 
     return run
@@ -203,6 +206,42 @@ def test_all_of_many_processes_are_killed(inside: Inside) -> None:
         wait $!; echo $?  # it waits for all that could still print
     """
     assert inside(script) == "137\n"
+
+
+def test_in_a_pod_a_command_runs_once_as_its_user_and_has_no_trailer_if_the_pod_is_stopped(
+    inside: Inside, tmp_path: Path
+) -> None:
+    is_root = os.getuid() == 0
+    (tmp_path / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\nbuilder:x:1234:7::/home/b:/bin/sh\n")
+    (tmp_path / "etc/group").write_text("crew:x:88:other,builder\nothers:x:99:builders\n")
+    for name in (".pistage", ".pistage-pod", "data"):
+        (tmp_path / name).chmod(0o777)
+    before = int(10 * time.clock_gettime(time.CLOCK_BOOTTIME))
+    looks = 'cat in/link; stat -c "%a %Y" in/file; echo "$A"; echo "$(id -u) $(id -G) $HOME" >who'
+    command = f"{looks}; trap 'exit 0' TERM; : >on; while :; do sleep 0.01; done"
+    orders = [
+        order(PodOrder.LEASE, before + 6_000),
+        order(PodOrder.USER, "builder") if is_root else b"",
+        order(PodOrder.DIRECTORY, "/data/in/file/replaced"),
+        *file_orders("/data/in/file", b"text\n"),
+        order(PodOrder.MODE, "/data/in/file", 0o640, 1_000_000_000, 5),
+        order(PodOrder.LINK, "/data/in/link", "file"),
+        *[order(PodOrder.START, 1, "A=a b", "key", "nonce", "/data", "/dev/null", "sh", "-c", command)] * 2,
+        order(PodOrder.PING),
+    ]
+    (tmp_path / "data/orders").write_bytes(b"".join(orders))
+    script = """
+        (HOME=/root A=old "$@" attend <orders >answers; until [ -e on ]; do sleep 0.01; done; kill -TERM 1) &
+        exec "$@" hold
+    """
+    inside(script, is_first=True)
+    assert (tmp_path / ".pistage/key/out").read_text() == "text\n640 1000000000\na b\n"
+    assert not is_root or (tmp_path / "data/who").read_text() == "1234 7 88 /home/b\n"
+    answers = FrameReader()
+    answers.feed((tmp_path / "data/answers").read_bytes())
+    ((kind, clock),) = iter(answers.next, None)
+    assert kind is PodAnswer.CLOCK
+    assert before <= int(clock) <= 10 * time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 async def test_a_command_on_the_machine_ends_with_all_that_it_started(

@@ -1,0 +1,69 @@
+"""What the states of a pending pod mean, where the test cluster does not bring them about."""
+
+import asyncio
+from typing import Any, cast
+
+import pytest
+
+from pistage.agent.runtimes.common.contract import ExecutionError, no_login
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins
+from pistage.agent.runtimes.kubernetes import specs
+from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
+from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, ServerEntry, UserEntry
+from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
+from pistage.agent.runtimes.kubernetes.placement import PodPlacement
+from pistage.agent.runtimes.kubernetes.site import PodSite
+from pistage.config import AgentConfig
+from pistage.core.plans.plan import FailureClass
+from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.agent.fake_notes import NoNotes
+
+THROTTLED = (
+    ContainerState(waits="ErrImagePull", message="pull QPS exceeded"),
+    ContainerState(waits="ImagePullBackOff", message="Back-off pulling image"),
+)
+
+
+class NoEvents(KubernetesApi):
+    async def listed(self, kind: str, **query: str) -> list[dict[str, Any]]:
+        return []
+
+
+async def placed(*states: ContainerState | None, **settings: Any) -> PodState:
+    """The outcome for a pod that is there already, and whose container goes through these states."""
+    api = NoEvents(ApiAccess(server=ServerEntry(server="https://kubernetes.invalid"), user=UserEntry(), namespace="n"))
+    assign, config = an_assign(task(script("true"))), AgentConfig().model_copy(update=settings)
+    async with asyncio.TaskGroup() as group:
+        site = PodSite(api, config, "a", group, lambda: 60.0)
+        watched = site.watch.follow(specs.pod_name(assign))
+        watched.update(PodState(uid="u"))
+        placement = PodPlacement(site, assign, cast(Any, NoNotes()), AttemptLogins(assign, no_login), {})
+
+        async def change() -> None:
+            for state in states:
+                watched.update(PodState(uid="u", node="n1", containers={} if state is None else {"c1": state}))
+                for _ in range(5):  # turns of the loop, in which the placement sees it
+                    await asyncio.sleep(0)
+
+        (outcome, _) = await asyncio.gather(placement.place(None), change(), return_exceptions=True)
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return outcome
+
+
+async def test_a_pull_that_the_kubelet_puts_off_is_waited_for_and_one_that_fails_then_is_not() -> None:
+    assert (await placed(*THROTTLED, ContainerState(is_running=True))).node == "n1"
+    with pytest.raises(ExecutionError, match="image busybox could not be pulled: not found"):
+        await placed(*THROTTLED, ContainerState(waits="ErrImagePull", message="not found"))
+
+
+async def test_a_pod_is_lost_if_its_node_never_takes_it_up() -> None:
+    with pytest.raises(ExecutionError, match="the node n1 has not taken up its pod") as failure:
+        await placed(None, kubernetes_lease=0.01, pull_timeout=0.1)
+    assert failure.value.failure is FailureClass.LOST
+
+
+async def test_a_pod_on_a_node_has_the_pull_timeout_to_start() -> None:
+    with pytest.raises(ExecutionError, match="did not start within the pull_timeout") as failure:
+        await placed(ContainerState(waits="ContainerCreating"), pull_timeout=0.1)
+    assert failure.value.failure is FailureClass.PULL

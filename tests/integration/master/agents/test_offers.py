@@ -1,0 +1,81 @@
+"""An agent that asks for a lease of its own, refuses traits, and says what its attempts wait for."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.commands import versions
+from pistage.master.group.replica import Replica
+from tests.support.e2e.processes import until
+from tests.support.master.fakes import HELLO_YAML, a_master, an_agent
+from tests.support.paths import SEEDS
+
+
+def tasks_on_one_network() -> str:
+    document = json.loads((SEEDS / "test.json").read_text())
+    document["pipelineTasks"].append(document["pipelineTasks"][0] | {"name": "other"})
+    return json.dumps(document)
+
+
+ASKING = {
+    "users": "name: U\nimage: a\nuses: {main: [{run: x, user: '5'}, {run: x, user: '6'}]}",
+    "shared_gpus": "name: G\nresources: {gpus: 1}\nuses: {main: [{image: a, run: x}, {image: b, run: x}]}",
+    "networks": tasks_on_one_network(),
+}
+
+
+async def test_a_task_is_not_given_to_an_agent_that_refuses_what_it_asks_for(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, refuses=tuple(ASKING)) as (agent, _):
+        runs = [await api.submit(text) for text in ASKING.values()]
+        await api.submit(HELLO_YAML)
+        assert (await agent.receive(wire.Assign)).run_name == "Hello"
+        for run, said in zip(runs, ("as one user", "cannot give a GPU", "no networks between tasks"), strict=True):
+            assert said in (await api.run(run["id"]))["tasks"][0]["waiting"]
+        async with an_agent(api) as (other, _):
+            assert (await other.receive(wire.Assign)).run_id in {run["id"] for run in runs}
+
+
+async def test_an_agent_with_a_lease_of_its_own_is_not_lost_when_others_are(tmp_path: Path) -> None:
+    async with a_master(tmp_path, lease=0.5, heartbeat=0.1) as api:
+        async with an_agent(api, lease_s=3_000) as (patient, long), an_agent(api) as (_, short):
+            assert (long.lease_s, short.lease_s) == (3_000, 0.5)
+
+        async def lost() -> list[str]:
+            return [
+                one["id"] for one in (await api.call("GET", "/api/v1/agents"))[1]["items"] if one["state"] == "lost"
+            ]
+
+        assert patient.id not in await until(lost)
+
+
+async def test_it_gets_no_work_until_all_masters_know_its_lease(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_master(tmp_path) as api:
+        run = await api.submit(HELLO_YAML)
+        with monkeypatch.context() as upgrading:
+            upgrading.setattr(Replica, "command_version", versions.OFFERS_SINCE - 1)
+            async with an_agent(api, lease_s=60) as (agent, welcome):
+                assert welcome.lease_s == 20
+                assert (await api.run(run["id"]))["tasks"][0]["state"] == "queued"
+                upgrading.undo()
+                await agent.send(wire.AgentHeartbeat(number=1))
+                assert not any([isinstance(wire.unpack_message(one.data), wire.Assign) async for one in agent.socket])
+        async with an_agent(api, agent.id, lease_s=60) as (agent, welcome):
+            assert (welcome.lease_s, (await agent.receive(wire.Assign)).run_id) == (60, run["id"])
+
+
+async def test_what_an_attempt_waits_for_is_the_reason_of_its_task_until_a_step_begins(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+        run = await api.submit(HELLO_YAML)
+        assign = await agent.receive(wire.Assign)
+        key = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+        waits = c.AttemptWaits(**key, reason="no node can take its pod")
+        assert versions.version_of(c.RecordEvents(events=(waits,))) == versions.OFFERS_SINCE
+        await agent.report(c.Accepted(**key), waits)
+        assert (await api.call("GET", f"/api/v1/runs/{run['id']}/why"))[1]["tasks"][0]["reason"] == waits.reason
+        await agent.report(c.AttemptWaits(**key, reason=""), c.StepStarted(**key, step="1"), waits)
+        assert (await api.run(run["id"]))["tasks"][0]["reason"] == ""

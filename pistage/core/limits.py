@@ -233,3 +233,10 @@ UNCOMMITTED_BYTES_MAX: Final = 64 * MIB  # beyond that requests get 503 with Ret
 APPLY_BATCH_MAX: Final = 256
 PEER_MESSAGE_BYTES_MAX: Final = 16 * MIB  # an append of 1 MiB, or of one entry that is larger
 PEER_QUEUE_BYTES_MAX: Final = 32 * MIB  # beyond that messages to the master are dropped, and Raft repeats them
+
+# --- repositories ------------------------------------------------------------------------------------------------
+
+FORGES_MAX: Final = 100  # of a project
+REPOSITORIES_MAX: Final = 5_000  # of the cluster
+REPOSITORY_EVENTS_KEPT: Final = 100  # of each
+PULL_REQUESTS_MAX: Final = 2_000  # that are open in a repository

@@ -80,15 +80,16 @@ class Starter(StrEnum):
     SCHEDULE = "schedule"
     WEBHOOK = "webhook"
     RUN = "run"  # the end of another
+    REPOSITORY = "repository"  # a push, a tag or a pull request
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trigger:
     """What started a run.
 
-    `name` is that of the schedule or webhook, or `name#42` of the run that ended. `nominal` is the time of the schedule
-    that the run is for. `run_id` is the run that was retried or that ended. `depth` counts runs that started each other
-    by their ends.
+    `name` is that of the schedule, webhook or repository, or `name#42` of the run that ended. `nominal` is the time of
+    the schedule that the run is for. `run_id` is the run that was retried or that ended. `depth` counts runs that
+    started each other by their ends.
     """
 
     kind: Starter = Starter.API

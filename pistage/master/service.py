@@ -62,6 +62,7 @@ from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
+from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
@@ -105,6 +106,13 @@ class _AccessParts(TypedDict):
     gate: ClientGate
     tickets: FileTickets
     audit: AuditTrail
+
+
+class _TriggerParts(TypedDict):
+    cron_trigger: CronTrigger
+    after_runs_trigger: AfterRunsTrigger
+    inbox: Inbox
+    remotes: Remotes
 
 
 class Master:
@@ -280,6 +288,19 @@ class Master:
             "audit": AuditTrail(replica, peers),
         }
 
+    def _trigger_parts(
+        self, stack: AsyncExitStack, replica: Replica, planner: Planner, secrets: SecretStore
+    ) -> _TriggerParts:
+        settings = self._settings
+        refuse_full_disk = partial(refuse_unless_space, settings)
+        stack.push_async_callback((remotes := Remotes(replica, secrets)).close)
+        return {
+            "cron_trigger": CronTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
+            "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
+            "inbox": Inbox(settings.data_dir / "inbox"),
+            "remotes": remotes,
+        }
+
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
         settings, logs = self._settings, self._settings.data_dir / "logs"
         stack.callback((output_store := OutputStore(logs, _output_limits(settings))).close)
@@ -299,7 +320,6 @@ class Master:
         secrets = self._secret_store(replica, peers)
         credentials, given_values = Credentials(replica, secrets), GivenValues(replica, secrets)
         planner = _planner(settings, replica, given_values)
-        refuse_full_disk = partial(refuse_unless_space, settings)
         return ApiContext(
             settings=settings,
             has_token=self._token is not None,
@@ -314,11 +334,9 @@ class Master:
             failure_detector=FailureDetector(replica, sessions, lease_s=settings.lease),
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
-            cron_trigger=CronTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
-            after_runs_trigger=AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             resolver=Resolver(replica),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
-            inbox=Inbox(settings.data_dir / "inbox"),
+            **self._trigger_parts(stack, replica, planner, secrets),
             **self._access_parts(replica, peers, clock),
             secrets=secrets,
             id_tokens=self._id_token_signer(replica, secrets),

@@ -57,7 +57,7 @@ _MASTER_STATE = {"web", "state"}
 _MASTER_GROUP = _MASTER_STATE | {"group"}
 _MASTER_SECRETS = _MASTER_GROUP | {"secrets"}
 _MASTER_ALL = _MASTER_SECRETS | {"tls", "access", "logins", "planning", "output", "files", "triggers", "agents", "api"}
-_MASTER_ALL |= {"audit"}
+_MASTER_ALL |= {"audit", "repositories"}
 _CLI_SHARED = {
     "arguments",
     "screen",
@@ -87,6 +87,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "output": _MASTER_GROUP,
         "files": _MASTER_GROUP | {"output"},
         "triggers": _MASTER_GROUP | {"planning"},
+        "repositories": _MASTER_SECRETS | {"planning"},
         "agents": _MASTER_GROUP | {"files", "output"},
         "api": _MASTER_ALL | {"sso"},
         "recovery": _MASTER_GROUP | {"output"},

@@ -87,6 +87,20 @@ from pistage.core.commands.masters import (
 from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTry
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand
+from pistage.core.commands.repositories import (
+    BeginHeads,
+    DeleteForge,
+    DeleteRepository,
+    FileRun,
+    HeadCommand,
+    HeadMove,
+    MoveHeads,
+    NoteRepository,
+    PutForge,
+    PutRepository,
+    RepositoryCommand,
+    SetupCommand,
+)
 from pistage.core.commands.retention import (
     ArchiveOutput,
     DeleteRetention,
@@ -160,6 +174,7 @@ Command = Annotated[
     | RetentionCommand
     | ScheduleCommand
     | TriggerCommand
+    | RepositoryCommand
     | NoticeCommand
     | AgentCommand
     | AttemptCommand
@@ -194,6 +209,7 @@ __all__ = [
     "AuditCommand",
     "AuditEntry",
     "AuditOutcome",
+    "BeginHeads",
     "CacheKey",
     "CacheStored",
     "CancelRun",
@@ -204,8 +220,10 @@ __all__ = [
     "DecideApproval",
     "DeleteAction",
     "DeleteAfter",
+    "DeleteForge",
     "DeleteQueue",
     "DeleteReceiver",
+    "DeleteRepository",
     "DeleteRetention",
     "DeleteSchedule",
     "DeleteSecret",
@@ -217,6 +235,7 @@ __all__ = [
     "ExpireApprovals",
     "ExpireTask",
     "FileCommand",
+    "FileRun",
     "Finished",
     "Fire",
     "FireAfters",
@@ -227,6 +246,8 @@ __all__ = [
     "ForgetGiven",
     "ForgetLog",
     "FoundCluster",
+    "HeadCommand",
+    "HeadMove",
     "InviteAgents",
     "KeepGiven",
     "Leg",
@@ -236,19 +257,23 @@ __all__ = [
     "LoseAgent",
     "MakeLoginLink",
     "MasterCommand",
+    "MoveHeads",
     "NameAgent",
     "NewRun",
     "NewSchedule",
+    "NoteRepository",
     "NoticeCommand",
     "PauseLosses",
     "PinRun",
     "ProjectCommand",
     "PutAction",
     "PutAfter",
+    "PutForge",
     "PutMember",
     "PutProject",
     "PutQueue",
     "PutReceiver",
+    "PutRepository",
     "PutRetention",
     "PutSchedules",
     "PutSecret",
@@ -271,6 +296,7 @@ __all__ = [
     "RemoveRuns",
     "RemoveUser",
     "ReplaceTexts",
+    "RepositoryCommand",
     "Resolution",
     "ResolveTasks",
     "RetentionCommand",
@@ -287,6 +313,7 @@ __all__ = [
     "SetOperator",
     "SetPassword",
     "SetRunPriority",
+    "SetupCommand",
     "StepFinished",
     "StepStarted",
     "StoredText",

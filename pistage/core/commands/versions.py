@@ -55,6 +55,7 @@ from pistage.core.commands import (
     RemoveCaches,
     RemoveRuns,
     ReplaceTexts,
+    RepositoryCommand,
     ResolveTasks,
     RevokeAgent,
     RevokeInvitation,
@@ -80,6 +81,8 @@ APPROVALS_SINCE: Final = 4
 STRANGERS_SINCE: Final = 4
 #: From this version on, the tickets in addresses of files name a credential.
 BOUND_TICKETS_SINCE: Final = 4
+#: From this version on, runs can be of commits.
+REPOSITORIES_SINCE: Final = 4
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = (
     dict.fromkeys(
@@ -109,12 +112,13 @@ SINCE: Final[dict[type, int]] = (
     | dict.fromkeys((DecideApproval, ExpireApprovals), APPROVALS_SINCE)
     | dict.fromkeys((RevokeInvitation, NameAgent, AdoptAdmissions, ConfirmRestore, AssignAgent, SetPassword), 4)
     | dict.fromkeys(get_args(AccountCommand | ProjectCommand | SyncSsoUser), 4)
+    | dict.fromkeys(get_args(RepositoryCommand), REPOSITORIES_SINCE)
 )
 
 
 def version_of(command: Command) -> int:
     """The version that a master must know to apply the command."""
-    if any(_is_of_version_4(task) for plan in _plans_in(command) for task in plan.tasks):
+    if any(plan.git is not None or any(map(_is_of_version_4, plan.tasks)) for plan in _plans_in(command)):
         return 4
     if _uses_fields_of_version_4(command) or _speaks_of_approvals(command):
         return 4

@@ -11,6 +11,7 @@ from pistage.core.machine import actions, audit, masters, notices, projects, que
 from pistage.core.machine.access import accounts, sso_users
 from pistage.core.machine.cluster import admissions, agents, clock_correction, logins
 from pistage.core.machine.outcome import Outcome, Transaction
+from pistage.core.machine.repositories import commands as repositories
 from pistage.core.machine.runs import (
     approvals,
     assignments,
@@ -144,7 +145,7 @@ def _carry_out_retention(tx: Transaction, command: c.RetentionCommand) -> dict[s
             assert_never(command)
 
 
-def _carry_out_other(  # noqa: PLR0911 - one arm a family
+def _carry_out_other(  # noqa: PLR0911, PLR0912 - one arm a family
     tx: Transaction,
     command: ScheduleCommand
     | c.TriggerCommand
@@ -152,6 +153,7 @@ def _carry_out_other(  # noqa: PLR0911 - one arm a family
     | c.LoginCommand
     | c.AccountCommand
     | c.ProjectCommand
+    | c.RepositoryCommand
     | c.FileCommand
     | c.SecretCommand
     | c.AdmissionCommand,
@@ -160,6 +162,8 @@ def _carry_out_other(  # noqa: PLR0911 - one arm a family
         return accounts.carry_out(tx, command)
     if isinstance(command, c.ProjectCommand):
         return projects.carry_out(tx, command)
+    if isinstance(command, c.RepositoryCommand):
+        return repositories.carry_out(tx, command)
     match command:
         case c.PutReceiver() | c.DeleteReceiver() | c.RecordTry():
             return notices.carry_out(tx, command)

@@ -18,9 +18,16 @@ from pistage.core.machine import actions, notices, secrets
 from pistage.core.machine.access import rows, walls
 from pistage.core.machine.cluster import agents
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repositories import setup as repositories
 from pistage.core.machine.runs import removals, stored_bytes
 from pistage.core.machine.triggers import afters, schedules, webhooks
-from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_RECEIVER, SECRET_OF_WEBHOOK
+from pistage.core.plans.secrets import (
+    SECRET_GIVEN,
+    SECRET_OF_FORGE,
+    SECRET_OF_RECEIVER,
+    SECRET_OF_REPOSITORY,
+    SECRET_OF_WEBHOOK,
+)
 from pistage.core.quotas import Quota
 from pistage.core.retention import REMOVALS_MAX
 from pistage.errors import Code, PistageError
@@ -42,10 +49,13 @@ _CONTENTS: Final = {
     "schedule": "SELECT COUNT(*) FROM schedule WHERE project = ?",
     "webhook": "SELECT COUNT(*) FROM webhook WHERE project = ?",
     "`after` trigger": "SELECT COUNT(*) FROM after_rule WHERE project = ?",
+    "forge": "SELECT COUNT(*) FROM forge WHERE project = ?",
+    "repo": "SELECT COUNT(*) FROM repository WHERE project = ?",
     "notice receiver": "SELECT COUNT(*) FROM receiver WHERE project = ?",
     "secret": f"""
         SELECT COUNT(*) FROM secret WHERE project = ? AND name NOT GLOB '{SECRET_GIVEN}*'
-        AND name NOT GLOB '{SECRET_OF_WEBHOOK}*' AND name NOT GLOB '{SECRET_OF_RECEIVER}*'""",
+        AND name NOT GLOB '{SECRET_OF_WEBHOOK}*' AND name NOT GLOB '{SECRET_OF_RECEIVER}*'
+        AND name NOT GLOB '{SECRET_OF_FORGE}*' AND name NOT GLOB '{SECRET_OF_REPOSITORY}*'""",
     "member": "SELECT COUNT(DISTINCT user) FROM member WHERE project = ?",
     "token": "SELECT COUNT(*) FROM token WHERE project = ?",
 }
@@ -158,6 +168,10 @@ def _remove_definitions(tx: Transaction, project: str) -> None:
         webhooks.delete(tx, c.DeleteWebhook(project=project, name=name))
     for name in _names(tx, "SELECT definition FROM after_rule", project):
         afters.delete(tx, c.DeleteAfter(project=project, definition=name))
+    for name in _names(tx, "SELECT name FROM repository", project):
+        repositories.delete_repository(tx, c.DeleteRepository(project=project, name=name))
+    for name in _names(tx, "SELECT name FROM forge", project):
+        repositories.delete_forge(tx, c.DeleteForge(project=project, name=name))
     for name in _names(tx, "SELECT name FROM receiver", project):
         notices.delete(tx, c.DeleteReceiver(project=project, name=name))
     for name in _names(tx, "SELECT DISTINCT name FROM action", project):

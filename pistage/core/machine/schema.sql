@@ -199,6 +199,10 @@ CREATE TABLE run (
   output_dropped_reason TEXT NOT NULL,
   is_untrusted INTEGER, -- 1: it, and what comes after it, is of a stranger
   stranger TEXT, -- which: untrusted runs share caches and concurrency groups only with those of the same
+  repository TEXT, -- this and the next three are of the GitFacts in its plan; NULL without these
+  git_ref TEXT,
+  git_commit TEXT,
+  pull_request INTEGER,
   created_at INTEGER NOT NULL,
   started_at INTEGER,
   finished_at INTEGER,
@@ -212,6 +216,9 @@ CREATE INDEX run_by_project ON run (project, id, name, queue, owner, started_by)
 CREATE INDEX run_by_project_and_state ON run (project, state, id);
 CREATE INDEX run_by_name ON run (project, name, id);
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
+CREATE INDEX run_by_ref ON run (project, repository, git_ref, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_commit ON run (project, git_commit, id) WHERE git_commit IS NOT NULL;
+CREATE INDEX run_by_pull_request ON run (project, repository, pull_request, id) WHERE pull_request IS NOT NULL;
 CREATE INDEX run_in_queue ON run (queue) WHERE state = 'running';
 CREATE UNIQUE INDEX run_by_number ON run (project, name, number);
 -- The last two are the same in each of its rows; with them SQLite can answer from the index alone.
@@ -481,6 +488,56 @@ CREATE TABLE webhook_delivery (
   PRIMARY KEY (webhook_id, key)
 ) WITHOUT ROWID;
 CREATE INDEX webhook_delivery_by_age ON webhook_delivery (until);
+
+-- Servers of repositories with an API. Their credentials are secrets.
+CREATE TABLE forge (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  owner TEXT NOT NULL,
+  at INTEGER NOT NULL, -- of its last change
+  spec TEXT NOT NULL, -- JSON of the Forge
+  PRIMARY KEY (project, name)
+);
+
+-- Git repositories whose events start runs.
+CREATE TABLE repository (
+  id TEXT PRIMARY KEY,
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  forge TEXT NOT NULL, -- '' without one
+  owner TEXT NOT NULL,
+  fence INTEGER NOT NULL, -- the log index of its last change
+  created_at INTEGER NOT NULL,
+  at INTEGER NOT NULL, -- of its last change
+  default_branch TEXT NOT NULL,
+  has_heads INTEGER NOT NULL, -- 0 until its heads are noted, which makes no runs
+  problem TEXT NOT NULL, -- why it could not be read at the last try
+  spec TEXT NOT NULL -- JSON of the Repository
+);
+CREATE UNIQUE INDEX repository_by_name ON repository (project, name);
+
+-- Its branches, tags and open pull requests, at the commits whose runs are made.
+CREATE TABLE head (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL, -- refs/heads/NAME, refs/tags/NAME or refs/pull/NUMBER
+  commit_id TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  pull_request TEXT, -- JSON of the PullRequest
+  PRIMARY KEY (repository_id, ref)
+) WITHOUT ROWID;
+
+-- The latest moves of its heads, and deliveries that moved none.
+CREATE TABLE repository_event (
+  repository_id TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  cause TEXT NOT NULL, -- how the masters came to look
+  ref TEXT NOT NULL, -- '' if no head has moved
+  commit_id TEXT NOT NULL, -- '' if the head is gone
+  runs TEXT NOT NULL, -- JSON list of ids
+  reason TEXT NOT NULL, -- why files made no run
+  PRIMARY KEY (repository_id, number)
+) WITHOUT ROWID;
 
 -- Definitions that are run when runs of others have ended.
 CREATE TABLE after_rule (

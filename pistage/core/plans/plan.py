@@ -17,6 +17,7 @@ from pydantic import Discriminator
 from pistage.core import limits
 from pistage.core.notices import Notify
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.late_values import LateValue, Matrix, Output
@@ -322,6 +323,7 @@ class Task:
     files: tuple[FilesFrom, ...] = ()
     reports: ReportPaths | None = None
     approval: Approval | None = None  # it waits for a person before it is queued
+    checkout: Checkout | None = None  # only in a plan that has `git`
 
     def steps(self) -> Iterator[Step]:
         """Every step, in the order of the document."""
@@ -414,6 +416,11 @@ class Plan:
     concurrency: Concurrency | None = None
     notify: tuple[Notify, ...] = ()  # receivers of notices about its end
     refusal: str = ""
+    git: GitFacts | None = None  # if it was made from a commit
+
+    def refused(self, refusal: str) -> Plan:
+        """The plan of a run that fails for this reason, in place of this one."""
+        return Plan(name=self.name, dialect=self.dialect, tasks=(), notify=self.notify, refusal=refusal, git=self.git)
 
     def task_of(self, name: str) -> Task:
         """The task called `name`; KeyError if there is none."""

@@ -14,6 +14,8 @@ SECRET_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}"
 #: How the names of secrets begin that belong to something else. Those of users have no colon.
 SECRET_OF_WEBHOOK: Final = "webhook:"
 SECRET_OF_RECEIVER: Final = "notice:"
+SECRET_OF_FORGE: Final = "forge:"
+SECRET_OF_REPOSITORY: Final = "repository:"
 SECRET_OF_REGISTRY: Final = "registry:"
 SECRET_OF_ISSUER: Final = "issuer:"  # a key that signs identity tokens
 SECRET_GIVEN: Final = "given:"  # a value that was given to a run, or stood in a definition

@@ -34,6 +34,7 @@ from pistage.master.output.sealer import Sealer
 from pistage.master.output.store import OutputStore
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
+from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.id_tokens import IdTokenSigner
@@ -70,6 +71,7 @@ class ApiContext(Masters):
     audit: AuditTrail
     approval_timeouts: ApprovalTimeouts
     inbox: Inbox
+    remotes: Remotes
     directory: Directory
     gate: ClientGate
     logins: Logins

@@ -45,5 +45,4 @@ def plan_instead_of(plan: Plan, refusal: PistageError, replica: Replica) -> Plan
     """The plan that replaces `plan` if the state refuses it; None while a master is too old for such plans."""
     if replica.command_version == versions.FIRST:
         return None
-    reason = str(refusal)[: limits.REASON_CHARS_MAX]
-    return Plan(name=plan.name, dialect=plan.dialect, tasks=(), notify=plan.notify, refusal=reason)
+    return plan.refused(str(refusal)[: limits.REASON_CHARS_MAX])

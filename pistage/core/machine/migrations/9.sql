@@ -14,6 +14,55 @@ CREATE TABLE user (
 );
 ALTER TABLE login ADD COLUMN is_invited INTEGER NOT NULL DEFAULT 0;
 CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
+ALTER TABLE run ADD COLUMN repository TEXT;
+ALTER TABLE run ADD COLUMN git_ref TEXT;
+ALTER TABLE run ADD COLUMN git_commit TEXT;
+ALTER TABLE run ADD COLUMN pull_request INTEGER;
+CREATE INDEX run_by_ref ON run (project, repository, git_ref, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_commit ON run (project, git_commit, id) WHERE git_commit IS NOT NULL;
+CREATE INDEX run_by_pull_request ON run (project, repository, pull_request, id) WHERE pull_request IS NOT NULL;
+CREATE TABLE forge (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  owner TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  spec TEXT NOT NULL,
+  PRIMARY KEY (project, name)
+);
+CREATE TABLE repository (
+  id TEXT PRIMARY KEY,
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  forge TEXT NOT NULL,
+  owner TEXT NOT NULL,
+  fence INTEGER NOT NULL,
+  created_at INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  default_branch TEXT NOT NULL,
+  has_heads INTEGER NOT NULL,
+  problem TEXT NOT NULL,
+  spec TEXT NOT NULL
+);
+CREATE UNIQUE INDEX repository_by_name ON repository (project, name);
+CREATE TABLE head (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  pull_request TEXT,
+  PRIMARY KEY (repository_id, ref)
+) WITHOUT ROWID;
+CREATE TABLE repository_event (
+  repository_id TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  cause TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  runs TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  PRIMARY KEY (repository_id, number)
+) WITHOUT ROWID;
 CREATE TABLE former_user (
   name TEXT PRIMARY KEY
 ) WITHOUT ROWID;

@@ -24,6 +24,7 @@ from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
 from pistage.core.model import State, Trigger, check_transition
+from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Plan, Task, When
 from pistage.errors import Code, PistageError
 
@@ -32,8 +33,8 @@ _FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
 _INSERT_RUN = """
 INSERT INTO run (id, project, name, number, owner, started_by, schedule_id, nominal, state, reason, priority, queue,
                  concurrency, concurrency_limit, notes, is_pinned, output_dropped_reason, created_at, finished_at,
-                 output_bytes, is_untrusted, stranger, plan, source)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?)
+                 output_bytes, is_untrusted, stranger, repository, git_ref, git_commit, pull_request, plan, source)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
 _INSERT_TASK = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
@@ -218,8 +219,14 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     group = (groups.stored_group(origin.group_space, draft.concurrency), _limit_of(draft.concurrency))
     output_bytes = None if draft.finished_at is None else 0
     trust = (1 if origin.is_untrusted else None, origin.stranger)
-    end = (at, draft.finished_at, output_bytes, *trust, draft.head, origin.source)
+    end = (at, draft.finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
     return (*head, *started_by, draft.state, plan.refusal, origin.priority_of(plan), plan.queue, *group, *end)
+
+
+def _git_columns(git: GitFacts | None) -> tuple[object, ...]:
+    if git is None:
+        return (None,) * 4
+    return git.repository, git.ref, git.commit, None if git.pull_request is None else git.pull_request.number
 
 
 def _waiting(origin: Origin, at: int, run_id: str, draft: Draft, task: _Queued) -> WaitingTask:

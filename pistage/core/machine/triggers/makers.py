@@ -6,7 +6,6 @@ from pistage.core.access import Role
 from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.submissions import Draft, draft_of
-from pistage.core.plans.plan import Plan
 
 
 def is_takeover(tx: Transaction, maker: str, setter: str) -> bool:
@@ -28,8 +27,7 @@ def refusal_of(tx: Transaction, project: str, maker: str) -> str:
 
 def refused(tx: Transaction, draft: Draft, refusal: str) -> Draft:
     """In place of a run, one that has failed: people find it among the runs, and receivers get a notice."""
-    plan = draft.plan
-    return draft_of(tx, Plan(name=plan.name, dialect=plan.dialect, tasks=(), notify=plan.notify, refusal=refusal))
+    return draft_of(tx, draft.plan.refused(refusal))
 
 
 def acting_for(tx: Transaction, project: str, maker: str, draft: Draft) -> Draft:

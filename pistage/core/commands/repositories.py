@@ -1,0 +1,133 @@
+"""Commands about forges and repositories, and about the heads of these, whose moves make runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from pistage.core.plans.git import PullRequest
+from pistage.core.plans.plan import Plan
+from pistage.core.plans.secrets import DataKey, SealedSecret
+from pistage.core.repositories.settings import Forge, Repository
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PutForge:
+    """Create or change a forge. Without `sealed` credentials it keeps its own. The answer says `is_new`."""
+
+    kind: Literal["put_forge"] = "put_forge"
+    at: int = 0
+    project: str
+    owner: str
+    name: str
+    forge: Forge
+    sealed: SealedSecret | None = None
+    new_key: DataKey | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeleteForge:
+    """Delete a forge and its credentials. Refused while it has repositories."""
+
+    kind: Literal["delete_forge"] = "delete_forge"
+    at: int = 0
+    project: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PutRepository:
+    """Create or change a repository, as `PutForge` does; `id` is for a new one. The answer has the `id`, too."""
+
+    kind: Literal["put_repository"] = "put_repository"
+    at: int = 0
+    id: str
+    project: str
+    owner: str
+    name: str
+    repository: Repository
+    sealed: SealedSecret | None = None
+    new_key: DataKey | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeleteRepository:
+    """Delete a repository with its credentials, heads and history. Its runs stay."""
+
+    kind: Literal["delete_repository"] = "delete_repository"
+    at: int = 0
+    project: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FileRun:
+    """A run of one file of a commit. Its plan has the facts."""
+
+    run_id: str
+    plan: Plan
+    source: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeadMove:
+    """A branch, tag or pull request has moved from one commit to another; "" is one that is not there.
+
+    `reason` says why files made no run.
+    """
+
+    ref: str
+    before: str
+    after: str
+    pull_request: PullRequest | None = None
+    runs: tuple[FileRun, ...] = ()
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MoveHeads:
+    """Move heads and make their runs, all or none.
+
+    Refused unless each head is at `before`, so that no commit is run twice, and `fence` is that of the repository's
+    last change. `cause` says how the masters came to look.
+    """
+
+    kind: Literal["move_heads"] = "move_heads"
+    at: int = 0
+    repository_id: str
+    fence: int
+    cause: str
+    moves: tuple[HeadMove, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BeginHeads:
+    """Note the heads of a repository that has none yet, without runs. Refused as `MoveHeads` is."""
+
+    kind: Literal["begin_heads"] = "begin_heads"
+    at: int = 0
+    repository_id: str
+    fence: int
+    default_branch: str
+    heads: tuple[HeadMove, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NoteRepository:
+    """Note the default branch of a repository, and why it cannot be read; "" if it can. None leaves either as it is.
+
+    With a `cause` there is a row in its history, for a delivery that moved no head.
+    """
+
+    kind: Literal["note_repository"] = "note_repository"
+    at: int = 0
+    repository_id: str
+    default_branch: str | None = None
+    problem: str | None = None
+    cause: str = ""
+    reason: str = ""
+
+
+SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
+HeadCommand = MoveHeads | BeginHeads | NoteRepository
+RepositoryCommand = SetupCommand | HeadCommand

@@ -1,0 +1,88 @@
+"""Keeps the heads of repositories. A head moves once, in the transaction that makes its runs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, assert_never
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repositories.head_runs import make_runs_of
+from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
+from pistage.core.machine.subjects import Subject
+from pistage.core.plans.git import PullRequest
+from pistage.errors import Code, PistageError
+
+_COMMIT: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = ?"
+_PUT: Final = "INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request) VALUES (?, ?, ?, ?, ?)"
+_NOTE: Final = """
+UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem) WHERE id = ?
+"""
+_LAST_EVENT: Final = "SELECT COALESCE(MAX(number), 0) FROM repository_event WHERE repository_id = ?"
+_ADD_EVENT: Final = """
+INSERT INTO repository_event (repository_id, number, at, cause, ref, commit_id, runs, reason)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?)
+"""
+_FORGET_EVENTS: Final = "DELETE FROM repository_event WHERE repository_id = ? AND number <= ?"
+
+
+def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
+    """Apply any of these commands."""
+    repository = repository_with_id(tx, command.repository_id)
+    match command:
+        case c.MoveHeads():
+            _move(tx, repository, command)
+        case c.BeginHeads():
+            _begin(tx, repository, command)
+        case c.NoteRepository():
+            tx.db.execute(_NOTE, (command.default_branch, command.problem, repository.id))
+            if command.cause:
+                _record(tx, repository, command.cause, c.HeadMove(ref="", before="", after="", reason=command.reason))
+        case _:
+            assert_never(command)
+    tx.subjects.append(Subject("repository", repository.project, repository.name))
+    return {}
+
+
+def _begin(tx: Transaction, repository: StoredRepository, command: c.BeginHeads) -> None:
+    if repository.has_heads or repository.fence != command.fence:
+        raise _changed()
+    for head in command.heads:
+        _put(tx, repository, head)
+    begun = (command.default_branch, repository.id)
+    tx.db.execute("UPDATE repository SET has_heads = 1, default_branch = ?, problem = '' WHERE id = ?", begun)
+
+
+def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -> None:
+    if not repository.has_heads or repository.fence != command.fence:
+        raise _changed()
+    for move in command.moves:
+        (commit,) = tx.db.execute(_COMMIT, (repository.id, move.ref)).fetchone() or ("",)
+        if commit != move.before:
+            raise _changed()
+        _put(tx, repository, move)
+        made = make_runs_of(tx, repository, move)
+        if made or move.reason:
+            _record(tx, repository, command.cause, move, made)
+
+
+def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
+    if not move.after:
+        tx.db.execute("DELETE FROM head WHERE repository_id = ? AND ref = ?", (repository.id, move.ref))
+        return
+    pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
+    tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request))
+
+
+def _record(
+    tx: Transaction, repository: StoredRepository, cause: str, move: c.HeadMove, run_ids: Sequence[str] = ()
+) -> None:
+    number = tx.db.execute(_LAST_EVENT, (repository.id,)).fetchone()[0] + 1
+    said = (cause, move.ref, move.after, codec.canonical_json(run_ids), move.reason[: limits.REASON_CHARS_MAX])
+    tx.db.execute(_ADD_EVENT, (repository.id, number, tx.at, *said))
+    tx.db.execute(_FORGET_EVENTS, (repository.id, number - limits.REPOSITORY_EVENTS_KEPT))
+
+
+def _changed() -> PistageError:
+    return PistageError(Code.CONFLICT, "the repository or its heads were changed just now")

@@ -1,0 +1,45 @@
+"""A repository as the state has it, for the commands that change its heads."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.machine.outcome import Transaction
+from pistage.core.repositories.settings import Repository
+from pistage.errors import Code, PistageError
+
+#: The columns for `StoredRepository.of`.
+COLUMNS: Final = "id, project, name, owner, fence, default_branch, has_heads, problem, spec"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredRepository:
+    """A row of the table `repository`."""
+
+    id: str
+    project: str
+    name: str
+    owner: str
+    fence: int
+    default_branch: str
+    has_heads: bool
+    problem: str
+    settings: Repository
+
+    @staticmethod
+    def of(row: tuple[object, ...]) -> StoredRepository:
+        """From a row of `COLUMNS`."""
+        plain = dict(zip(COLUMNS.split(", "), row, strict=True))
+        settings = codec.from_json(Repository, str(plain.pop("spec")))
+        stored: StoredRepository = codec.from_plain(StoredRepository, plain | {"settings": settings})
+        return stored
+
+
+def repository_with_id(tx: Transaction, repository_id: str) -> StoredRepository:
+    """PistageError `not_found` if it was removed."""
+    row = tx.db.execute(f"SELECT {COLUMNS} FROM repository WHERE id = ?", (repository_id,)).fetchone()
+    if row is None:
+        raise PistageError(Code.NOT_FOUND, "the repository was removed")
+    return StoredRepository.of(tuple(row))

@@ -1,0 +1,122 @@
+"""Stores forges and repositories. Their credentials are sealed like secrets."""
+
+from __future__ import annotations
+
+from typing import Final, assert_never
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.machine import secrets
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.subjects import Subject
+from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY, SecretRule
+from pistage.core.repositories.settings import Forge, Repository
+from pistage.errors import Code, PistageError
+
+_PUT_FORGE: Final = """
+INSERT INTO forge (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
+ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
+"""
+_OF_FORGE: Final = "SELECT name FROM repository WHERE project = ? AND forge = ? ORDER BY name"
+_PUT_REPOSITORY: Final = """
+INSERT INTO repository (id, project, name, forge, owner, fence, created_at, at, default_branch, has_heads, problem,
+                        spec)
+VALUES (:id, :project, :name, :forge, :owner, :fence, :at, :at, '', 0, '', :spec)
+ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence = :fence, at = :at, spec = :spec
+"""
+_ROWS_OF_REPOSITORY: Final = (
+    "DELETE FROM head WHERE repository_id = ?",
+    "DELETE FROM repository_event WHERE repository_id = ?",
+    "DELETE FROM repository WHERE id = ?",
+)
+
+
+def carry_out(tx: Transaction, command: c.SetupCommand) -> dict[str, object]:
+    """Apply any of these commands."""
+    match command:
+        case c.PutForge():
+            return _put_forge(tx, command)
+        case c.DeleteForge():
+            return delete_forge(tx, command)
+        case c.PutRepository():
+            return _put_repository(tx, command)
+        case c.DeleteRepository():
+            return delete_repository(tx, command)
+        case _:
+            assert_never(command)
+
+
+def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
+    is_new = not _has_forge(tx, command.project, command.name)
+    (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
+    if is_new and count >= limits.FORGES_MAX:
+        message = f"there are {count} forges; a project has at most {limits.FORGES_MAX}"
+        raise PistageError(Code.CONFLICT, message, hint="remove some with pistage forge rm")
+    if command.sealed is not None:
+        secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
+    tx.db.execute(
+        _PUT_FORGE, (command.project, command.name, command.owner, tx.at, codec.to_json(Forge, command.forge))
+    )
+    tx.subjects.append(Subject("forge", command.project, command.name))
+    return {"is_new": is_new}
+
+
+def delete_forge(tx: Transaction, command: c.DeleteForge) -> dict[str, object]:
+    """Delete a forge that has no repositories."""
+    key = (command.project, command.name)
+    if names := [name for (name,) in tx.db.execute(_OF_FORGE, key)]:
+        listed = ", ".join(names[:5]) + (", …" if len(names) > 5 else "")
+        message = f"the forge {command.name!r} has repositories: {listed}"
+        raise PistageError(Code.CONFLICT, message, hint="remove them first with pistage repo rm")
+    if not tx.db.execute("DELETE FROM forge WHERE project = ? AND name = ?", key).rowcount:
+        raise _no_forge(command.name)
+    secrets.delete(tx, command.project, SECRET_OF_FORGE + command.name)
+    tx.subjects.append(Subject("forge", *key, is_gone=True))
+    return {}
+
+
+def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, object]:
+    project, name, repository = command.project, command.name, command.repository
+    if repository.forge and not _has_forge(tx, project, repository.forge):
+        raise _no_forge(repository.forge)
+    known = tx.db.execute("SELECT id, spec FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()
+    if known is None:
+        _refuse_too_many(tx)
+    elif codec.from_json(Repository, known[1]).url != repository.url:  # secrets and caches go by the name
+        message = f"there is a repository {name!r} already, at another address"
+        raise PistageError(Code.CONFLICT, message, hint="give this one another name, or remove that one")
+    if command.sealed is not None:
+        secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
+    about = {"id": command.id, "project": project, "name": name, "forge": repository.forge, "owner": command.owner}
+    spec = codec.to_json(Repository, repository)
+    tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at, "spec": spec})
+    tx.subjects.append(Subject("repository", project, name))
+    return {"id": command.id if known is None else known[0], "is_new": known is None}
+
+
+def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str, object]:
+    """Delete a repository with all that belongs to it but its runs."""
+    key = (command.project, command.name)
+    known = tx.db.execute("SELECT id FROM repository WHERE project = ? AND name = ?", key).fetchone()
+    if known is None:
+        raise PistageError(Code.NOT_FOUND, f"no repository {command.name!r}", hint="see pistage repo ls")
+    for sql in _ROWS_OF_REPOSITORY:
+        tx.db.execute(sql, tuple(known))
+    secrets.delete(tx, command.project, SECRET_OF_REPOSITORY + command.name)
+    tx.subjects.append(Subject("repository", *key, is_gone=True))
+    return {}
+
+
+def _refuse_too_many(tx: Transaction) -> None:
+    (count,) = tx.db.execute("SELECT COUNT(*) FROM repository").fetchone()
+    if count >= limits.REPOSITORIES_MAX:
+        message = f"there are {count} repositories; a cluster has at most {limits.REPOSITORIES_MAX}"
+        raise PistageError(Code.CONFLICT, message, hint="remove some with pistage repo rm")
+
+
+def _has_forge(tx: Transaction, project: str, name: str) -> bool:
+    return tx.db.execute("SELECT 1 FROM forge WHERE project = ? AND name = ?", (project, name)).fetchone() is not None
+
+
+def _no_forge(name: str) -> PistageError:
+    return PistageError(Code.NOT_FOUND, f"no forge {name!r}", hint="see pistage forge ls")

@@ -1,0 +1,82 @@
+"""What a plan says of the commit that it was made from, and of the checkout that its tasks begin in."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+BRANCHES: Final = "refs/heads/"
+TAGS: Final = "refs/tags/"
+#: Pull requests have these names here, whatever their forge calls them.
+PULL_REQUESTS: Final = "refs/pull/"
+
+
+class GitEvent(StrEnum):
+    """Why the files of a commit are run."""
+
+    PUSH = "push"
+    TAG = "tag"
+    PULL_REQUEST = "pull_request"
+    SCHEDULE = "schedule"
+    LOCAL = "local"  # of a working tree
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullRequest:
+    """A request to merge `branch` into `base`. It `is_fork` unless its head is known to be in the same repository."""
+
+    number: int
+    branch: str
+    base: str
+    is_fork: bool = True
+    title: str = ""
+    author: str = ""  # the login at the forge
+    url: str = ""
+
+    @property
+    def ref(self) -> str:
+        return f"{PULL_REQUESTS}{self.number}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GitFacts:
+    """Where a run comes from. The masters find that out; no definition and no submitter sets it.
+
+    Only a push and a schedule have a `branch`: anybody may open a pull request from a branch that they cannot push to.
+    A push to a branch with an open pull request has that, too.
+    """
+
+    repository: str  # its name in the project; "" for a working tree
+    event: GitEvent
+    commit: str
+    branch: str = ""
+    tag: str = ""
+    pull_request: PullRequest | None = None
+    default_branch: str = ""
+    message: str = ""
+    author: str = ""  # the name in the commit, which its maker chose
+    sender: str = ""  # the login of who pushed, if the forge told it
+    file: str = ""  # the definition, such as `.pistage/ci.yaml`
+    url: str = ""  # the page of the repository; "" without a forge
+    commit_url: str = ""
+
+    @property
+    def ref(self) -> str:
+        """The head that the run is of: a branch, a tag or a pull request."""
+        if self.event is GitEvent.PULL_REQUEST and self.pull_request is not None:
+            return self.pull_request.ref
+        return TAGS + self.tag if self.event is GitEvent.TAG else BRANCHES + self.branch
+
+    @property
+    def is_of_fork(self) -> bool:
+        return self.pull_request is not None and self.pull_request.is_fork
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checkout:
+    """The workspace of a task begins with the files of the run's commit, and `depth` commits; 0 is all of them."""
+
+    depth: int = 1
+    has_submodules: bool = False
+    has_lfs: bool = False

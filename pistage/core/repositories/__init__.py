@@ -1,0 +1,1 @@
+"""Repositories whose events start runs: their settings, commits, heads and statuses."""

@@ -1,0 +1,44 @@
+"""Forges and repositories as people set them up."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class ForgeKind(StrEnum):
+    """Whose API a forge has. Forgejo has that of Gitea."""
+
+    GITEA = "gitea"
+    GITHUB = "github"
+    GITLAB = "gitlab"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Forge:
+    """A server of repositories with an API. `url` is its front page, without a slash at the end."""
+
+    kind: ForgeKind
+    url: str
+    authority: str = ""  # PEM of the certificate authority that vouches for it, if the system does not know that
+
+
+class ForkRule(StrEnum):
+    """What a pull request from a fork starts. Its runs are untrusted in any case."""
+
+    APPROVE = "approve"  # runs that wait for a member's approval of the commit
+    RUN = "run"
+    IGNORE = "ignore"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Repository:
+    """A Git repository at `url`, which is HTTP or HTTPS. With a `forge`, `path` is its name there: `shop/prices`."""
+
+    url: str
+    forge: str = ""
+    path: str = ""
+    poll_s: float | None = None  # None: its hook tells of changes
+    forks: ForkRule = ForkRule.APPROVE
+    hook_id: str = ""  # at the forge
+    authority: str = ""  # as that of a forge, for a repository without one

@@ -1,0 +1,1 @@
+"""The APIs of forges, behind one interface."""

@@ -1,0 +1,1 @@
+"""Queries about forges, repositories, their heads and statuses."""

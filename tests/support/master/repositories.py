@@ -1,0 +1,58 @@
+"""Repositories of an in-process master and runs of their commits, made by commands."""
+
+from dataclasses import replace
+from typing import Any
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.definition import make_plan
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.core.repositories.settings import Repository
+from pistage.master.planning.planner import predefined_action
+from pistage.master.state.queries.repositories import repository_queries
+from tests.support.master.fakes import Api
+from tests.support.master.people import propose
+
+NAME = "shop/prices"
+#: Nothing listens there.
+NOWHERE = "http://127.0.0.1:9/shop/prices.git"
+
+
+def a_push(branch: str = "main", commit: str = "a" * 40, **given: Any) -> GitFacts:
+    known = {"repository": NAME, "default_branch": "main", "file": ".pistage/ci.yaml", "message": "Round prices"}
+    return GitFacts(**{"event": GitEvent.PUSH, "branch": branch, "commit": commit, "author": "Ada"} | known | given)
+
+
+def a_pull_request(
+    number: int = 1, commit: str = "b" * 40, *, is_fork: bool = False, branch: str = "topic"
+) -> GitFacts:
+    about = PullRequest(number=number, branch=branch, base="main", is_fork=is_fork, title="A topic", author="bob")
+    return a_push("", commit, event=GitEvent.PULL_REQUEST, pull_request=about)
+
+
+async def a_repository(
+    api: Api, name: str = NAME, *, project: str = "default", url: str = NOWHERE, **given: Any
+) -> str:
+    """Add a repository that has no heads yet, and return its id."""
+    settings = Repository(url=url, **given)
+    put = c.PutRepository(id=wire.new_id(), project=project, owner="cluster", name=name, repository=settings)
+    made = await api.master.context.replica.propose(put)
+    await propose(api, c.BeginHeads(repository_id=made.value["id"], fence=made.index, default_branch="main", heads=()))
+    return str(made.value["id"])
+
+
+async def a_run_of(api: Api, git: GitFacts, text: str, *, project: str = "default") -> str:
+    """Move a head as the leader does, with a run of this definition, and return the id of that."""
+    plan = make_plan(text, actions=predefined_action).plan
+    run = c.FileRun(
+        run_id=wire.new_id(), plan=replace(plan, name=f"{git.repository}/{plan.name}", git=git), source=text
+    )
+    async with api.master.context.replica.reader.snapshot() as snapshot:
+        repository = await repository_queries.named(snapshot, project, git.repository)
+        head = await snapshot.row(
+            "SELECT commit_id FROM head WHERE repository_id = ? AND ref = ?", (repository.id, git.ref)
+        )
+    about = git.pull_request if git.event is GitEvent.PULL_REQUEST else None
+    move = c.HeadMove(ref=git.ref, before=head[0] if head else "", after=git.commit, pull_request=about, runs=(run,))
+    await propose(api, c.MoveHeads(repository_id=repository.id, fence=repository.fence, cause="a test", moves=(move,)))
+    return run.run_id

@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.plans.git import GitFacts
+from pistage.errors import Code, PistageError
 
 #: Definitions stand in this directory. Those in directories below it are only for `dep`.
 DIRECTORY: Final = ".pistage"
@@ -28,3 +30,14 @@ class Commit:
     def pipelines(self) -> list[str]:
         """The paths of the files that events may start, in order."""
         return sorted(path for path in self.files if path.count("/") == 1)
+
+
+def refuse_unless_few(sizes: Mapping[str, int]) -> None:
+    """PistageError `too_large` if the definitions of a commit, with these sizes by path, are too many or too large."""
+    if len(sizes) > limits.COMMIT_FILES_MAX:
+        message = f"{DIRECTORY}/ has {len(sizes)} definitions; at most {limits.COMMIT_FILES_MAX} are read"
+        raise PistageError(Code.TOO_LARGE, message, hint="join some, or use a matrix")
+    if (total := sum(sizes.values())) > limits.COMMIT_FILES_BYTES_MAX:
+        largest, most = max(sizes, key=sizes.__getitem__), limits.COMMIT_FILES_BYTES_MAX // limits.MIB
+        message = f"the definitions in {DIRECTORY}/ have {total:,} bytes; at most {most} MiB are read"
+        raise PistageError(Code.TOO_LARGE, message, hint=f"the largest is {largest[:200]!r}; keep data elsewhere")

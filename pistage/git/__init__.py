@@ -1,0 +1,1 @@
+"""The program `git`, as masters, agents and the command line run it."""

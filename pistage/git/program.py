@@ -1,0 +1,159 @@
+"""Runs `git` apart from the machine's configuration, with a deadline, and with credentials in its environment alone."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.wire.git import GitRemote
+
+_TIMEOUT_S: Final = 120.0
+_OUTPUT_BYTES_MAX: Final = 64 * limits.MIB
+_ERRORS_BYTES_KEPT: Final = 4 * limits.KIB
+_PROXIES: Final = ("http_proxy", "https_proxy", "no_proxy")
+_INHERITED: Final = ("PATH", "TMPDIR", *_PROXIES, *(name.upper() for name in _PROXIES))
+_ENVIRONMENT: Final = {
+    "GIT_ALLOW_PROTOCOL": "http:https",
+    "GIT_CONFIG_GLOBAL": os.devnull,
+    "GIT_CONFIG_NOSYSTEM": "1",
+    "GIT_LITERAL_PATHSPECS": "1",
+    "GIT_NO_REPLACE_OBJECTS": "1",
+    "GIT_TERMINAL_PROMPT": "0",
+    "LC_ALL": "C",
+}
+_SETTINGS: Final = {
+    "core.hooksPath": os.devnull,
+    "gc.autoDetach": "false",
+    "maintenance.auto": "false",
+    "http.followRedirects": "false",  # the header with the credentials would go along
+    "http.lowSpeedLimit": "1",
+    "http.lowSpeedTime": "60",
+}
+
+
+class GitError(PistageError):
+    """`git` has failed. The message ends with its own last words."""
+
+
+def has_git() -> bool:
+    """Whether the program is installed."""
+    return shutil.which("git") is not None
+
+
+async def run_git(
+    directory: Path,
+    *words: str,
+    remote: GitRemote | None = None,
+    settings: Mapping[str, str] | None = None,
+    variables: Mapping[str, str] | None = None,
+    stdin: bytes = b"",
+    timeout_s: float = _TIMEOUT_S,
+    output_bytes_max: int = _OUTPUT_BYTES_MAX,
+) -> bytes:
+    """What `git WORDS` prints in `directory`. Once this returns or raises, the program and its children are gone.
+
+    The credentials of `remote` go to its address alone. GitError `unavailable` if it fails or takes too long;
+    PistageError `too_large` if it prints too much, `conflict` without the program.
+    """
+    with _settings_for(remote) as of_remote:
+        environment = _environment(_SETTINGS | of_remote | dict(settings or {})) | dict(variables or {})
+        process = await _start(directory, words, environment)
+        try:
+            async with asyncio.timeout(timeout_s):
+                output, errors = await _communicate(process, stdin, output_bytes_max)
+        except TimeoutError:
+            raise GitError(Code.UNAVAILABLE, f"git {words[0]} took longer than {timeout_s:g} s") from None
+        finally:
+            await _end(process)
+    if len(output) > output_bytes_max:
+        raise PistageError(Code.TOO_LARGE, f"git {words[0]} printed more than {output_bytes_max} bytes")
+    if process.returncode != 0:
+        raise GitError(Code.UNAVAILABLE, f"git {words[0]} failed: {_last_words(errors)}")
+    return output
+
+
+@contextmanager
+def _settings_for(remote: GitRemote | None) -> Iterator[dict[str, str]]:
+    settings = {}
+    if remote is not None and remote.authorization:
+        settings[f"http.{remote.url}.extraHeader"] = f"Authorization: {remote.authorization}"
+    if remote is None or not remote.authority:
+        yield settings
+        return
+    with tempfile.NamedTemporaryFile("w", suffix=".pem") as authority:
+        authority.write(remote.authority)
+        authority.flush()
+        yield settings | {"http.sslCAInfo": authority.name}
+
+
+def _environment(settings: Mapping[str, str]) -> dict[str, str]:
+    if trusted := os.environ.get("SSL_CERT_FILE"):  # Python heeds it, and Git does not
+        settings = {"http.sslCAInfo": trusted, **settings}
+    environment = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _ENVIRONMENT
+    for number, (key, value) in enumerate(settings.items()):
+        environment |= {f"GIT_CONFIG_KEY_{number}": key, f"GIT_CONFIG_VALUE_{number}": value}
+    return environment | {"GIT_CONFIG_COUNT": str(len(settings))}
+
+
+async def _start(directory: Path, words: tuple[str, ...], environment: dict[str, str]) -> asyncio.subprocess.Process:
+    pipe = asyncio.subprocess.PIPE
+    try:
+        return await asyncio.create_subprocess_exec(
+            "git", *words, cwd=directory, env=environment, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+        )
+    except OSError as error:
+        if has_git():
+            raise GitError(Code.UNAVAILABLE, f"git cannot be started: {error.strerror}") from None
+        raise PistageError(
+            Code.CONFLICT, "the program git is not installed", hint="install Git 2.31 or newer"
+        ) from None
+
+
+async def _communicate(process: asyncio.subprocess.Process, stdin: bytes, bytes_max: int) -> tuple[bytes, bytes]:
+    """Its output, a little more than `bytes_max` at most, and the end of its errors."""
+    assert process.stdin is not None and process.stdout is not None and process.stderr is not None
+    process.stdin.write(stdin)
+    process.stdin.close()
+    output = bytearray()
+    async with asyncio.TaskGroup() as group:
+        errors = group.create_task(_end_of(process.stderr))
+        while piece := await process.stdout.read(limits.MIB):
+            if len(output) > bytes_max:
+                _kill(process)
+            else:
+                output += piece
+    await process.wait()
+    return bytes(output), errors.result()
+
+
+async def _end_of(stream: asyncio.StreamReader) -> bytes:
+    kept = b""
+    while piece := await stream.read(_ERRORS_BYTES_KEPT):
+        kept = (kept + piece)[-_ERRORS_BYTES_KEPT:]
+    return kept
+
+
+def _kill(process: asyncio.subprocess.Process) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+async def _end(process: asyncio.subprocess.Process) -> None:
+    if process.returncode is None:
+        _kill(process)
+        await process.communicate()
+
+
+def _last_words(errors: bytes) -> str:
+    lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
+    said = "; ".join(line.removeprefix("fatal: ").removeprefix("error: ") for line in lines[-2:])
+    return "".join(char if char.isprintable() else " " for char in said)[:500] or "it said nothing"

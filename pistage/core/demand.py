@@ -19,6 +19,7 @@ from pistage.core.values.structures import INSIDE
 _FEATURES: Final = {
     Feature.WORKSPACE: "shared workspaces",
     Feature.OUTPUTS: "outputs",
+    Feature.VARIABLES: "$PISTAGE_ENV",
     Feature.MATRIX: "matrices, may_fail, retry.on of steps and cleanup_timeout",
     Feature.FILES: "artifacts and caches",
     Feature.PLUGINS: "settings of plugins",
@@ -113,6 +114,8 @@ def _features_of(task: Task) -> Iterator[Feature]:
         yield Feature.WORKSPACE
     if task.outputs:
         yield Feature.OUTPUTS
+    if task.names_env:
+        yield Feature.VARIABLES
     has_own_ends = task.cleanup_s != CLEANUP_S or any(step.retried != RETRIED_DEFAULT for step in task.steps())
     if task.matrix is not None or task.body.allows_failures or has_own_ends:
         yield Feature.MATRIX

@@ -69,6 +69,7 @@ class Feature(StrEnum):
     PLUGINS = "plugins"  # the variables that images read which were made as plugins of other tools
     SECRETS = "secrets"
     KEPT_PASSWORDS = "kept_passwords"  # of registries, by the names of secrets
+    VARIABLES = "variables"  # that steps hand to later ones
     INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
 
 

@@ -16,6 +16,7 @@ ADDED: dict[int, set[str]] = {}
 ADDED[4] = {
     "info.refuses_untrusted",
     "secrets.shared",
+    "tasks.names_env",
     "tasks.approval",
     "tasks.checkout",
     "plan.git",

@@ -26,15 +26,21 @@ def notes_of(task: Task) -> tuple[str, ...]:
 
 
 def step_environment(
-    assign: Assign, step: Step, agent: str, *, now_ms: int, has_failed: bool = False
+    assign: Assign,
+    step: Step,
+    agent: str,
+    *,
+    now_ms: int,
+    has_failed: bool = False,
+    handed: Mapping[str, str] | None = None,
 ) -> Mapping[str, str]:
     """The variables to add to those of the image. PISTAGE_* is reserved: such names in the definition are ignored.
 
-    `has_failed` says whether a step before it has.
+    `has_failed` says whether a step before it has. `handed` is what earlier steps have left for it.
     """
     own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED)}
-    if step.is_plugin:
-        own = _of_plugin(assign, step, now_ms, has_failed=has_failed) | own
+    facts = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
+    own = facts | own | {name: value for name, value in (handed or {}).items() if name not in facts}
     known = {
         "PISTAGE_RUN_ID": assign.run_id,
         "PISTAGE_RUN_NUMBER": str(assign.run_number),

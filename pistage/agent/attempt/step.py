@@ -14,6 +14,7 @@ from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.stop import NO_CASES, Brake, Cases, Stop, StopConditions, StoppedError
+from pistage.agent.attempt.variables import HandedVariables
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox, OutputRefusedError, StreamKey
@@ -52,6 +53,7 @@ class StepRunner:
         self._assign = entry.assign
         self._executor = executor
         self._outputs_left = outputs
+        self._variables = HandedVariables(entry, executor, secrets.title_of)
         self._caches = caches
         self._secrets = secrets
         self._outbox = outbox
@@ -174,11 +176,12 @@ class StepRunner:
         return result
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
-        """The result, once the outputs are collected; a failure if a successful step left some that cannot be read."""
+        """The result, once outputs and variables are collected; a failure if a successful step left wrong ones."""
         if result.state is State.LOST:
             return result
         try:
             await self._outputs_left.collect(step)
+            await self._variables.collect(step, self.masks)
         except ExecutionError as failure:
             if result.state is State.SUCCEEDED:
                 return results.failed(failure.failure, failure.reason)
@@ -269,7 +272,12 @@ class StepRunner:
 
     def _command_of(self, step: Step, key: str, *, script: str | None = None) -> StepCommand:
         env = environment.step_environment(
-            self._assign, step, self._agent_name, now_ms=now_ms(), has_failed=bool(self._failures)
+            self._assign,
+            step,
+            self._agent_name,
+            now_ms=now_ms(),
+            has_failed=bool(self._failures),
+            handed=self._variables.for_step(step),
         )
         return StepCommand(
             key=key,
@@ -283,6 +291,7 @@ class StepRunner:
             workdir=step.workdir,
             user=step.user,
             is_resumed=step.id in self._resumed,
+            variables_of=step.id if self._assign.task.hands_on_variables else "",
         )
 
     def _deadline(self, step: Step) -> float | None:

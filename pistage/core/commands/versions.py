@@ -191,7 +191,7 @@ def _uses_fields_of_version_2(command: Command) -> bool:  # noqa: PLR0911 - one 
 
 
 def _is_of_version_4(task: Task) -> bool:
-    return has_inner_secrets(task) or any(one.text.has_structure for one in task.late)
+    return task.names_env or has_inner_secrets(task) or any(one.text.has_structure for one in task.late)
 
 
 def _is_of_version_2(task: Task) -> bool:

@@ -324,6 +324,12 @@ class Task:
     reports: ReportPaths | None = None
     approval: Approval | None = None  # it waits for a person before it is queued
     checkout: Checkout | None = None  # only in a plan that has `git`
+    names_env: bool = False  # one of its steps names $PISTAGE_ENV
+
+    @property
+    def hands_on_variables(self) -> bool:
+        """Whether its steps have $PISTAGE_ENV. Scripts of a checkout may use that, and no plan shows them."""
+        return self.names_env or self.checkout is not None
 
     def steps(self) -> Iterator[Step]:
         """Every step, in the order of the document."""

@@ -121,6 +121,21 @@ async def test_steps_that_ended_are_not_run_again_and_those_to_come_are(
 
 
 @pytest.mark.engine
+async def test_variables_of_steps_outlast_the_agent(master: FakeMaster, docker: AgentProcess) -> None:
+    steps = [
+        script("echo one >$PISTAGE_ENV/BEFORE"),
+        script("sleep 2; echo two >$PISTAGE_ENV/DURING", id="2", context="c2"),
+        script("echo $BEFORE $DURING", id="3", context="c3"),
+    ]
+    assign = await master.assign(task(*steps, names_env=True))
+    await master.until(lambda: bool(started(master, assign, "2")))
+    await kill_and_start(master, docker)
+    end = await master.finished(assign)
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    assert master.stdout(assign.attempt_id, "3") == b"one two\n"
+
+
+@pytest.mark.engine
 async def test_an_agent_killed_repeatedly_runs_each_step_once(master: FakeMaster, docker: AgentProcess) -> None:
     steps = [script("echo x >> log; sleep 0.3", id=str(number)) for number in range(1, 9)]
     assign = await master.assign(task(*steps, script("wc -l < log", id="9")))

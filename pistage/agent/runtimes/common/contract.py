@@ -105,6 +105,8 @@ class StepCommand:
     has_secrets: bool = False  # in `env` or in files: nothing may write it to a disk
     secret_files: Mapping[str, str] = field(default_factory=dict, repr=False)  # contents, by the variables for paths
     outputs: Path | None = None  # of a sandbox: the directory that it sees as PISTAGE_OUTPUTS
+    variables_of: str = ""  # the id of the step whose directory it gets as PISTAGE_ENV; "" for none
+    variables: Path | None = None  # of a sandbox: that directory
     launch: LaunchGate = field(default_factory=LaunchGate, compare=False)
 
 
@@ -207,6 +209,9 @@ class Executor(Protocol):
         Asked only if the task declares outputs, before `context` is retired. Of a file that is too large only the
         beginning is read, beyond the limit.
         """
+
+    async def variables(self, step: Step) -> Mapping[str, bytes]:
+        """The same for the directory that `step` alone has as PISTAGE_ENV, if the task `hands_on_variables`."""
 
     async def workspace(self) -> FileTree:
         """The files of the workspace that the containers of the task share. ExecutionError if there are none."""

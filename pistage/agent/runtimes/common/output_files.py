@@ -1,4 +1,4 @@
-"""The files in PISTAGE_OUTPUTS: reads them from a directory or from a tar, only plain files and never too much.
+"""The files in PISTAGE_OUTPUTS and PISTAGE_ENV: reads plain ones from a directory or a tar, and never too much.
 
 Steps write them, so nothing about them is certain: they may be links, devices, or larger than the disk.
 """
@@ -9,13 +9,15 @@ import io
 import os
 import stat
 import tarfile
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path, PurePosixPath
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.core import limits
-from pistage.core.plans.plan import FailureClass
+from pistage.core.plans.left_files import ENV
+from pistage.core.plans.plan import Context, FailureClass, Task
 
 VARIABLE: Final = "PISTAGE_OUTPUTS"
 #: Where the directory is in containers and sandboxes.
@@ -27,7 +29,25 @@ TAR_BYTES_MAX: Final = 16 * limits.MIB
 _HERE: Final = os.O_NOFOLLOW | os.O_CLOEXEC
 
 
-def files_in(directory: Path) -> dict[str, bytes]:
+def variables_directory(step_id: str) -> str:
+    """Where PISTAGE_ENV of a step is in containers and sandboxes."""
+    return f"/pistage/env/{step_id}"
+
+
+def with_directories(task: Task, command: StepCommand) -> StepCommand:
+    """The command with the variables that name its directories in a container."""
+    named = {VARIABLE: DIRECTORY} if task.outputs else {}
+    named |= {ENV: variables_directory(command.variables_of)} if command.variables_of else {}
+    return replace(command, env={**command.env, **named})
+
+
+def directories_of(task: Task, context: Context) -> list[str]:
+    """Those that the container of a context needs."""
+    steps = (step for step in task.steps() if step.context == context.id) if task.hands_on_variables else ()
+    return [*([DIRECTORY] if task.outputs else []), *(variables_directory(step.id) for step in steps)]
+
+
+def files_in(directory: Path, variable: str = VARIABLE) -> dict[str, bytes]:
     """The plain files in a directory of this machine, each up to FILE_BYTES_MAX; ExecutionError if too many."""
     try:
         top = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | _HERE)
@@ -35,7 +55,7 @@ def files_in(directory: Path) -> dict[str, bytes]:
         return {}  # no step has begun, or one has removed it
     try:
         names = os.listdir(top)  # noqa: PTH208 - of what was opened, not of its name
-        refuse_if_too_many(len(names))
+        refuse_if_too_many(len(names), variable)
         return {name: data for name in names if (data := _file_in(top, name)) is not None}
     finally:
         os.close(top)
@@ -59,7 +79,7 @@ def _read(file: int) -> bytes:
     return data
 
 
-def files_of_tar(archive: bytes) -> Mapping[str, bytes]:
+def files_of_tar(archive: bytes, variable: str = VARIABLE) -> Mapping[str, bytes]:
     """The same for a tar of the directory."""
     found: dict[str, bytes] = {}
     try:
@@ -68,30 +88,31 @@ def files_of_tar(archive: bytes) -> Mapping[str, bytes]:
                 _, _, name = member.name.strip("/").partition("/")
                 if member.isreg() and name and "/" not in name and (file := tar.extractfile(member)) is not None:
                     found[name] = file.read(FILE_BYTES_MAX)
-                    refuse_if_too_many(len(found))
+                    refuse_if_too_many(len(found), variable)
     except tarfile.TarError as error:
-        raise ExecutionError(FailureClass.LOST, f"its outputs could not be read: {error}") from None
+        raise ExecutionError(FailureClass.LOST, f"the files in {variable} could not be read: {error}") from None
     return found
 
 
-def refuse_if_too_many(count: int) -> None:
+def refuse_if_too_many(count: int, variable: str = VARIABLE) -> None:
     """ExecutionError for more files than any task needs."""
     if count > FILES_MAX:
-        raise ExecutionError(FailureClass.FAILURE, f"there are more than {FILES_MAX} files in {VARIABLE}")
+        raise ExecutionError(FailureClass.FAILURE, f"there are more than {FILES_MAX} files in {variable}")
 
 
-def too_large() -> ExecutionError:
+def too_large(variable: str = VARIABLE) -> ExecutionError:
     """The error for a tar that is not read to its end."""
-    reason = f"the files in {VARIABLE} have more than {TAR_BYTES_MAX // limits.MIB} MiB: hand on a file in a volume"
+    reason = f"the files in {variable} have more than {TAR_BYTES_MAX // limits.MIB} MiB: hand on a file in a volume"
     return ExecutionError(FailureClass.FAILURE, reason)
 
 
-def empty_directory() -> bytes:
-    """A tar with the directory, to unpack at the root of a container: every user can write to it."""
+def empty_directory(paths: Sequence[str] = (DIRECTORY,)) -> bytes:
+    """A tar with the directories, to unpack at the root of a container: every user can write to them."""
+    above = {str(parent): 0o755 for path in paths for parent in PurePosixPath(path).parents[:-1]}
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:
-        for name, mode in (("pistage", 0o755), ("pistage/outputs", 0o1777)):
-            member = tarfile.TarInfo(name)
+        for name, mode in sorted((above | dict.fromkeys(paths, 0o1777)).items()):
+            member = tarfile.TarInfo(name.lstrip("/"))
             member.type, member.mode = tarfile.DIRTYPE, mode
             tar.addfile(member)
     return packed.getvalue()

@@ -34,6 +34,7 @@ from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper, is_root
+from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step
 from pistage.wire import Assign
 
@@ -108,8 +109,7 @@ class DockerExecutor:
 
     async def start(self, context: Context, command: StepCommand) -> Running:
         """See `Executor`."""
-        if self._assign.task.outputs:
-            command = replace(command, env={**command.env, output_files.VARIABLE: output_files.DIRECTORY})
+        command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
             if command.program is not None:
                 command = await self._programs.prepared(context, command, command.program)
@@ -278,8 +278,8 @@ class DockerExecutor:
             resources=context.resources,
         )
         container = await self._create(f"{self._prefix}-{context.id}", spec, context.auth, vetted)
-        if container is not None and self._assign.task.outputs:
-            await self._engine.unpack(container, output_files.empty_directory())
+        if container is not None and (directories := output_files.directories_of(self._assign.task, context)):
+            await self._engine.unpack(container, output_files.empty_directory(directories))
         return container
 
     async def _create_service(self, suffix: str, spec: policy.ContainerSpec) -> str | None:
@@ -371,11 +371,18 @@ class DockerExecutor:
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
         """See `Executor`."""
+        return await self._files_in(context.id, output_files.DIRECTORY, output_files.VARIABLE)
+
+    async def variables(self, step: Step) -> Mapping[str, bytes]:
+        """See `Executor`."""
+        return await self._files_in(step.context, output_files.variables_directory(step.id), ENV)
+
+    async def _files_in(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
         with translated_errors():
             while True:
                 try:
                     archive = await self._engine.pack(
-                        f"{self._prefix}-{context.id}", output_files.DIRECTORY, bytes_max=output_files.TAR_BYTES_MAX
+                        f"{self._prefix}-{context_id}", directory, bytes_max=output_files.TAR_BYTES_MAX
                     )
                     break
                 except EngineGoneError as gone:
@@ -385,8 +392,8 @@ class DockerExecutor:
                         raise
                     return {}  # a step has removed the directory
         if archive is None:
-            raise output_files.too_large()
-        return await asyncio.to_thread(output_files.files_of_tar, archive)
+            raise output_files.too_large(variable)
+        return await asyncio.to_thread(output_files.files_of_tar, archive, variable)
 
     async def complaints(self) -> Sequence[str]:
         """See `Executor`: failures of services."""

@@ -24,6 +24,7 @@ from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.config import AgentConfig
 from pistage.config.opened import opened_paths
 from pistage.core import ids
+from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.wire import Assign
 
@@ -115,6 +116,10 @@ class ProcessExecutor(ABC):
         """The command with PISTAGE_OUTPUTS, which is `directory` on this machine."""
 
     @abstractmethod
+    def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
+        """The command with PISTAGE_ENV, which is `directory` on this machine."""
+
+    @abstractmethod
     def places(self, directory: Path, step: Step) -> Sequence[Place]:
         """What a step sees beside its workspace and may write to; `directory` is that of its context."""
 
@@ -163,6 +168,9 @@ class ProcessExecutor(ABC):
             if self._assign.task.outputs:
                 (self._root / "outputs").mkdir(exist_ok=True)
                 command = self.with_outputs(command, self._root / "outputs")
+            if command.variables_of:
+                (variables := self._variables_directory(command.variables_of)).mkdir(exist_ok=True)
+                command = self.with_variables(command, variables)
             if command.program is not None:
                 command = await self._resources.programs.prepared(
                     command, command.program, directory, holder=self._assign.attempt_id, start=self.start_installer
@@ -214,6 +222,14 @@ class ProcessExecutor(ABC):
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
         """See `Executor`: the contexts have one directory together."""
         return await asyncio.to_thread(output_files.files_in, self._root / "outputs")
+
+    async def variables(self, step: Step) -> Mapping[str, bytes]:
+        """See `Executor`."""
+        return await asyncio.to_thread(output_files.files_in, self._variables_directory(step.id), ENV)
+
+    def _variables_directory(self, step_id: str) -> Path:
+        assert step_id.isalnum(), "steps are numbered by the planner"
+        return self._root / f"env-{step_id}"
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         """See `Executor`."""

@@ -18,6 +18,7 @@ from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessRunt
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.config import AgentConfig
+from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, Step
 from pistage.wire import Assign
 
@@ -95,6 +96,10 @@ class HostExecutor(ProcessExecutor):
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
         """See `ProcessExecutor`."""
         return replace(command, env={**command.env, output_files.VARIABLE: str(directory)})
+
+    def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
+        """See `ProcessExecutor`."""
+        return replace(command, env={**command.env, ENV: str(directory)})
 
     def places(self, directory: Path, step: Step) -> Sequence[Place]:
         """See `ProcessExecutor`: all of this machine, with the rights that steps have, too."""

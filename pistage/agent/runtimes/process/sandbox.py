@@ -31,6 +31,7 @@ from pistage.agent.runtimes.process.open_directories import Place
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.config import AgentConfig
 from pistage.core import ids
+from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, Step
 from pistage.errors import Code, PistageError
 from pistage.wire import Assign
@@ -117,6 +118,8 @@ class SandboxExecutor(ProcessExecutor):
         binds.append((supervisor.of_this_machine(), supervisor.PATH, True))
         if command.outputs is not None:
             binds.append((command.outputs, output_files.DIRECTORY, False))
+        if command.variables is not None:
+            binds.append((command.variables, output_files.variables_directory(command.variables_of), False))
         room = SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds])
         argv = self._wrapper(room, [*words, *argv_of(command)])
         return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
@@ -125,6 +128,11 @@ class SandboxExecutor(ProcessExecutor):
         """See `ProcessExecutor`."""
         env = {**command.env, output_files.VARIABLE: output_files.DIRECTORY}
         return replace(command, env=env, outputs=directory)
+
+    def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
+        """See `ProcessExecutor`."""
+        env = {**command.env, ENV: output_files.variables_directory(command.variables_of)}
+        return replace(command, env=env, variables=directory)
 
     def places(self, directory: Path, step: Step) -> Sequence[Place]:
         """See `ProcessExecutor`: /tmp, and the volumes."""

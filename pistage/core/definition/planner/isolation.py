@@ -1,7 +1,7 @@
 """Decides which uses of actions are isolated from their callers. Only those get the secrets that are bound to them.
 
-A caller that shares a container, a volume, a network, a service or a cache with an action could read its secrets there,
-or change what runs with them.
+A caller that shares a container, a volume, a network, a service, a cache or variables with an action could read its
+secrets there, or change what runs with them.
 """
 
 from __future__ import annotations
@@ -83,6 +83,8 @@ class _Others:
             return "shares its container with a step of its caller"
         if self._tasks[use.task].services and self._entered[use.task]:
             return "shares the services of its task with a step of its caller"
+        if self._tasks[use.task].hands_on_variables and self._entered[use.task]:
+            return "shares the variables in $PISTAGE_ENV with a step of its caller"
         if use.task in self._caching and any(step.cache is not None for step in steps):
             return "shares the caches of its task with a step of its caller"
         kind, name = min(self._storage.intersection(self._storage_in(use.task, contexts)), default=("", ""))

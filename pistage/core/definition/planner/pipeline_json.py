@@ -47,6 +47,7 @@ from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.late_values import LateValue, Matrix
+from pistage.core.plans.left_files import names_env
 from pistage.core.plans.plan import RETRIED_DEFAULT, Block, RegistryAuth, Step, Task, When, Workspace
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.text import strip_invisible
@@ -189,6 +190,7 @@ class _Pipeline:
             may_fail=boolean_field(report, node.get("mayFail"), "mayFail"),
             constraints=tuple(builder.constraints),
             resources=reservation_of(body, contexts),
+            names_env=names_env(body.steps()),
             **builder.task_fields(own),
         )
 

@@ -33,6 +33,7 @@ from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNam
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix
+from pistage.core.plans.left_files import names_env
 from pistage.core.plans.plan import Block, Concurrency, Task, When
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 
@@ -144,6 +145,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         late=() if skip_reason else (*lists, *_late_values(builder, expanded.verdict), *kept.late),
         matrix=_with_limits(matrix, group, use.definition.report),
         may_fail=group.may_fail,
+        names_env=names_env(body.steps()),
         **builder.task_fields(settings),
     )
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)

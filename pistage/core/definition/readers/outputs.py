@@ -5,10 +5,8 @@ They are declared as inputs are. The agent checks the files by the declaration t
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from pistage.core import limits
 from pistage.core.definition.document.fields import text_field, wrong_kind
@@ -16,6 +14,7 @@ from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.inputs import Domain, Input, InputType, inputs_field, value_in
 from pistage.core.definition.templates.values import Fuel, Value, json_of, value_of
 from pistage.core.plans.late_values import Output
+from pistage.core.plans.left_files import NAME, text_of
 from pistage.core.values.json_reader import read_json
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import (
@@ -29,9 +28,6 @@ from pistage.core.values.nodes import (
     shortened,
 )
 from pistage.core.values.parameters import loads
-
-_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}")
-_LAST_NEWLINE: Final = re.compile(r"\r?\n\Z")
 
 
 def outputs_field(report: DocumentReport, node: Node | None) -> tuple[Output, ...]:
@@ -61,7 +57,7 @@ def _declared(node: Node) -> str:
 
 
 def _is_name(report: DocumentReport, at: SourcePosition, name: str) -> bool:
-    if _NAME.fullmatch(name):
+    if NAME.fullmatch(name):
         return True
     message = f"'{shortened(name)}' cannot be the name of an output"
     report.error(at, "bad-name", message, "begin with a letter, go on with letters, digits and '_'")
@@ -110,13 +106,7 @@ def _value(output: Output, data: bytes | None) -> Value:
         if declared.default is None:
             raise ValueError(f"{label} is missing: a step writes it to $PISTAGE_OUTPUTS/{output.name}")
         return declared.default
-    if len(data) > limits.INPUT_VALUE_BYTES_MAX + 1:
-        raise ValueError(f"{label} has more than {limits.INPUT_VALUE_BYTES_MAX} bytes: keep data in a file")
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        raise ValueError(f"{label} is no text in UTF-8: write it in base64") from None
-    value, faults = value_in(declared.domain, _given(declared.domain, _LAST_NEWLINE.sub("", text)), label)
+    value, faults = value_in(declared.domain, _given(declared.domain, text_of(data, label)), label)
     if faults:
         raise ValueError("; ".join(fault.message for fault in faults[:3]))
     return value

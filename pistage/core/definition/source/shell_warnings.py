@@ -18,6 +18,7 @@ _GOES_ON: Final = re.compile(r"[-|&<>;]|\d>|\{\{")
 _IS_OPEN: Final = re.compile(r"(?:[\\|&,;(]|\bthen|\bdo|\belse|=)$")
 _OPERATOR: Final = re.compile(r"(?<=\s)(?:&&|\|\|?|>>?)(?=\s)")
 _IN_QUOTES: Final = re.compile(r"'[^']*'|\"[^\"]*\"|\{\{[^{}]*\}\}")
+_INTO_DIRECTORY: Final = re.compile(r'> *"?\$\{?(PISTAGE_ENV|PISTAGE_OUTPUTS)\}?"?(?![^\s;&|)])')
 #: Typographic dashes and quotes where a shell expects an option or a quote, with their effect and a hint.
 _OFFICE: Final = (
     (re.compile("(?:^|\\s)([\u2010-\u2015\u2212])(?=\\w)"), "begins no option", "write '-' or '--'"),
@@ -29,6 +30,9 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport) ->
     """Check `run`, whose texts are `lines`. Mistakes are warnings, but a script for another interpreter is an error."""
     _check_interpreter(run, lines[0], report)
     _check_quotes(run, lines, report)
+    if found := _INTO_DIRECTORY.search("\n".join(lines)):
+        hint = f'write a file for each name: echo 1.2 >"${found[1]}/VERSION"'
+        report.warn(run, "no-file", f"${found[1]} is a directory, so this command fails", hint)
     if isinstance(run, ScalarNode):
         _check_rows(run, report)
     if not all(line.isascii() for line in lines):

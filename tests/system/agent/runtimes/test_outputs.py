@@ -1,4 +1,4 @@
-"""Outputs on each runtime: what steps write to PISTAGE_OUTPUTS arrives unchanged, or is refused by its name."""
+"""Outputs on each runtime: what steps write to PISTAGE_OUTPUTS and PISTAGE_ENV arrives, or is refused by its name."""
 
 import json
 from collections.abc import Mapping
@@ -8,7 +8,7 @@ import pytest
 from pistage.core.commands import Finished
 from pistage.core.model import State
 from pistage.core.plans.late_values import Output
-from pistage.core.plans.plan import FailureClass, When
+from pistage.core.plans.plan import FailureClass, Step, When
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.claims import each
@@ -90,3 +90,39 @@ async def test_a_task_without_outputs_has_no_directory_for_them(master: FakeMast
     end = await master.run(task(script('echo "[$PISTAGE_OUTPUTS]"')))
     assert master.stdout(end.attempt_id) == b"[]\n"
     assert end.outputs == ""
+
+
+async def printed_by(master: FakeMaster, *steps: Step) -> list[str]:
+    assign = await master.assign(task(*steps, names_env=True))
+    end = await master.finished(assign)
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    return [master.stdout(assign.attempt_id, step.id).decode() for step in steps]
+
+
+async def test_variables_reach_later_steps_in_every_container(master: FakeMaster) -> None:
+    text = "a 'b' \"c\" $(d) `e` \\g é\n\n  second"
+    printed = await printed_by(
+        master,
+        script(f"cat >$PISTAGE_ENV/TEXT <<'END'\n{text}\nEND\nprintf '1\\r\\n' >$PISTAGE_ENV/N; echo [$N]"),
+        script('printf %s "$TEXT"; ls $PISTAGE_ENV; echo 2$N >>$PISTAGE_ENV/N', id="2", context="c2"),
+        script("echo $N; echo 1 >$PISTAGE_ENV/N; echo /own:$PATH >$PISTAGE_ENV/PATH", id="3"),
+        script("echo $N ${PATH%%:*}", id="4", context="c3"),
+    )
+    assert printed == ["[]\n", text, "21\n", "1 /own\n"]
+
+
+async def test_a_variable_is_handed_on_when_its_step_has_ended_however_that_was(master: FakeMaster) -> None:
+    wait = "until [ -e {} ]; do sleep 0.05; done"
+    printed = await printed_by(
+        master,
+        script(f"echo early >$PISTAGE_ENV/ASYNC; touch written; {wait.format('read')}", is_async=True),
+        script(f"{wait.format('written')}; echo try >>$PISTAGE_ENV/TRIES; false", id="2", retries=1, may_fail=True),
+        script("echo [$ASYNC] $TRIES; touch read", id="3"),
+    )
+    assert printed[2] == "[] try try\n"
+
+
+async def test_a_variable_that_is_refused_fails_its_step(master: FakeMaster) -> None:
+    end = await master.run(task(script("echo 1 >$PISTAGE_ENV/PISTAGE_GIT_BRANCH"), names_env=True))
+    assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.FAILURE)
+    assert "the variable 'PISTAGE_GIT_BRANCH' in $PISTAGE_ENV is reserved" in end.result.reason

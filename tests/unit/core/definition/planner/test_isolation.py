@@ -6,6 +6,7 @@ from tests.support.core.definition.documents import plan_of
 KEY = "secrets: {KEY: key}"
 ACTIONS = {
     "Release": f"name: Release\nimage: tools\nrun: x\n{KEY}\n",
+    "Handing": f"name: Handing\nimage: tools\nrun: echo 1 >$PISTAGE_ENV/A\n{KEY}\n",
     "Bare": f"name: Bare\nrun: x\n{KEY}\n",
     "Stored": f"name: Stored\nimage: tools\nvolumes: ['data:/data']\nrun: x\n{KEY}\n",
     "Joined": f"name: Joined\nimage: tools\nnetworks: [net]\nrun: x\n{KEY}\n",
@@ -37,6 +38,7 @@ def verdicts(uses: str, top: str = "") -> set[tuple[str, str]]:
         (f"a: [{{dep: Release, async: true}}, {MINE}]", "", "Release"),
         ("a: {matrix: {zone: [eu, us]}, steps: [{dep: Release}]}", "", "Release"),
         ("a: [{dep: Nested}]", "", "Nested"),
+        ("a: [{dep: Handing}], b: {image: mine, run: 'echo /tmp >$PISTAGE_ENV/PATH'}", "", "Handing"),
         ("a: [{dep: Stored}], b: [{dep: Stored}]", "", "Stored"),
         ("a: [{dep: Stored}], b: {image: mine, volumes: ['other:/data'], run: x}", "", "Stored"),
         ("a: [{dep: Cached}], b: {image: mine, run: x, cache: {paths: [tools], key: k}}", "", "Cached"),
@@ -55,6 +57,11 @@ def test_what_a_caller_does_apart_from_an_action_takes_nothing_away(uses: str, t
         ("a: [{dep: Nested}, {dep: Helper}]", "", "shares its container"),
         ("a: [{dep: Wrapper}]", "", "shares its container"),
         (f"a: [{MINE}, {{dep: Bare}}]", "", "shares its container"),
+        (
+            "a: [{image: mine, run: 'echo /tmp >$PISTAGE_ENV/PATH'}, {dep: Release}]",
+            "",
+            "shares the variables",
+        ),
         ("a: [{dep: Bare}]", "image: mine", "gets an image"),
         ("a: [{dep: Helped}]", "image: mine", "gets an image"),
         ("a: [{dep: Halved}]", "image: mine", "gets an image"),

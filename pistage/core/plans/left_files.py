@@ -1,0 +1,56 @@
+"""The files that steps leave: the text of one, and the variables that those in $PISTAGE_ENV are for later steps."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.plans.plan import Step
+
+ENV: Final = "PISTAGE_ENV"
+#: Of an output or a variable.
+NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}")
+_LAST_NEWLINE: Final = re.compile(r"\r?\n\Z")
+_NAMES_ENV: Final = re.compile(rf"\b{ENV}\b")
+_RESERVED: Final = re.compile(r"PISTAGE_|APPROVAL_|APPROVED_BY\Z", re.IGNORECASE)
+
+
+def text_of(content: bytes, label: str) -> str:
+    """The text of a file without its last newline. ValueError, which begins with `label`, if it is too long or none."""
+    if len(content) > limits.INPUT_VALUE_BYTES_MAX + 1:
+        raise ValueError(f"{label} has more than {limits.INPUT_VALUE_BYTES_MAX} bytes: keep data in a file")
+    try:
+        return _LAST_NEWLINE.sub("", content.decode())
+    except UnicodeDecodeError:
+        raise ValueError(f"{label} is no text in UTF-8: write it in base64") from None
+
+
+def names_env(steps: Iterable[Step]) -> bool:
+    """Whether a command of the steps, or one of their variables, has the word PISTAGE_ENV."""
+    return any(_NAMES_ENV.search(text) for step in steps for text in _texts_of(step))
+
+
+def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:
+    """The variables that the files in $PISTAGE_ENV set. ValueError says which one cannot be set."""
+    return {name: _variable(name, files[name]) for name in sorted(files)}
+
+
+def _texts_of(step: Step) -> Iterable[str]:
+    program = () if step.program is None else (step.program.text, *step.program.args)
+    words = (*(step.entrypoint or ()), *(step.command or ()))
+    return (step.script or "", *program, *words, *step.reentry, *step.failed, *step.env.values())
+
+
+def _variable(name: str, content: bytes) -> str:
+    if not NAME.fullmatch(name):
+        said = f"the file {name!a} in ${ENV} has no name of a variable"
+        raise ValueError(f"{said}: begin with a letter, go on with letters, digits and '_'")
+    label = f"the variable '{name}' in ${ENV}"
+    if _RESERVED.match(name):
+        raise ValueError(f"{label} is reserved: Pistage sets those of such names")
+    text = text_of(content, label)
+    if "\0" in text:
+        raise ValueError(f"{label} has a zero byte, which no variable can have: write it in base64")
+    return text

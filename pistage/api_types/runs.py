@@ -28,6 +28,36 @@ class StartedBy(TypedDict, total=False):
     title: NotRequired[str]
 
 
+class ShownPullRequest(TypedDict, total=False):
+    """A request to merge `branch` into `base`."""
+
+    number: int
+    title: str
+    author: str  # the login at the forge
+    branch: str
+    base: str
+    is_fork: bool
+    url: str
+
+
+class RunGit(TypedDict, total=False):
+    """The commit that a run is of. What does not apply or is not known is ""; addresses are of HTTP or HTTPS."""
+
+    repository: str  # "" for a working tree
+    event: str  # push, tag, pull_request, schedule or local
+    ref: str
+    branch: str  # of a push or a schedule
+    tag: str
+    commit: str
+    message: str
+    author: str  # the name in the commit, which its maker chose
+    sender: str  # the login of who pushed
+    file: str
+    pull_request: ShownPullRequest | None
+    url: str  # the page of the repository
+    commit_url: str
+
+
 class ConcurrencyGroup(TypedDict, total=False):
     """The group of runs that a run belongs to, and how many of them there may be at one time."""
 
@@ -145,7 +175,8 @@ class RunHead(TypedDict, total=False):
     project: str
     owner: str
     started_by: StartedBy
-    is_untrusted: bool  # a webhook made it for a stranger
+    git: RunGit | None
+    is_untrusted: bool  # it was made for a stranger
     state: str
     reason: str
     is_cancelling: bool
@@ -215,6 +246,7 @@ class PipelineRuns(TypedDict, total=False):
     """The last runs of a pipeline, the newest first."""
 
     name: str
+    like: NotRequired[str]  # the run of a commit that was asked for
     runs: list[TimedRun]
 
 
@@ -235,6 +267,7 @@ Source = TypedDict(
         "start_node": str | None,
         "with": dict[str, Any],
         "untrusted": bool,
+        "git": NotRequired[RunGit],
     },
     total=False,
 )

@@ -48,6 +48,7 @@ VERBS: Final[dict[str, Verb]] = {
     "cron": Verb("triggers.schedules", "Run definitions and actions on a schedule.", _RUN),
     "after": Verb("triggers.afters", "List and remove definitions that run after others.", _RUN),
     "webhook": Verb("triggers.webhooks", "Run definitions and actions on requests from outside.", _RUN),
+    "repo": Verb("repositories.repos", "Run the pipelines of Git repositories on their events.", _RUN),
     "notice": Verb("triggers.notices", "Notify receivers when runs end.", _RUN),
     "secret": Verb("secrets", "Store encrypted secrets for steps.", _RUN),
     "registry": Verb("registries", "Store logins of registries, for pulling images.", _RUN),

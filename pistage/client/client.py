@@ -92,11 +92,14 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         queue: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
+        git: Mapping[str, str | int | None] | None = None,
     ) -> Page:
-        """Fetch one page of runs, newest first."""
-        return await self._page(
-            "/runs", {"state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
-        )
+        """Fetch one page of runs, newest first. `git` may have repository, branch, tag, commit, pull_request, event."""
+        asked = {"state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
+        page = await self._page("/runs", {**(git or {}), **asked})
+        if any(value is not None for value in (git or {}).values()) and any("git" not in run for run in page["items"]):
+            return {**page, "items": [], "next": None}  # an older master ignores these filters, and has no such runs
+        return page
 
     async def fetch_why(self, run: str, *, task: str | None = None) -> Why:
         """Explain the state of the run's tasks that have not succeeded, or of the one named."""

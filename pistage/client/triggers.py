@@ -9,6 +9,7 @@ from pistage.client.calls import Calls, quoted
 
 if TYPE_CHECKING:
     from pistage.api_types.common import Page
+    from pistage.api_types.repository_states import RepositoryState
     from pistage.api_types.triggers import Receiver, Schedule, Webhook
 
 
@@ -41,6 +42,29 @@ class TriggerCalls(Calls):
     async def delete_schedule(self, name: str) -> None:
         """Delete a schedule; its runs stay."""
         await self._delete(f"/schedules/{quoted(name)}")
+
+    # --- how repositories fare -----------------------------------------------------------------------------
+
+    async def fetch_repositories(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
+        """Fetch one page of repositories, by name."""
+        return await self._page("/repositories", {"limit": limit, "cursor": cursor})
+
+    async def fetch_repository(self, name: str, *, branch: str | None = None) -> RepositoryState:
+        """Fetch a repository with the head of a branch, by default of its default branch."""
+        asked = {} if branch is None else {"branch": branch}
+        return cast("RepositoryState", await self._get(f"/repositories/{quoted(name)}", asked))
+
+    async def fetch_heads(
+        self, name: str, *, kind: str = "branch", limit: int | None = None, cursor: str | None = None
+    ) -> Page:
+        """Fetch one page of a repository's heads of a kind (branch, tag or pull_request), the last moved first."""
+        return await self._page(f"/repositories/{quoted(name)}/heads", {"kind": kind, "limit": limit, "cursor": cursor})
+
+    async def fetch_repository_deliveries(
+        self, name: str, *, limit: int | None = None, cursor: str | None = None
+    ) -> Page:
+        """Fetch one page of a repository's deliveries, the newest first."""
+        return await self._page(f"/repositories/{quoted(name)}/deliveries", {"limit": limit, "cursor": cursor})
 
     # --- runs after other runs -----------------------------------------------------------------------------
 

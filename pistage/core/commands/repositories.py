@@ -73,13 +73,14 @@ class FileRun:
 class HeadMove:
     """A branch, tag or pull request has moved from one commit to another; "" is one that is not there.
 
-    `reason` says why files made no run.
+    `reason` says why files made no run. `files` are the pipelines of the new commit, if they were read.
     """
 
     ref: str
     before: str
     after: str
     pull_request: PullRequest | None = None
+    files: tuple[str, ...] | None = None
     runs: tuple[FileRun, ...] = ()
     reason: str = ""
 

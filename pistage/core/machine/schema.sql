@@ -199,7 +199,9 @@ CREATE TABLE run (
   output_dropped_reason TEXT NOT NULL,
   is_untrusted INTEGER, -- 1: it, and what comes after it, is of a stranger
   stranger TEXT, -- which: untrusted runs share caches and concurrency groups only with those of the same
-  repository TEXT, -- this and the next three are of the GitFacts in its plan; NULL without these
+  repository TEXT, -- this and the next five are of the GitFacts in its plan; NULL without these
+  git_event TEXT,
+  git_file TEXT,
   git_ref TEXT,
   git_commit TEXT,
   pull_request INTEGER,
@@ -216,9 +218,13 @@ CREATE INDEX run_by_project ON run (project, id, name, queue, owner, started_by)
 CREATE INDEX run_by_project_and_state ON run (project, state, id);
 CREATE INDEX run_by_name ON run (project, name, id);
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
-CREATE INDEX run_by_ref ON run (project, repository, git_ref, id) WHERE repository IS NOT NULL;
-CREATE INDEX run_by_commit ON run (project, git_commit, id) WHERE git_commit IS NOT NULL;
-CREATE INDEX run_by_pull_request ON run (project, repository, pull_request, id) WHERE pull_request IS NOT NULL;
+CREATE INDEX run_by_event ON run (project, git_event, id) WHERE git_event IS NOT NULL;
+CREATE INDEX run_by_repository ON run (project, repository, git_event, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref ON run (project, repository, git_ref, git_event, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, id) WHERE git_ref IS NOT NULL;
+CREATE INDEX run_by_file ON run (project, repository, git_ref, git_file, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
+CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
 CREATE INDEX run_in_queue ON run (queue) WHERE state = 'running';
 CREATE UNIQUE INDEX run_by_number ON run (project, name, number);
 -- The last two are the same in each of its rows; with them SQLite can answer from the index alone.
@@ -523,6 +529,7 @@ CREATE TABLE head (
   commit_id TEXT NOT NULL,
   at INTEGER NOT NULL,
   pull_request TEXT, -- JSON of the PullRequest
+  files TEXT, -- JSON list of the files of the commit that events may start; NULL if they were not read
   PRIMARY KEY (repository_id, ref)
 ) WITHOUT ROWID;
 

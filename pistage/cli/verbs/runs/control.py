@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,7 +14,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import moments, options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import commits, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
 
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
 _NAME_WIDTH_MIN = 12
+_REF_WIDTH_MAX = 24
+_REASON_WIDTH = 30  # left by the commit, if a run has a reason
 
 
 @click.command(
@@ -34,6 +36,20 @@ _NAME_WIDTH_MIN = 12
 @click.option("--state", metavar="STATE", shell_complete=completion.complete_state, help="Only runs in this state.")
 @click.option("--name", metavar="NAME", help="Only runs of this name.")
 @click.option("--queue", metavar="NAME", shell_complete=completion.complete_queue, help="Only runs of this queue.")
+@click.option(
+    "--repo",
+    "repository",
+    metavar="NAME",
+    shell_complete=completion.complete_repository,
+    help="Only runs of this repository.",
+)
+@click.option("--branch", metavar="NAME", help="Only runs of this branch.")
+@click.option("--tag", metavar="NAME", help="Only runs of this tag.")
+@click.option("--commit", metavar="PREFIX", help="Only runs of the commit that begins with these 4 or more digits.")
+@click.option("--pull-request", type=click.IntRange(1), metavar="NUMBER", help="Only runs of this pull request.")
+@click.option(
+    "--event", type=click.Choice(["push", "tag", "pull_request", "schedule", "local"]), help="Only runs of this event."
+)
 @click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="How many runs.")
 @click.option("--cursor", metavar="CURSOR", help="Continue where the last page ended.")
 @stdio.format_option("table", "wide", "json", "yaml", "name")
@@ -47,10 +63,13 @@ def ps_verb(
     cursor: str | None,
     fmt: str,
     config: Config[ClientConfig],
+    **git: str | int | None,
 ) -> None:
     async def fetch() -> Page:
         async with connect(config) as connection:
-            return await connection.client.fetch_runs(state=state, name=name, queue=queue, limit=limit, cursor=cursor)
+            return await connection.client.fetch_runs(
+                state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git
+            )
 
     page = signals.run(fetch())
     columns: dict[str, stdio.Cell] = {
@@ -65,7 +84,9 @@ def ps_verb(
             "OWNER": lambda run: str(run.get("owner") or "-"),
             "ID": lambda run: str(run["id"]),
         }
-    columns["REASON"] = lambda run: str(run.get("reason") or awaited_approvals(run))
+    if any(run.get("git") for run in page["items"]):
+        columns |= _commit_columns(page["items"], columns, math.inf if fmt == "wide" else terminal.columns())
+    columns["REASON"] = _reason_of
     stdio.print_items(page["items"], columns, fmt="table" if fmt == "wide" else fmt)
     if page.get("next"):
         stdio.say(f"more runs: --cursor {page['next']}")
@@ -143,6 +164,28 @@ def priority_verb(run: str, priority: int, config: Config[ClientConfig]) -> None
     stdio.say(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
 
 
+def _reason_of(run: Any) -> str:
+    return str(run.get("reason") or awaited_approvals(run))
+
+
+def _commit_columns(runs: Sequence[Any], others: Mapping[str, stdio.Cell], room: float) -> dict[str, stdio.Cell]:
+    """The columns of `ps` for runs of commits, cut to what the others leave of `room` cells."""
+
+    def ref(run: Any) -> str:
+        text = terminal.one_line(commits.ref_of(run.get("git")))
+        return text if room == math.inf else terminal.fitted(text, _REF_WIDTH_MAX)
+
+    before = {**others, "REF": ref}
+    left = room - sum(max(len(name), *(terminal.width(cell(run)) for run in runs)) + 2 for name, cell in before.items())
+    left -= _REASON_WIDTH if any(map(_reason_of, runs)) else len("  REASON")
+
+    def commit(run: Any) -> str:
+        text = commits.commit_of(run.get("git"))
+        return terminal.fitted(text, left) if left > commits.COMMIT_CHARS + 2 else text[: commits.COMMIT_CHARS]
+
+    return {"REF": ref, "COMMIT": commit}
+
+
 def _print_run(run: Run, fmt: str) -> None:
     match fmt:
         case "table":
@@ -158,6 +201,7 @@ def _described(run: Run) -> Iterator[str]:
     yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
     if run.get("is_cancelling"):
         yield terminal.styled(f"  cancel   being cancelled{cleaning(run)}", fg="yellow")
+    yield from commits.git_lines(run.get("git"))
     yield f"  id       {run['id']}"
     yield f"  owner    {terminal.one_line(run.get('owner') or '-')}"
     yield f"  created  {run.get('created_at')}"
@@ -193,6 +237,8 @@ def _started(run: Run) -> str:
             return f"by schedule {name} for {moments.second_of(by['nominal'] or '')}"
         case "webhook":
             return f"by webhook {name}"
+        case "repository":
+            return f"by {terminal.one_line(commits.event_of(run.get('git'), name))}"
         case "run":
             return f"by the end of {name}"
         case "retry":

@@ -15,12 +15,18 @@ CREATE TABLE user (
 ALTER TABLE login ADD COLUMN is_invited INTEGER NOT NULL DEFAULT 0;
 CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
 ALTER TABLE run ADD COLUMN repository TEXT;
+ALTER TABLE run ADD COLUMN git_event TEXT;
+ALTER TABLE run ADD COLUMN git_file TEXT;
 ALTER TABLE run ADD COLUMN git_ref TEXT;
 ALTER TABLE run ADD COLUMN git_commit TEXT;
 ALTER TABLE run ADD COLUMN pull_request INTEGER;
-CREATE INDEX run_by_ref ON run (project, repository, git_ref, id) WHERE repository IS NOT NULL;
-CREATE INDEX run_by_commit ON run (project, git_commit, id) WHERE git_commit IS NOT NULL;
-CREATE INDEX run_by_pull_request ON run (project, repository, pull_request, id) WHERE pull_request IS NOT NULL;
+CREATE INDEX run_by_event ON run (project, git_event, id) WHERE git_event IS NOT NULL;
+CREATE INDEX run_by_repository ON run (project, repository, git_event, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref ON run (project, repository, git_ref, git_event, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, id) WHERE git_ref IS NOT NULL;
+CREATE INDEX run_by_file ON run (project, repository, git_ref, git_file, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
+CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
 CREATE TABLE forge (
   project TEXT NOT NULL,
   name TEXT NOT NULL,
@@ -50,6 +56,7 @@ CREATE TABLE head (
   commit_id TEXT NOT NULL,
   at INTEGER NOT NULL,
   pull_request TEXT,
+  files TEXT,
   PRIMARY KEY (repository_id, ref)
 ) WITHOUT ROWID;
 CREATE TABLE repository_event (

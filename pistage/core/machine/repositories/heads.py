@@ -15,7 +15,9 @@ from pistage.core.plans.git import PullRequest
 from pistage.errors import Code, PistageError
 
 _COMMIT: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = ?"
-_PUT: Final = "INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request) VALUES (?, ?, ?, ?, ?)"
+_PUT: Final = """
+INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files) VALUES (?, ?, ?, ?, ?, ?)
+"""
 _NOTE: Final = """
 UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem) WHERE id = ?
 """
@@ -72,7 +74,8 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
         tx.db.execute("DELETE FROM head WHERE repository_id = ? AND ref = ?", (repository.id, move.ref))
         return
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
-    tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request))
+    files = None if move.files is None else codec.canonical_json(move.files)
+    tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files))
 
 
 def _record(

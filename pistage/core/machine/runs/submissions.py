@@ -33,8 +33,9 @@ _FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
 _INSERT_RUN = """
 INSERT INTO run (id, project, name, number, owner, started_by, schedule_id, nominal, state, reason, priority, queue,
                  concurrency, concurrency_limit, notes, is_pinned, output_dropped_reason, created_at, finished_at,
-                 output_bytes, is_untrusted, stranger, repository, git_ref, git_commit, pull_request, plan, source)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+                 output_bytes, is_untrusted, stranger, repository, git_event, git_file, git_ref, git_commit,
+                 pull_request, plan, source)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
 _INSERT_TASK = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
@@ -225,8 +226,9 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
 
 def _git_columns(git: GitFacts | None) -> tuple[object, ...]:
     if git is None:
-        return (None,) * 4
-    return git.repository, git.ref, git.commit, None if git.pull_request is None else git.pull_request.number
+        return (None,) * 6
+    number = None if git.pull_request is None else git.pull_request.number
+    return git.repository, git.event, git.file, git.ref, git.commit, number
 
 
 def _waiting(origin: Origin, at: int, run_id: str, draft: Draft, task: _Queued) -> WaitingTask:

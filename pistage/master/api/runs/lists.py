@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from aiohttp import web
 
 from pistage.core.model import Starter, State
+from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.errors import Code, PistageError
 from pistage.master.api.output.request import time_in
 from pistage.master.api.views import runs as views
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_list_queries
-from pistage.master.state.queries.run_list_queries import RunFilter
+from pistage.master.state.queries.run_list_queries import GitFilter, RunFilter
 from pistage.master.state.timestamps import FOREVER, rfc3339
+from pistage.master.web import http
+
+_COMMIT: Final = re.compile(r"[0-9a-fA-F]{4,64}")
 
 
 def run_filter_in(request: web.Request, project: str) -> RunFilter:
@@ -30,7 +36,25 @@ def run_filter_in(request: web.Request, project: str) -> RunFilter:
         starters=_some_of(request, "started_by", list(Starter)),
         since=time_in(request, "since", 0),
         until=time_in(request, "until", FOREVER),
+        git=_git_filter_in(request),
     )
+
+
+def _git_filter_in(request: web.Request) -> GitFilter | None:
+    query = request.query
+    refs = [prefix + query[key] for key, prefix in (("branch", BRANCHES), ("tag", TAGS)) if key in query]
+    if len(refs) > 1:
+        raise PistageError(Code.USAGE, "a run is of a branch or of a tag", hint="name one of them")
+    if (commit := query.get("commit")) is not None and not _COMMIT.fullmatch(commit):
+        raise PistageError(Code.USAGE, f"commit: expected 4 to 64 hexadecimal digits, got {commit[:70]!r}")
+    wanted = GitFilter(
+        repository=query.get("repository"),
+        ref=refs[0] if refs else None,
+        commit=commit and commit.lower(),
+        pull_request=http.number_in(request, "pull_request", 0) if "pull_request" in query else None,
+        events=_some_of(request, "event", list(GitEvent)),
+    )
+    return None if wanted == GitFilter() else wanted
 
 
 def _some_of(request: web.Request, key: str, known: Sequence[str]) -> tuple[str, ...]:
@@ -55,14 +79,18 @@ async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor
 async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> list[dict[str, Any]]:
     """The last runs of each of these pipelines, the newest first, with what a bar of their duration needs."""
     by_name = await run_list_queries.last_runs(snapshot, project, names, count)
+    return [{"name": name, "runs": _timed(runs)} for name, runs in by_name.items()]
+
+
+async def last_runs_like(snapshot: Snapshot, project: str, run_ids: Sequence[str], count: int) -> list[dict[str, Any]]:
+    """As `last_runs`, for runs of commits: those of the same file on the same branch, tag or pull request."""
+    rows = await run_list_queries.last_runs_like(snapshot, project, run_ids, count)
+    return [{"name": name, "like": run_id, "runs": _timed(json.loads(runs))} for run_id, name, runs in rows]
+
+
+def _timed(runs: Sequence[Any]) -> list[dict[str, Any]]:
     return [
-        {
-            "name": name,
-            "runs": [
-                {"id": run_id, "number": number, "state": state}
-                | {"created_at": rfc3339(created), "started_at": rfc3339(started), "finished_at": rfc3339(finished)}
-                for run_id, number, state, created, started, finished in runs
-            ],
-        }
-        for name, runs in by_name.items()
+        {"id": run_id, "number": number, "state": state}
+        | {"created_at": rfc3339(created), "started_at": rfc3339(started), "finished_at": rfc3339(finished)}
+        for run_id, number, state, created, started, finished in runs
     ]

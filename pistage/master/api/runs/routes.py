@@ -38,7 +38,7 @@ from pistage.master.api.masters import Masters
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.request_keys import idempotency_key
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets
-from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
+from pistage.master.api.runs.lists import last_runs, last_runs_like, list_runs, run_filter_in
 from pistage.master.api.runs.retries import parse_retry, tasks_to_keep
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.runs.sources import load_scheduled_submission
@@ -282,12 +282,14 @@ class RunHandlers:
         "/api/v1/runs",
         Permission.VISITOR,
         By.READ,
-        query="limit cursor state started_by name name_part queue owner since until",
+        query="limit cursor state started_by name name_part queue owner since until"
+        " repository branch tag commit pull_request event",
         answers={200: PageOf(RunHead)},
     )
     @summary("""List runs, the newest first, in pages of &limit= from &cursor= on. ?state= and &started_by= (api,
-    retry, schedule, webhook or run) take several values, with commas. &name= is the whole name, &name_part= a part
-    of it; &queue= &owner= &project= are names, &since= &until= times.""")
+    retry, schedule, webhook, run or repository) take several values, with commas. &name= is the whole name,
+    &name_part= a part of it; &queue= &owner= &project= are names, &since= &until= times. Runs of commits are found by
+    &repository= &branch= &tag= &commit= &pull_request= &event=.""")
     async def list(self, request: web.Request) -> web.Response:
         wanted = run_filter_in(request, self.callers.project_of(request))
         async with self.replica.reader.snapshot() as snapshot:
@@ -300,16 +302,23 @@ class RunHandlers:
         return http.answer(page)
 
     @Route(
-        "GET", "/api/v1/pipelines", Permission.VISITOR, By.READ, query="name last", answers={200: PageOf(PipelineRuns)}
+        "GET",
+        "/api/v1/pipelines",
+        Permission.VISITOR,
+        By.READ,
+        query="name like last",
+        answers={200: PageOf(PipelineRuns)},
     )
-    @summary("Show the last runs of up to 100 pipelines, with their times; ?name= for each, &last= &project=.")
+    @summary("""Show the last runs of up to 100 pipelines, with their times; ?name= for each, &last= &project=. &like=
+    is the id of a run of a commit, and gives those of its file on its branch, tag or pull request.""")
     async def pipelines(self, request: web.Request) -> web.Response:
-        names = list(dict.fromkeys(request.query.getall("name", [])))
-        if not 0 < len(names) <= _PIPELINES_MAX:
-            raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} of them, got {len(names)}")
+        names, likes = (list(dict.fromkeys(request.query.getall(key, []))) for key in ("name", "like"))
+        if not 0 < (count := len(names) + len(likes)) <= _PIPELINES_MAX:
+            raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} of them, got {count}")
         last = http.number_in(request, "last", _LAST_RUNS, least=1, most=_LAST_RUNS_MAX)
         async with self.replica.reader.snapshot() as snapshot:
             items = await last_runs(snapshot, self.callers.project_of(request), names, last)
+            items += await last_runs_like(snapshot, self.callers.project_of(request), likes, last)
             applied_index = await snapshot.applied_index()
         return http.answer({"items": items, "next": None, "applied_index": applied_index})
 

@@ -23,6 +23,7 @@ from pistage.core.values.structures import INSIDE
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.views.git import facts_view
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import run_queries, schedule_queries
@@ -56,7 +57,7 @@ class SourceHandlers:
     @summary("""Show what a run was made of: its definition, the parameters given to it, and its action if that is
     the same. Each parameter is shown as text. Those that the definition does not use are not kept, nor secret ones;
     a stored secret is there as {"from_secret": name}. That of an untrusted run has "untrusted": true, to be sent
-    with it.""")
+    with it. That of a run of a commit has its `git`, which no submission can have.""")
     async def of_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
@@ -64,13 +65,17 @@ class SourceHandlers:
             plan = await run_queries.plan_of(snapshot, run_id)
         action = None
         try:
-            if (await self.planner.find_action(name, self.callers.project_of(request))).text == text:
+            if (
+                plan.git is None
+                and (await self.planner.find_action(name, self.callers.project_of(request))).text == text
+            ):
                 action = name
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
         source = _source_view(text, action, plan.start_node, _given_to(plan))
-        return http.answer(source | {"untrusted": is_untrusted})
+        git = {} if plan.git is None else {"git": facts_view(plan.git)}
+        return http.answer(source | {"untrusted": is_untrusted} | git)
 
     @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, answers={200: Source})
     @summary("Show what a schedule runs: its action or its definition, with the parameters that it gives.")

@@ -16,6 +16,7 @@ from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.master.api.views.background_steps import background_steps
+from pistage.master.api.views.git import git_view
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, notification_queries, run_queries, task_queries
 from pistage.master.state.queries.artifact_queries import counts_of_tests
@@ -34,6 +35,7 @@ def run_head(row: Row) -> dict[str, Any]:
         "project": row["project"],
         "owner": row["owner"],
         "started_by": _started_by(row),
+        "git": git_view(row["git"]),
         "is_untrusted": bool(row["is_untrusted"]),
         "state": row["state"],
         "reason": row["reason"],

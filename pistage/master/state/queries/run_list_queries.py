@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from pistage.core import ids
 from pistage.core.model import State
+from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import RUN_COLUMNS
 from pistage.master.state.timestamps import FOREVER
@@ -17,6 +18,17 @@ from pistage.master.state.timestamps import FOREVER
 _CLOCKS_MS: Final = 3_600_000  # ids have the time of the master that made them, whose clock may be wrong
 _NAMES_EACH: Final = 20  # of so many names the runs are looked up by name
 _NAMES_MAX: Final = 2_000  # of more, each run is asked for its name
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GitFilter:
+    """Which runs of commits are wanted: None and () stand for all. `commit` is a prefix, in lower case."""
+
+    repository: str | None = None
+    ref: str | None = None
+    commit: str | None = None
+    pull_request: int | None = None
+    events: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +44,7 @@ class RunFilter:
     starters: tuple[str, ...] = ()
     since: int = 0
     until: int = FOREVER
+    git: GitFilter | None = None
 
 
 async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor: str | None) -> Sequence[Row]:
@@ -41,6 +54,8 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     the columns of most other conditions.
     """
     also = _conditions_of(wanted, cursor)
+    if wanted.git is not None:
+        return await _newest_of_commits(snapshot, wanted, wanted.git, also, count)
     names = await _names_of(snapshot, wanted)
     if names is None and wanted.name_part is not None:
         also.add(_HAS_PART, wanted.name_part)
@@ -58,6 +73,35 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     if is_by_name:
         return await _newest_of(snapshot, "name", names or (), also, count)
     return await _newest_of(snapshot, "state", wanted.states if is_by_state else (None,), also, count)
+
+
+async def _newest_of_commits(
+    snapshot: Snapshot, wanted: RunFilter, git: GitFilter, also: _Conditions, count: int
+) -> Sequence[Row]:
+    """They are looked up by the narrowest of their facts."""
+    equal = {"name": wanted.name, "repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
+    for column, value in equal.items():
+        if value is not None:
+            also.add(f"{column} = ?", value)
+    if git.commit is not None:
+        also.add("git_commit >= ? AND git_commit < ?", git.commit, git.commit + "~")
+    if wanted.name_part is not None:
+        also.add(_HAS_PART, wanted.name_part)
+    if wanted.states:
+        also.add_one_of("state", wanted.states)
+    source = f"run INDEXED BY {_index_for(git)}"
+    return await _newest_of(snapshot, "git_event", git.events or list(GitEvent), also, count, source=source)
+
+
+def _index_for(git: GitFilter) -> str:
+    """Commits and pull requests have few runs, which are sorted. The other indexes have those of an event in order."""
+    if git.commit is not None:
+        return "run_by_commit"
+    if git.pull_request is not None:
+        return "run_by_pull_request"
+    if git.ref is not None:
+        return "run_by_ref_alone" if git.repository is None else "run_by_ref"
+    return "run_by_event" if git.repository is None else "run_by_repository"
 
 
 def _by_states(wanted: RunFilter) -> RunFilter:
@@ -120,13 +164,13 @@ def _id_at(ms: int) -> str:
 
 
 async def _newest_of(
-    snapshot: Snapshot, column: str, one_of: Sequence[str | None], also: _Conditions, count: int
+    snapshot: Snapshot, column: str, one_of: Sequence[str | None], also: _Conditions, count: int, *, source: str = "run"
 ) -> Sequence[Row]:
     """The newest runs that have one of the values in a column (None: any) and meet the other conditions."""
     parts, values = [], []
     for one in one_of:
         conditions = " AND ".join([*also.sql, *([] if one is None else [f"{column} = ?"])])
-        parts.append(f"FROM run WHERE {conditions} ORDER BY id DESC LIMIT ?")
+        parts.append(f"FROM {source} WHERE {conditions} ORDER BY id DESC LIMIT ?")
         values += [*also.values, *([] if one is None else [one]), count]
     if len(parts) <= 1:
         return await snapshot.rows(f"SELECT {RUN_COLUMNS} {parts[0]}", values) if parts else []
@@ -143,6 +187,20 @@ async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], coun
     return {name: json.loads(runs) for name, runs in rows}
 
 
+async def last_runs_like(snapshot: Snapshot, project: str, run_ids: Sequence[str], count: int) -> list[Row]:
+    """For those of the runs that are of commits: id, name, and as JSON the last runs of that file on that head."""
+    return await snapshot.rows(_LAST_RUNS_LIKE, (project, count, json.dumps(run_ids)))
+
+
+_LAST_RUNS_LIKE: Final = """
+SELECT one.id, one.name, (
+  SELECT json_group_array(json_array(id, number, state, created_at, started_at, finished_at)) FROM (
+    SELECT id, number, state, created_at, started_at, finished_at FROM run INDEXED BY run_by_file
+    WHERE project = ?1 AND repository = one.repository AND git_ref = one.git_ref AND git_file = one.git_file
+    ORDER BY id DESC LIMIT ?2)) AS runs
+FROM json_each(?3) AS asked CROSS JOIN run AS one ON one.id = asked.value
+WHERE +one.project = ?1 AND one.git_ref IS NOT NULL ORDER BY asked.key
+"""
 _LAST_RUNS: Final = """
 SELECT asked.value AS name, (
   SELECT json_group_array(json_array(id, number, state, created_at, started_at, finished_at)) FROM (

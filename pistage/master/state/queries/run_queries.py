@@ -169,6 +169,7 @@ id, project, name, number, owner, started_by, state, reason, priority, queue, co
 (SELECT other.number FROM run AS other WHERE other.id = run.retry_of) AS retry_of_number,
 notes, cancel_reason, is_pinned, output_bytes, output_dropped_at, output_dropped_reason, created_at, started_at,
 finished_at, is_untrusted,
+CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$.git') END AS git,
 (SELECT json_group_array(task) FROM approval WHERE run_id = run.id AND +state = 'waiting') AS awaits_approval,
 json_object({_COUNTED}) AS task_counts
 """

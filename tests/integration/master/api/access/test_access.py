@@ -36,6 +36,7 @@ OPEN = {
     "POST /agent/v1/join",
     "GET /api/v1/sso/login",
     "GET /api/v1/sso/callback",
+    "GET /badges/{name}.svg",
     "POST /hooks/{name}",
     "POST /hooks/{name}/",
     *(f"GET {page}" for page in PAGES),

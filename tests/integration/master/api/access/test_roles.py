@@ -23,7 +23,7 @@ from tests.support.master.people import a_cookie, a_project, a_token, a_user, pr
 ROUTES = {
     "anybody": """
         GET /livez, GET /readyz, GET /.well-known/openid-configuration, GET /.well-known/jwks.json
-        GET sso/login, GET sso/callback
+        GET sso/login, GET sso/callback, GET /badges/{name}.svg
         POST session, DELETE session, GET session/options, POST session/token
         POST device-logins, POST device-logins/token
         POST /agent/v1/join, POST /hooks/{name}, POST /hooks/{name}/, GET /files/{ticket}/{path}
@@ -46,6 +46,7 @@ ROUTES = {
         GET actions/{name}/dependents
         GET schedules, GET schedules/{name}, GET schedules/{name}/fires, GET schedules/{name}/source
         GET webhooks, GET webhooks/{name}, GET afters, GET afters/{name}, GET notices
+        GET repositories, GET repositories/{name}, GET repositories/{name}/heads, GET repositories/{name}/deliveries
         GET secrets, GET secrets/{name}, GET registries, GET caches, GET retention, GET members, GET approvals
     """,
     "runner": """

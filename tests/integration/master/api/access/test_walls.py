@@ -21,6 +21,7 @@ from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.files.bundles import a_run_with, store_bundle
 from tests.support.master.people import UserApi, a_cookie, a_project, a_user, propose
+from tests.support.master.repositories import a_repository
 from tests.support.master.triggers.deliveries import SECRET, send
 
 API = "/api/v1"
@@ -36,6 +37,7 @@ THINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "retention": ("Hello", {"json": {"runs_max": 5}}),
 }
 NAMES = {kind: name for kind, (name, _) in THINGS.items()} | {"caches": "Hello", "afters": "Again", "members": "bea"}
+NAMES |= {"repositories": "Hello"}
 #: Without these a request would be refused before anything is looked up.
 NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/priority": {"json": {"priority": 1}},
@@ -106,6 +108,7 @@ async def test_an_admin_of_one_project_neither_sees_nor_changes_the_things_of_an
         owner = InProject(await a_user(api, "bea", shop="admin"), "shop")
         other = await a_user(api, "ada", lab="admin", default="admin")
         await furnish(owner, receiver.url)
+        await a_repository(api, "Hello", project="shop")
         run_id, never = await a_report(api, "shop"), wire.new_id()
         before = await ask_everything(owner, run_id, {"GET"})
         assert {status for status, _ in before.values()} == {200}

@@ -5,6 +5,7 @@ import hashlib
 import hmac
 import json
 import re
+from dataclasses import replace
 from pathlib import Path
 
 from jsonschema import Draft202012Validator
@@ -21,6 +22,7 @@ from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.bundles import a_run_with, store_bundle
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
+from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 from tests.support.master.sso.fake_provider import a_provider
 from tests.support.master.sso.logins import a_master_for, callback_of
 
@@ -80,6 +82,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
             assert events.content_type == "text/event-stream"
             api.exchanges.seen.add("GET /api/v1/events")
         await look_after_the_cluster(api, agent.id)
+        await look_at_a_repository(api, plain)
         await log_in_as_a_user(api, plain)
         await forget(api)
         await assert_changes_have_rows(api, values=(TOKEN, "hunter2", "a secret", "print(1)", receiver.url))
@@ -197,6 +200,18 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
     await ask(api, "GET", "/api/v1/registries")
     await ask(api, "PUT", "/api/v1/retention/Hello", json={"age_s": 60.0, "runs_max": 10})
     await ask(api, "GET", "/api/v1/retention")
+
+
+async def look_at_a_repository(api: CheckedApi, plain: Api) -> None:
+    await a_repository(plain, "seen")
+    run_id = await a_run_of(plain, a_push(repository="seen"), HELLO_YAML)
+    await a_run_of(plain, replace(a_pull_request(), repository="seen"), HELLO_YAML)
+    shown = await ask(api, "GET", "/api/v1/repositories/seen?branch=main")
+    await ask(api, "GET", shown["head"]["badge"]["path"])
+    for path in ("", "/seen/heads", "/seen/heads?kind=pull_request", "/seen/deliveries?limit=1"):
+        await ask(api, "GET", f"/api/v1/repositories{path}")
+    for path in ("runs?repository=seen&event=push", f"runs/{run_id}/source", f"pipelines?like={run_id}"):
+        await ask(api, "GET", f"/api/v1/{path}")
 
 
 async def run_and_read(api: CheckedApi, run_id: str) -> None:

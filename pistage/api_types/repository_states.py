@@ -1,0 +1,59 @@
+"""Answers about how repositories fare."""
+
+from __future__ import annotations
+
+from typing import NotRequired, TypedDict
+
+from pistage.api_types.runs import RunHead, ShownPullRequest
+
+
+class BranchBadge(TypedDict, total=False):
+    """Where the image of a branch's state is. It needs no login."""
+
+    path: str
+    url: NotRequired[str]  # if the masters have a `public_url`
+
+
+class RepositoryHead(TypedDict, total=False):
+    """A branch, a tag or an open pull request."""
+
+    ref: str
+    kind: str  # branch, tag or pull_request
+    name: str  # of a pull request, its number
+    commit: str
+    moved_at: str
+    pull_request: ShownPullRequest | None
+    state: str | None  # of its runs together; None without any
+    runs: list[RunHead]  # the newest of each file
+    badge: BranchBadge | None
+
+
+class RepositoryState(TypedDict, total=False):
+    """A repository, and one of its branches."""
+
+    name: str
+    url: str  # for Git
+    page_url: str  # at its forge; "" without one, as is `forge`
+    forge: str
+    poll_s: float | None
+    forks: str
+    owner: str
+    created_at: str
+    default_branch: str
+    was_read: bool  # ever
+    problem: str  # why it could not be read at the last try
+    head: RepositoryHead | None
+
+
+class RepositoryDelivery(TypedDict, total=False):
+    """A move of a head, or a delivery of the forge that moved none."""
+
+    number: int
+    at: str
+    cause: str  # how the masters came to look
+    ref: str  # "" if no head has moved
+    kind: str | None
+    name: str
+    commit: str  # "" if the head is gone
+    runs: list[RunHead]
+    reason: str  # why files made no run

@@ -1,0 +1,64 @@
+"""The commit of a run in words. Its makers chose these texts: print them by `terminal.one_line`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from pistage.cli.screen import terminal
+
+if TYPE_CHECKING:
+    from pistage.api_types.runs import RunGit, ShownPullRequest
+
+COMMIT_CHARS: Final = 7
+_SUBJECT_WIDTH_MAX: Final = 100
+_EVENTS: Final = {"push": "a push to", "tag": "a tag of", "pull_request": "a pull request to"}
+
+
+def ref_of(git: RunGit | None) -> str:
+    """What a run is of: "main", "tag v1", "topic #4", "#5 (fork)". A fork's branch is not named: it may be `main`."""
+    if not git:
+        return "-"
+    if about := git["pull_request"]:
+        return f"{git['branch']} #{about['number']}{' (fork)' if about['is_fork'] else ''}".strip()
+    return f"tag {git['tag']}" if git["tag"] else git["branch"] or "-"
+
+
+def commit_of(git: RunGit | None) -> str:
+    """The short commit, the first line of its message, and its author."""
+    if not git:
+        return "-"
+    subject = terminal.fitted(terminal.one_line(git["message"].strip().partition("\n")[0]), _SUBJECT_WIDTH_MAX)
+    author = terminal.one_line(git["author"])
+    return " ".join(filter(None, (git["commit"][:COMMIT_CHARS], subject, author and f"({author})"))) or "-"
+
+
+def event_of(git: RunGit | None, repository: str) -> str:
+    """What started a run of a repository: "a push to shop/prices from bob"."""
+    if not git or git["event"] not in _EVENTS:
+        return f"repository {repository}"
+    return f"{_EVENTS[git['event']]} {repository}{' from ' + git['sender'] if git['sender'] else ''}"
+
+
+def pull_request_of(about: ShownPullRequest) -> str:
+    """Its title, author and branches."""
+    branch = f"{about['branch']} of a fork" if about["is_fork"] else about["branch"]
+    author = f"{about['author']}, " if about["author"] else ""
+    return f"{terminal.one_line(about['title'])} ({terminal.one_line(author + branch)} into {about['base']})"
+
+
+def git_lines(git: RunGit | None) -> Iterator[str]:
+    """The lines of `show`, ready to be printed."""
+    if not git:
+        return
+    about = git["pull_request"]
+    told = [
+        ("repo", ", ".join(filter(None, (git["repository"] or "a working tree", git["file"]))), git["url"]),
+        ("branch", git["branch"], ""),
+        ("tag", git["tag"], ""),
+        ("commit", git["commit"] and commit_of(git), git["commit_url"]),
+        *([("pull", f"#{about['number']} {pull_request_of(about)}", about["url"])] if about else []),
+    ]
+    for label, text, url in told:
+        if text:
+            yield f"  {label:<9}{terminal.one_line(text)}  {terminal.one_line(url)}".rstrip()

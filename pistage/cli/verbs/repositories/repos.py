@@ -1,0 +1,11 @@
+"""The group of the verbs `repo`."""
+
+from __future__ import annotations
+
+import click
+
+from pistage.cli.verbs.repositories.states import list_repositories, show_repository
+
+repo_verb = click.Group("repo", help="Run the pipelines of Git repositories on their events.")
+repo_verb.add_command(list_repositories)
+repo_verb.add_command(show_repository)

@@ -1,0 +1,155 @@
+"""The verbs `repo ls|show`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli import completion, references
+from pistage.cli.arguments import options
+from pistage.cli.connection import connect
+from pistage.cli.process import signals
+from pistage.cli.screen import commits, stdio, terminal
+from pistage.client import all_items
+
+if TYPE_CHECKING:
+    from pistage.client import Page
+    from pistage.config import ClientConfig, Config
+
+_KINDS: Final = {"branches": "branch", "pull_requests": "pull_request", "tags": "tag"}
+_TITLE_WIDTH_MAX: Final = 40
+
+
+@click.command("ls", help="List repositories, with the state of the default branch of each.")
+@stdio.format_option()
+@options.client_options
+def list_repositories(*, fmt: str, config: Config[ClientConfig]) -> None:
+    async def fetch() -> list[dict[str, Any]]:
+        async with connect(config) as connection:
+            return await all_items(connection.client.fetch_repositories)
+
+    found = signals.run(fetch())
+    columns: dict[str, stdio.Cell] = {
+        "REPOSITORY": lambda one: str(one["name"]),
+        "BRANCH": lambda one: str(one["default_branch"] or "-"),
+        "STATE": lambda one: _state_of(one["head"]),
+        "COMMIT": lambda one: _short(one["head"]) if one["head"] else "-",
+        "EVENTS": _events_of,
+        "PROBLEM": _problem_of,
+    }
+    stdio.print_items(found, columns, fmt=fmt, name="name")
+    if not found and fmt == "table":
+        stdio.say("there is no repository yet: see pistage repo add --help")
+
+
+@click.command(
+    "show",
+    help="""Show a repository: its branches, pull requests, tags and deliveries.
+
+    Each has the newest run of each file; a delivery without runs says why it made none.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_repository)
+@click.option("--branch", metavar="NAME", help="Show state and badge of this branch instead of the default one.")
+@click.option("--limit", type=click.IntRange(1, 500), default=10, show_default=True, help="How many of each kind.")
+@stdio.format_option("table", "json", "yaml")
+@options.client_options
+def show_repository(*, name: str, branch: str | None, limit: int, fmt: str, config: Config[ClientConfig]) -> None:
+    async def fetch() -> tuple[Any, dict[str, Page], str]:
+        async with connect(config) as connection:
+            client = connection.client
+            repository = await client.fetch_repository(name, branch=branch)
+            pages = {key: await client.fetch_heads(name, kind=kind, limit=limit) for key, kind in _KINDS.items()}
+            pages["deliveries"] = await client.fetch_repository_deliveries(name, limit=limit)
+            return repository, pages, client.server
+
+    repository, pages, server = signals.run(fetch())
+    if fmt != "table":
+        stdio.print_value(repository | {key: page["items"] for key, page in pages.items()}, fmt=fmt)
+        return
+    for line in _described(repository, server):
+        terminal.echo(line)
+    for key, page in pages.items():
+        if page["items"]:
+            terminal.echo()
+            stdio.print_items(page["items"], _COLUMNS[key], fmt="table")
+        if page["next"]:
+            stdio.say(f"there are more {key.replace('_', ' ')}: raise --limit")
+
+
+def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
+    head, line = repository["head"], terminal.one_line
+    yield line(repository["name"])
+    if problem := _problem_of(repository):
+        yield terminal.styled(f"  problem  {line(problem)}", fg="red")
+    if head:
+        state = terminal.styled(_state_of(head), fg=stdio.STATE_COLOURS.get(head["state"]))
+        yield f"  branch   {line(head['name'])}  {state}  {line(_runs_of(head))}".rstrip()
+        yield f"  badge    {line(head['badge'].get('url') or server + head['badge']['path'])}"
+    yield f"  url      {line(repository['url'])}"
+    yield f"  events   {line(_events_of(repository))}"
+    if repository["forge"]:
+        yield f"  forks    {line(repository['forks'])}"
+    yield f"  owner    {line(repository['owner'])}"
+
+
+def _problem_of(repository: Any) -> str:
+    return str(repository["problem"] or ("" if repository["was_read"] else "not read yet"))
+
+
+def _events_of(repository: Any) -> str:
+    """How the masters hear of changes."""
+    poll = repository["poll_s"] and f"polled every {repository['poll_s']:g}s"
+    return ", ".join(filter(None, (repository["forge"] and f"forge {repository['forge']}", poll))) or "-"
+
+
+def _state_of(head: Any) -> str:
+    return str(head["state"] or "no runs") if head else "-"
+
+
+def _short(one: Any) -> str:
+    return str(one["commit"][: commits.COMMIT_CHARS] or "-")
+
+
+def _runs_of(one: Any) -> str:
+    """The runs of a head or a delivery, each with its commit if that is an older one."""
+    told = []
+    for run in one["runs"]:
+        state = "waits for an approval" if run["awaits_approval"] else run["state"]
+        older = f" at {_short(run['git'])}" if run["git"] and run["git"]["commit"] != one["commit"] else ""
+        told.append(f"{references.title_of(run)} {state}{older}")
+    return ", ".join(told)
+
+
+def _outcome_of(delivery: Any) -> str:
+    return "; ".join(filter(None, (_runs_of(delivery), delivery["reason"]))) or "-"
+
+
+def _title_of(one: Any) -> str:
+    """The head of a delivery, or a pull request."""
+    if about := one.get("pull_request"):
+        fork = " (fork)" if about["is_fork"] else ""
+        return terminal.fitted(terminal.one_line(f"#{about['number']}{fork} {about['title']}"), _TITLE_WIDTH_MAX)
+    return {"tag": "tag ", "pull_request": "#"}.get(one["kind"], "") + str(one["name"] or "-")
+
+
+_OF_HEAD: Final[dict[str, stdio.Cell]] = {
+    "STATE": _state_of,
+    "COMMIT": _short,
+    "MOVED": stdio.age_of("moved_at"),
+    "RUNS": _runs_of,
+}
+_COLUMNS: Final[dict[str, dict[str, stdio.Cell]]] = {
+    "branches": {"BRANCH": _title_of, **_OF_HEAD},
+    "pull_requests": {"PULL REQUEST": _title_of, **_OF_HEAD},
+    "tags": {"TAG": lambda head: str(head["name"]), **_OF_HEAD},
+    "deliveries": {
+        "DELIVERY": stdio.age_of("at"),
+        "CAUSE": lambda one: str(one["cause"]),
+        "REF": _title_of,
+        "COMMIT": _short,
+        "RUNS": _outcome_of,
+    },
+}

@@ -1,0 +1,109 @@
+"""The badge of a branch: an image of its state, which pages of a forge fetch without a login."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import html
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+from sqlite3 import Row
+from typing import Final
+
+from aiohttp import web
+
+from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.model import State
+from pistage.core.plans.git import BRANCHES
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.views.repositories import badge_key, state_of_all
+from pistage.master.group.replica import Replica
+from pistage.master.state.queries.repositories import head_queries
+from pistage.master.web.permissions import Permission
+
+_SVG: Final = "image/svg+xml"
+_COLOURS: Final[dict[State | None, str]] = {
+    State.SUCCEEDED: "#19713b",
+    State.FAILED: "#bd2525",
+    State.LOST: "#bd2525",
+    State.RUNNING: "#2450c8",
+    State.QUEUED: "#87580a",
+}
+_OTHER_COLOUR: Final = "#5a6372"
+_HEADERS: Final = {
+    "Cache-Control": "no-cache, max-age=0",  # the image proxies of forges would keep it for hours
+    "Content-Security-Policy": "default-src 'none'; sandbox",
+    "X-Content-Type-Options": "nosniff",
+}
+_LABEL_CHARS_MAX: Final = 40
+_CHAR_PX, _MARGIN_PX = 7, 6
+
+
+@dataclass
+class BadgeHandlers:
+    """The handler of /badges."""
+
+    replica: Replica
+    callers: Callers
+
+    @Route(
+        "GET",
+        "/badges/{name:.+}.svg",
+        Permission.PUBLIC,
+        By.THIS_MASTER,
+        query="project branch file key",
+        answers={200: {_SVG: str}, 304: None},
+    )
+    @summary("""Show the state of a repository's default branch, or of ?branch=, as an image; with &file= that of one
+    file. Unless &project= is public it needs the &key= that the `badge` of the branch has.""")
+    async def show(self, request: web.Request) -> web.Response:
+        project, file = request.query.get("project", DEFAULT_PROJECT), request.query.get("file")
+        async with self.replica.reader.snapshot() as snapshot:
+            repository = await head_queries.repository(snapshot, project, request.match_info["name"])
+            if repository is None:
+                raise _no_badge()
+            branch = request.query.get("branch") or repository["default_branch"]
+            if not self._is_open(repository, branch, request.query.get("key", "")):
+                raise _no_badge()
+            head = await head_queries.head(snapshot, repository["id"], BRANCHES + branch)
+            newest = {} if head is None else await head_queries.newest_runs(snapshot, repository, head)
+            run_ids = [run_id for path, run_id in newest.items() if not file or file in _names_of(path)]
+            state = state_of_all(await head_queries.states_of(snapshot, run_ids))
+        image = badge_image(PurePosixPath(file).stem if file and run_ids else "pistage", state)
+        headers = _HEADERS | {"ETag": f'"{hashlib.sha256(image.encode()).hexdigest()[:32]}"'}
+        if headers["ETag"] in request.headers.get("If-None-Match", ""):
+            return web.Response(status=304, headers=headers)
+        return web.Response(text=image, content_type=_SVG, headers=headers)
+
+    def _is_open(self, repository: Row, branch: str, key: str) -> bool:
+        project = self.callers.projects.get(repository["project"])
+        is_public = project is not None and project.is_public
+        return is_public or (key.isascii() and hmac.compare_digest(key, badge_key(repository["id"], branch)))
+
+
+def badge_image(label: str, state: State | None) -> str:
+    """SVG with any label at the left, and the state at the right."""
+    label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], state or "no runs"
+    left, right = (len(text) * _CHAR_PX + 2 * _MARGIN_PX for text in (label, word))
+    label, width = html.escape(label), left + right
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="20" role="img">'
+        f"<title>{label}: {word}</title>"
+        f'<clipPath id="round"><rect width="{width}" height="20" rx="3"/></clipPath><g clip-path="url(#round)">'
+        f'<rect width="{left}" height="20" fill="#343943"/>'
+        f'<rect x="{left}" width="{right}" height="20" fill="{_COLOURS.get(state, _OTHER_COLOUR)}"/></g>'
+        '<g fill="#fff" font-family="Verdana, DejaVu Sans, sans-serif" font-size="11" text-anchor="middle">'
+        f'<text x="{left / 2}" y="14">{label}</text><text x="{left + right / 2}" y="14">{word}</text></g></svg>'
+    )
+
+
+def _names_of(path: str) -> tuple[str, ...]:
+    """`.pistage/ci.yaml`, `ci.yaml` and `ci`."""
+    return path, PurePosixPath(path).name, PurePosixPath(path).stem
+
+
+def _no_badge() -> PistageError:
+    """The same for a wrong key as for a repository or a project that there is not."""
+    return PistageError(Code.NOT_FOUND, "there is no such badge", hint="pistage repo show gives its address")

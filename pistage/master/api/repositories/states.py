@@ -1,0 +1,124 @@
+"""Routes that show repositories: how their heads fare, and what became of their deliveries."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from sqlite3 import Row
+from typing import Any, Final
+
+from aiohttp import web
+
+from pistage.api_types.repository_states import RepositoryDelivery, RepositoryHead, RepositoryState
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.pagination import answer_page
+from pistage.master.api.views.repositories import HEAD_KINDS, RepositoryView
+from pistage.master.group.replica import Replica
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories import head_queries
+from pistage.master.web import browser, http
+from pistage.master.web.permissions import Permission
+
+_LAST: Final = (1 << 63) - 1  # no time and no number of the state is greater
+_HEAD_CURSOR: Final = re.compile(r"(?P<at>[0-9]{1,18})-(?P<ref>refs/.+)", re.DOTALL)
+
+
+@dataclass
+class RepositoryStateHandlers:
+    """The handlers that read under /api/v1/repositories."""
+
+    replica: Replica
+    callers: Callers
+
+    @Route(
+        "GET",
+        "/api/v1/repositories",
+        Permission.VIEWER,
+        By.READ,
+        query="limit cursor",
+        answers={200: PageOf(RepositoryState)},
+    )
+    @summary("List repositories by name, each with the `head` of its default branch; ?limit= &cursor=.")
+    async def every(self, request: web.Request) -> web.Response:
+        async def view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+            return await self._view(request, snapshot, row).repository()
+
+        return await answer_page(self.replica, self.callers, request, head_queries.repositories, view)
+
+    @Route(
+        "GET", "/api/v1/repositories/{name}", Permission.VIEWER, By.READ, query="branch", answers={200: RepositoryState}
+    )
+    @summary("Show a repository with the `head` of its default branch, or of ?branch=.")
+    async def show(self, request: web.Request) -> web.Response:
+        branch = request.query.get("branch")
+        async with self.replica.reader.snapshot() as snapshot:
+            shown = await (await self._named(request, snapshot)).repository(branch)
+        if branch and shown["head"] is None:
+            raise PistageError(Code.NOT_FOUND, f"{shown['name']} has no branch {branch[:100]!r}")
+        return http.answer(shown)
+
+    @Route(
+        "GET",
+        "/api/v1/repositories/{name}/heads",
+        Permission.VIEWER,
+        By.READ,
+        query="kind limit cursor",
+        answers={200: PageOf(RepositoryHead)},
+    )
+    @summary("""List branches, or by ?kind= (branch, tag or pull_request) other heads, the last moved first, each with
+    the newest run of each file; &limit= &cursor=.""")
+    async def heads(self, request: web.Request) -> web.Response:
+        kind, limit, after = request.query.get("kind", "branch"), _limit_in(request), _head_cursor_in(request)
+        if kind not in HEAD_KINDS:
+            raise PistageError(Code.USAGE, f"kind: expected one of {', '.join(HEAD_KINDS)}, got {kind[:50]!r}")
+        async with self.replica.reader.snapshot() as snapshot:
+            view = await self._named(request, snapshot)
+            rows = await head_queries.heads(snapshot, view.row["id"], HEAD_KINDS[kind], after, limit + 1)
+            cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['ref']}" if len(rows) > limit else None
+            page = {"items": await view.heads(rows[:limit]), "next": cursor}
+            return http.answer(page | {"applied_index": await snapshot.applied_index()})
+
+    @Route(
+        "GET",
+        "/api/v1/repositories/{name}/deliveries",
+        Permission.VIEWER,
+        By.READ,
+        query="limit cursor",
+        answers={200: PageOf(RepositoryDelivery)},
+    )
+    @summary("List the last deliveries, the newest first, with their runs or why they made none; ?limit= &cursor=.")
+    async def deliveries(self, request: web.Request) -> web.Response:
+        limit, before = _limit_in(request), http.number_in(request, "cursor", _LAST)
+        async with self.replica.reader.snapshot() as snapshot:
+            view = await self._named(request, snapshot)
+            rows = await head_queries.deliveries(snapshot, view.row["id"], before, limit + 1)
+            cursor = str(rows[limit - 1]["number"]) if len(rows) > limit else None
+            page = {"items": await view.deliveries(rows[:limit]), "next": cursor}
+            return http.answer(page | {"applied_index": await snapshot.applied_index()})
+
+    async def _named(self, request: web.Request, snapshot: Snapshot) -> RepositoryView:
+        name = request.match_info["name"]
+        row = await head_queries.repository(snapshot, self.callers.project_of(request), name)
+        if row is None:
+            raise PistageError(Code.NOT_FOUND, f"no repository {name[:200]!r}", hint="see pistage repo ls")
+        return self._view(request, snapshot, row)
+
+    def _view(self, request: web.Request, snapshot: Snapshot, row: Row) -> RepositoryView:
+        is_public = self.callers.projects[self.callers.project_of(request)].is_public
+        public_url = browser.url_of(request) if browser.has_public_url(request) else ""
+        return RepositoryView(snapshot, row, is_public, public_url)
+
+
+def _limit_in(request: web.Request) -> int:
+    return http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+
+
+def _head_cursor_in(request: web.Request) -> tuple[int, str]:
+    if (cursor := request.query.get("cursor")) is None:
+        return _LAST, ""
+    if (found := _HEAD_CURSOR.fullmatch(cursor)) is None:
+        raise PistageError(Code.USAGE, f"cursor: expected `next` of the page before, got {cursor[:50]!r}")
+    return int(found["at"]), found["ref"]

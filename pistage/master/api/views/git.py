@@ -1,0 +1,51 @@
+"""The facts of a run's commit in JSON."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pistage.core import codec
+from pistage.core.plans.git import GitFacts, PullRequest
+
+
+def git_view(stored: str | None) -> dict[str, Any] | None:
+    """The facts in the JSON of a `GitFacts`; None if there are none."""
+    git: GitFacts | None = codec.from_json_or_none(GitFacts, stored) if stored else None
+    return None if git is None else facts_view(git)
+
+
+def facts_view(git: GitFacts) -> dict[str, Any]:
+    """The `git` of a run."""
+    return {
+        "repository": git.repository,
+        "event": git.event,
+        "ref": git.ref,
+        "branch": git.branch,
+        "tag": git.tag,
+        "commit": git.commit,
+        "message": git.message,
+        "author": git.author,
+        "sender": git.sender,
+        "file": git.file,
+        "pull_request": None if git.pull_request is None else pull_request_view(git.pull_request),
+        "url": web_url(git.url),
+        "commit_url": web_url(git.commit_url),
+    }
+
+
+def pull_request_view(about: PullRequest) -> dict[str, Any]:
+    """A pull request, of a run or of a repository."""
+    return {
+        "number": about.number,
+        "title": about.title,
+        "author": about.author,
+        "branch": about.branch,
+        "base": about.base,
+        "is_fork": about.is_fork,
+        "url": web_url(about.url),
+    }
+
+
+def web_url(url: str) -> str:
+    """The address if it is one of HTTP, else "". Forges name these, and clients make links of them."""
+    return url if url.startswith(("http://", "https://")) and url.isprintable() and " " not in url else ""

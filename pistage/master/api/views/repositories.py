@@ -1,0 +1,114 @@
+"""Repositories in JSON: their heads with the newest runs, and their deliveries."""
+
+from __future__ import annotations
+
+import hmac
+import json
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from sqlite3 import Row
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+from pistage.core import codec
+from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.model import State
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
+from pistage.core.repositories.settings import Repository
+from pistage.master.api.views.git import pull_request_view, web_url
+from pistage.master.api.views.runs import runs_of
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories import head_queries
+from pistage.master.state.timestamps import rfc3339
+
+#: How the refs of each kind of head begin.
+HEAD_KINDS: Final = {"branch": BRANCHES, "tag": TAGS, "pull_request": PULL_REQUESTS}
+_WORST_FIRST: Final = (State.FAILED, State.LOST, State.RUNNING, State.QUEUED, State.CANCELLED, State.SUCCEEDED)
+_KEY_CHARS: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class RepositoryView:
+    """Shows a row of `head_queries.repository`. `public_url` is that of the cluster, "" if it has none."""
+
+    snapshot: Snapshot
+    row: Row
+    is_public: bool
+    public_url: str
+
+    async def repository(self, branch: str | None = None) -> dict[str, Any]:
+        """The repository with the head of a branch, by default of its default branch."""
+        row = self.row
+        settings: Repository = codec.from_json(Repository, row["spec"])
+        head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
+        return {
+            "name": row["name"],
+            "url": settings.url,
+            "page_url": web_url(f"{row['forge_url']}/{quote(settings.path)}") if row["forge_url"] else "",
+            "forge": settings.forge,
+            "poll_s": settings.poll_s,
+            "forks": settings.forks,
+            "owner": row["owner"],
+            "created_at": rfc3339(row["created_at"]),
+            "default_branch": row["default_branch"],
+            "was_read": bool(row["has_heads"]),
+            "problem": row["problem"],
+            "head": None if head is None else (await self.heads([head]))[0],
+        }
+
+    async def heads(self, heads: Sequence[Row]) -> list[dict[str, Any]]:
+        """Heads, each with the newest run of each file."""
+        newest = [(await head_queries.newest_runs(self.snapshot, self.row, head)).values() for head in heads]
+        runs = await runs_of(self.snapshot, [run_id for ids in newest for run_id in ids])
+        return [self._head(head, [runs[run_id] for run_id in ids]) for head, ids in zip(heads, newest, strict=True)]
+
+    async def deliveries(self, rows: Sequence[Row]) -> list[dict[str, Any]]:
+        """Deliveries, each with those of its runs that are not removed."""
+        runs = await runs_of(self.snapshot, [run_id for row in rows for run_id in json.loads(row["runs"])])
+        return [
+            {"number": row["number"], "at": rfc3339(row["at"]), "cause": row["cause"]}
+            | _named(row["ref"])
+            | {"commit": row["commit_id"], "reason": row["reason"] or _reason_without(row, runs)}
+            | {"runs": [runs[run_id] for run_id in json.loads(row["runs"]) if run_id in runs]}
+            for row in rows
+        ]
+
+    def _head(self, head: Row, runs: list[dict[str, Any]]) -> dict[str, Any]:
+        named, about = _named(head["ref"]), head["pull_request"]
+        return named | {
+            "commit": head["commit_id"],
+            "moved_at": rfc3339(head["at"]),
+            "pull_request": None if about is None else pull_request_view(codec.from_json(PullRequest, about)),
+            "state": state_of_all([run["state"] for run in runs]),
+            "runs": runs,
+            "badge": self._badge(named["name"]) if named["kind"] == "branch" else None,
+        }
+
+    def _badge(self, branch: str) -> dict[str, str]:
+        project = self.row["project"]
+        query = {"branch": branch} | ({} if project == DEFAULT_PROJECT else {"project": project})
+        query |= {} if self.is_public else {"key": badge_key(self.row["id"], branch)}
+        path = f"/badges/{quote(self.row['name'])}.svg?{urlencode(query)}"
+        return {"path": path} | ({"url": self.public_url + path} if self.public_url else {})
+
+
+def state_of_all(states: Collection[str]) -> State | None:
+    """The state of a head whose runs have these: a failure goes first, then what goes on. None without runs."""
+    return next((state for state in _WORST_FIRST if state in states), None)
+
+
+def badge_key(repository_id: str, branch: str) -> str:
+    """Opens the badge of one branch. The id has 80 random bits, and unlike tokens and keys it is never rotated."""
+    return hmac.new(repository_id.encode(), f"badge {branch}".encode(errors="replace"), "sha256").hexdigest()[
+        :_KEY_CHARS
+    ]
+
+
+def _named(ref: str) -> dict[str, Any]:
+    kind = next((kind for kind, prefix in HEAD_KINDS.items() if ref.startswith(prefix)), None)
+    return {"ref": ref, "kind": kind, "name": ref if kind is None else ref.removeprefix(HEAD_KINDS[kind])}
+
+
+def _reason_without(delivery: Row, known: Collection[str]) -> str:
+    made = json.loads(delivery["runs"])
+    return "its runs were removed" if made and not any(run_id in known for run_id in made) else ""

@@ -17,6 +17,9 @@ class ShownSecret(TypedDict, total=False):
     untrusted: bool
     source: str
     approved_by: list[str]
+    repositories: list[str]
+    branches: list[str]  # this and the next are patterns
+    tags: list[str]
 
 
 class SealedAnew(TypedDict, total=False):

@@ -109,6 +109,8 @@ class AfterRun(TypedDict, total=False):
 
     pipeline: str
     state: str
+    branches: NotRequired[list[str]]  # these two if it follows others than the default branch of a repository
+    tags: NotRequired[list[str]]
 
 
 class FollowedRun(TypedDict, total=False):

@@ -216,14 +216,21 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         await self._delete(_artifact_path(run, task, name))
 
     async def fetch_caches(
-        self, *, pipeline: str | None = None, limit: int | None = None, cursor: str | None = None
+        self,
+        *,
+        pipeline: str | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+        repository: str | None = None,
+        ref: str | None = None,
     ) -> Page:
-        """Fetch one page of caches, in the order of their pipelines."""
-        return await self._page("/caches", {"pipeline": pipeline, "limit": limit, "cursor": cursor})
+        """Fetch one page of caches, in the order of their pipelines. A `ref` is such as `refs/heads/main`."""
+        whose = {"pipeline": pipeline, "repository": repository, "ref": ref}
+        return await self._page("/caches", whose | {"limit": limit, "cursor": cursor})
 
-    async def remove_caches(self, pipeline: str, *, key: str | None = None) -> int:
-        """Remove the caches of a pipeline, or those of one key; returns how many there were."""
-        parameters = {} if key is None else {"key": key}
+    async def remove_caches(self, pipeline: str, *, key: str | None = None, ref: str | None = None) -> int:
+        """Remove the caches of a pipeline, or those of one key or ref; returns how many there were."""
+        parameters = {name: value for name, value in (("key", key), ("ref", ref)) if value is not None}
         request = Request(method="DELETE", path=f"{API}/caches/{quoted(pipeline)}", parameters=parameters)
         return int((await self._transport.fetch_json(request))["removed"])
 
@@ -286,7 +293,7 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         return await self._page("/secrets", {"limit": limit, "cursor": cursor})
 
     async def put_secret(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Set a secret: {value, actions, agents, untrusted, approved_by}, of which absent keys stay as they are."""
+        """Set a secret: {value, actions, repositories, …} as the route takes them. Absent keys stay as they are."""
         return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
 
     async def delete_secret(self, name: str) -> None:

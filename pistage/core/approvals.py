@@ -37,6 +37,7 @@ class ApprovalTerms:
     allows_self: bool = False
     starters: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
+    is_of_fork: bool = False  # it is for the commit of a fork, whose author is its starter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,6 +96,8 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
         message, hint = f"{who.name} is no runner of the project", "an admin changes that: pistage member add"
     elif terms.by and not who.is_among(terms.by):
         message, hint = f"the approval is for {_one_of(terms.by)} to decide", "ask one of them"
+    elif who.name in terms.starters and terms.is_of_fork:
+        message, hint = f"{who.name} opened this pull request, so somebody else must decide", "ask another member"
     elif who.name in terms.starters and not terms.allows_self:
         message = f"{who.name} started this run, or one that led to it, so somebody else must decide"
         hint = "pistage cancel ends it; `self: true` in `approve` lets those decide who start a run"
@@ -116,7 +119,7 @@ def demand_text(secret: str, approved_by: Sequence[str]) -> str:
 def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool) -> str:
     """For whom a task waits, to follow its name."""
     whom = f" by {_one_of(terms.by) or 'a runner'}"
-    whom += "" if terms.allows_self else f" (not {_one_of(terms.starters)})"
+    whom += "" if terms.allows_self or not terms.starters else f" (not {_one_of(terms.starters)})"
     parts = [f"waits for an approval{whom if has_people else ''}", *(demand_text(*one) for one in demands.items())]
     return "; ".join(parts)[: limits.REASON_CHARS_MAX]
 

@@ -66,10 +66,15 @@ class Ending(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class After:
-    """A definition is run after each run of `pipeline` that ends in this way."""
+    """A definition is run after each run of `pipeline` that ends in this way.
+
+    Of a repository's pipeline the runs of the default branch count, unless there are patterns of `branches` or `tags`.
+    """
 
     pipeline: str
     state: Ending = Ending.SUCCEEDED
+    branches: tuple[str, ...] = ()
+    tags: tuple[str, ...] = ()
 
     def is_met_by(self, state: State) -> bool:
         """Whether a run that ended in `state` matches."""

@@ -22,6 +22,9 @@ class SecretBody(Body):
     agents: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
     untrusted: bool | None = None
     approved_by: list[_Approver] | None = Field(None, max_length=limits.APPROVERS_MAX)
+    repositories: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
+    branches: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
+    tags: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
 
 
 class RegistryLoginBody(Body):

@@ -16,6 +16,7 @@ from pistage.cli.screen import stdio
 from pistage.client import all_items
 from pistage.config import ClientConfig, Config
 from pistage.core import limits
+from pistage.core.repositories.ref_rules import refs_text
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, display_name, read_bytes
@@ -54,6 +55,9 @@ def list_secrets(*, fmt: str, config: Config[ClientConfig]) -> None:
 def _users(secret: Any) -> str:
     """Who may use a secret, in words."""
     runs = f"action {' or '.join(secret['actions'])}" if secret["actions"] else "every run"
+    if repositories := secret.get("repositories"):
+        refs = refs_text(secret["branches"], secret["tags"])
+        runs = f"{runs + ' in' if secret['actions'] else 'runs of'} {' or '.join(repositories)}{refs and f' ({refs})'}"
     agents = f" on {', '.join(secret['agents'])}" if secret["agents"] else ""
     approved = f", if approved by {' or '.join(secret['approved_by'])}" if secret.get("approved_by") else ""
     return f"{runs}{agents}{approved}{', untrusted ones too' if secret['untrusted'] else ''}"
@@ -89,7 +93,14 @@ def _users(secret: Any) -> str:
 @click.option(
     "--agent", "agents", multiple=True, metavar="LABEL=VALUE", help="Only agents with this label get it; repeatable."
 )
-@click.option("--everywhere", is_flag=True, help="Forget which actions and agents may have it: every run may.")
+@click.option("--everywhere", is_flag=True, help="Forget which actions and agents may have it.")
+@click.option("--repo", "repositories", multiple=True, metavar="REPOSITORY", help="Only its runs get it; repeatable.")
+@click.option(
+    "--branch", "branches", multiple=True, metavar="PATTERN", help="Of those, only runs of such a branch; repeatable."
+)
+@click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="Or only runs of such a tag; repeatable.")
+@click.option("--any-ref", is_flag=True, help="Forget its branches and tags: every run of its repositories gets it.")
+@click.option("--no-repo", is_flag=True, help="Forget its repositories, branches and tags.")
 @click.option(
     "--approved-by",
     multiple=True,
@@ -111,6 +122,7 @@ def set_secret(
     approved_by: tuple[str, ...] = (),
     no_approval: bool = False,
     config: Config[ClientConfig],
+    **of_repositories: Any,
 ) -> None:
     if everywhere and (actions or agents):
         raise click.UsageError("--everywhere forgets what --action and --agent say: leave one out")
@@ -122,6 +134,7 @@ def set_secret(
     body |= {"actions": list(actions)} if actions or everywhere else {}
     body |= {"agents": list(agents)} if agents or everywhere else {}
     body |= {"approved_by": list(approved_by)} if approved_by or no_approval else {}
+    body |= _rule_of_repositories(**of_repositories)
     value = None if source is not None else _value(name, file, is_needed=not body)
     body |= {"source": source} if source is not None else {}
     body |= {} if value is None else {"value": value}
@@ -130,12 +143,36 @@ def set_secret(
         async with connect(config, may_found=True) as connection:
             return await connection.client.put_secret(name, body)
 
-    stdio.say(f"{name}: version {(secret := signals.run(put()))['version']}, for {_users(secret)}")
+    try:
+        secret = signals.run(put())
+    except PistageError as error:  # a new secret with a rule: only now is it known that it needs a value
+        if error.message != f"no secret {name!r}" or not sys.stdin.isatty():
+            raise
+        body["value"] = value = _prompted(name)
+        secret = signals.run(put())
+    stdio.say(f"{name}: version {secret['version']}, for {_users(secret)}")
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
         stdio.say(f"note: it is shorter than {least} characters, so it is not masked in output", fg="yellow")
     if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
         stdio.say("note: it has blanks or empty lines around it, which steps get, too", fg="yellow")
+
+
+def _rule_of_repositories(
+    *,
+    repositories: tuple[str, ...] = (),
+    branches: tuple[str, ...] = (),
+    tags: tuple[str, ...] = (),
+    any_ref: bool = False,
+    no_repo: bool = False,
+) -> dict[str, list[str]]:
+    """What the body says of repositories. Branches and tags are one list: either option replaces all of it."""
+    if no_repo and (repositories or branches or tags):
+        raise click.UsageError("--no-repo forgets what --repo, --branch and --tag say: leave one out")
+    if any_ref and (branches or tags):
+        raise click.UsageError("--any-ref forgets what --branch and --tag say: leave one out")
+    refs = {"branches": list(branches), "tags": list(tags)} if branches or tags or any_ref or no_repo else {}
+    return refs | ({"repositories": list(repositories)} if repositories or no_repo else {})
 
 
 def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:

@@ -53,13 +53,16 @@ const row = (secret, change, remove) => h('tr', { key: secret.name },
     (may('admin') || !secret.source) && h('button', { 'aria-label': `Change ${secret.name}`, on: { click: () => edit(secret, change) } }, 'Change'),
     (may('admin') || !hasRule(secret)) && h('button', { 'aria-label': `Remove ${secret.name}`, on: { click: () => remove(secret) } }, 'Remove'))))
 
-const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions, secret.agents, secret.approved_by].some((part) => part?.length)
+const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions, secret.agents, secret.approved_by, secret.repositories].some((part) => part?.length)
 
 // Who may use it, in words.
-function users({ actions, agents, untrusted, approved_by: approvers = [] }) {
+function users({ actions, agents, untrusted, approved_by: approvers = [], repositories = [], branches = [], tags = [] }) {
   const each = (names, view) => names.flatMap((name, at) => [at > 0 && ', ', view(name)])
   return [
     actions.length ? ['steps of ', each(actions, (name) => link(address(['actions', name]), name))] : 'every run',
+    repositories.length > 0 && [' of ', each(repositories, (name) => h('span', { class: 'label' }, name))],
+    branches.length > 0 && [' on branch ', each(branches, (pattern) => h('span', { class: 'label' }, pattern))],
+    tags.length > 0 && [branches.length ? ' or tag ' : ' on tag ', each(tags, (pattern) => h('span', { class: 'label' }, pattern))],
     agents.length > 0 && [' on agents with ', each(agents, (label) => h('span', { class: 'label' }, label))],
     approvers.length > 0 && [', if approved by one of ', each(approvers, (who) => h('span', { class: 'label' }, who))],
     untrusted && ', untrusted ones too',
@@ -80,6 +83,11 @@ function edit(secret, change) {
     const body = may('admin') ? { actions: linesOf(actions.value), agents: linesOf(agents.value), untrusted: untrusted.checked } : {}
     // Left out while it says nothing: older masters do not know the key.
     if (approvers?.value.trim() || (approvers && secret?.approved_by?.length)) body.approved_by = linesOf(approvers.value)
+    // Only what was changed: a new value must not bind the secret to a repository that was added again under its name.
+    for (const key of may('admin') ? ['repositories', 'branches', 'tags'] : []) {
+      const items = linesOf(event.target.elements[key].value)
+      if (items.join('\n') !== (secret?.[key] ?? []).join('\n')) body[key] = items
+    }
     const isShort = text && text.trim().length < MASKED_CHARS
     const said = isShort ? `${name} is set. It is shorter than ${MASKED_CHARS} characters, so it is not masked in output` : `${name} is set`
     if (await change('PUT', name, text ? { ...body, value: text } : body, said)) value.value = ''
@@ -93,6 +101,9 @@ function edit(secret, change) {
     })),
     may('admin') ? [
       lines('actions', 'Only for steps of these actions, one a line', secret?.actions, 'every run'),
+      lines('repositories', 'Only for runs of these repositories, one a line', secret?.repositories, 'such as shop/prices'),
+      lines('branches', 'Of those, only for these branches, one a line', secret?.branches, 'such as main or release/*'),
+      lines('tags', 'Or for these tags, one a line', secret?.tags, 'such as v*'),
       lines('agents', 'Only on agents with these labels, one a line', secret?.agents, 'such as zone=prod'),
       lines('approvers', 'Only after an approval by one of these, one a line', secret?.approved_by, 'such as ada, role:admin or group:ops'),
       h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'untrusted', checked: secret?.untrusted }), 'Untrusted runs may use it, too'),

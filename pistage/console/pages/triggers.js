@@ -69,7 +69,8 @@ const webhook = (one, remove) => card(one, [
 ], button('Remove', () => remove('webhooks', one)))
 
 const after = (one, remove) => card(one, [
-  ['After', one.after.map(({ pipeline, state }) => inText`${pipeline} (${state})`).join(', ')],
+  ['After', one.after.map(({ pipeline, state, branches = [], tags = [] }) =>
+    inText`${pipeline} (${[state, ...branches.map((name) => `branch ${name}`), ...tags.map((name) => `tag ${name}`)].join(', ')})`).join(', ')],
   ['Latest', one.latest?.slice(0, 3).map((followed) => h('div', {}, followed.run ? run(followed.run) : followed.reason))],
 ], button('Remove', () => remove('afters', one)))
 

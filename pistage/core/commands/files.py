@@ -36,6 +36,8 @@ class CacheKey:
     files_hash: str
     stranger: str = ""
     action: str = ""
+    repository_id: str = ""
+    git_ref: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -127,13 +127,17 @@ def version_of(command: Command) -> int:
     return max(SINCE.get(type(command), FIRST), 2 if _uses_fields_of_version_2(command) else FIRST)
 
 
-def _uses_fields_of_version_4(command: Command) -> bool:
+def _uses_fields_of_version_4(command: Command) -> bool:  # noqa: PLR0911 - one arm a command
     """Whether a field that masters of version 3 would ignore has another value than its default."""
     match command:
         case SubmitRun(is_untrusted=True) | DeliverWebhook(pull_request=int()):
             return True
         case UseCaches(keys=keys) | RemoveCaches(keys=keys):
-            return any(key.stranger or key.action for key in keys)
+            return any(key.stranger or key.action or key.repository_id for key in keys)
+        case PutSecret(rule=rule):
+            return bool(rule.repositories or rule.branches or rule.tags)
+        case PutAfter(rule=kept):
+            return any(after.branches or after.tags for after in kept.afters)
         case InviteAgents():
             return any((command.token, command.maker, command.name, command.labels, command.projects))
         case MakeLoginLink(inviter=inviter):

@@ -10,6 +10,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import secrets
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.repository_runs import IS_UNAPPROVED, is_meant_by_name
 from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, NoticeState, Notify, Receiver, occasions_of
 from pistage.core.plans.secrets import SECRET_OF_RECEIVER, SecretRule
 from pistage.errors import Code, PistageError
@@ -19,9 +20,11 @@ INSERT INTO receiver (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
 """
 _RECEIVERS = "SELECT name, spec FROM receiver WHERE project = ? ORDER BY name"
-# A damaged row must neither keep a run from ending nor stop every master.
-_ENDED = """
-SELECT project, name, state, CASE WHEN json_valid(plan) THEN json_extract(plan, '$.notify') END FROM run WHERE id = ?
+# A damaged row must neither keep a run from ending nor stop every master. The file of a fork has no say
+# before its approval.
+_ENDED = f"""
+SELECT project, name, state, CASE WHEN json_valid(plan) AND NOT {IS_UNAPPROVED} THEN json_extract(plan, '$.notify') END
+FROM run WHERE id = ?
 """
 _INSERT = """
 INSERT INTO delivery (run_id, position, project, pipeline, receiver, notify, state, tries, due_at, created_at, ended_at,
@@ -127,7 +130,8 @@ def _create(tx: Transaction, run_id: str, approval: int | None) -> None:
         return
     read = {name: codec.from_json_or_none(Receiver, spec) for name, spec in rows}
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}
-    due = list(_due(pipeline, state if approval is None else ON_APPROVAL, notifies, receivers))
+    meant = pipeline if is_meant_by_name(tx.db, run_id) else ""
+    due = list(_due(meant, state if approval is None else ON_APPROVAL, notifies, receivers))
     (last,) = tx.db.execute(_LAST, (run_id,)).fetchone()
     for position, one in enumerate(due, last + 1):
         is_over = bool(one.problem)

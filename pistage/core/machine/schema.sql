@@ -199,6 +199,8 @@ CREATE TABLE run (
   output_dropped_reason TEXT NOT NULL,
   is_untrusted INTEGER, -- 1: it, and what comes after it, is of a stranger
   stranger TEXT, -- which: untrusted runs share caches and concurrency groups only with those of the same
+  needs_approval INTEGER, -- 1: it is of a fork, and nothing of it happens until its first task is approved
+  repository_id TEXT, -- whose secrets, caches and concurrency groups it has; one that is added again has another id
   repository TEXT, -- this and the next five are of the GitFacts in its plan; NULL without these
   git_event TEXT,
   git_file TEXT,
@@ -368,6 +370,8 @@ CREATE TABLE cache (
   is_untrusted INTEGER NOT NULL, -- 1: written by runs that are not trusted
   stranger TEXT NOT NULL, -- of those runs; '' for trusted ones
   action TEXT NOT NULL, -- the SHA-256 of the registered action that alone uses it; '' for the pipeline's own
+  repository_id TEXT NOT NULL, -- this and the next are of the runs that store it; '' unless they are of a repository
+  git_ref TEXT NOT NULL,
   key TEXT NOT NULL,
   files_hash TEXT NOT NULL, -- a digest of its paths, a colon, and the hash of the files that it names
   run_id TEXT NOT NULL, -- that stored it
@@ -376,9 +380,10 @@ CREATE TABLE cache (
   size INTEGER NOT NULL,
   at INTEGER NOT NULL,
   used_at INTEGER NOT NULL, -- or some hours earlier
-  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, key, files_hash)
+  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash)
 ) WITHOUT ROWID;
 CREATE INDEX cache_by_use ON cache (used_at);
+CREATE INDEX cache_by_ref ON cache (repository_id, git_ref);
 
 -- What the reports of an attempt's tests say.
 CREATE TABLE test_report (

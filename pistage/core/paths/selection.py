@@ -42,6 +42,12 @@ class Selection:
         return self._wanted.fullmatch(directory) is not None or self._way.fullmatch(directory) is not None
 
 
+def fits_whole(patterns: Iterable[str], name: str) -> bool:
+    """Whether a name with slashes, such as that of a branch, fits a pattern. What is below one that fits does not."""
+    texts = (_text(pattern) for pattern in patterns if pattern)
+    return bool(name) and _expression(texts, is_whole=True).fullmatch(name) is not None
+
+
 def root_of(pattern: str) -> str:
     """The path above everything that fits the pattern, or the one that it names."""
     parts = pattern.split("/")
@@ -85,7 +91,7 @@ def _text(pattern: str) -> str:
             pieces.append("")
         else:
             pieces[-1] += f"{_name(part)}/"
-    return _apart(pieces, "(?:[^/]+/)*") + ("[^/]+" if parts[-1] == _ANY else _name(parts[-1]))
+    return _apart(pieces, "(?:[^/]+/)*") + (".+" if parts[-1] == _ANY else _name(parts[-1]))
 
 
 def _ways(pattern: str) -> Iterable[str]:

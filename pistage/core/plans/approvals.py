@@ -19,3 +19,4 @@ class Approval:
     message: str = ""
     timeout_s: float = limits.APPROVAL_TIMEOUT_DEFAULT_S
     inputs: str = "{}"
+    is_of_fork: bool = False  # it is for the commit of a fork: its task has no steps, and all others need it

@@ -32,6 +32,9 @@ class SecretRule:
     Without `actions` those of every run of the project, but for runs that are marked untrusted. `source` says where its
     value is read when it is used, such as `vault:team/app#password`; "" if the value is sealed in the state. With
     `approved_by` only tasks get it that one of these people has approved.
+
+    With `repositories` only runs of those get it that had these names when the rule was set: `repository_ids`. With
+    patterns of `branches` or `tags` only their runs do.
     """
 
     actions: tuple[str, ...] = ()
@@ -39,6 +42,10 @@ class SecretRule:
     allows_untrusted: bool = False
     source: str = ""
     approved_by: tuple[str, ...] = ()
+    repositories: tuple[str, ...] = ()
+    repository_ids: tuple[str, ...] = ()
+    branches: tuple[str, ...] = ()
+    tags: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,14 +15,14 @@ from pistage.core.plans.secrets import SecretRule
 from pistage.errors import closest_match
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import finding_view
-from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE
+from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, repositories_text
 from pistage.master.state.queries import action_queries, notification_queries, secret_queries
 
 
 async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[dict[str, Any]]:
     """A warning for each secret that steps of the plans name and would not get, if they started now."""
     asking = {
-        (use.name, use.shared, task.approval is not None): (plan.name, task.name)
+        (use.name, use.shared, task.approval is not None): (plan.name, task.name, plan.git and plan.git.repository)
         for plan in plans
         for task in plan.tasks
         if task.skip_reason is None
@@ -36,10 +36,13 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     async with replica.reader.single() as snapshot:
         rules = await secret_queries.rules(snapshot, project)
     warnings = {}
-    for (name, shared, has_approval), (pipeline, task) in asking.items():
+    for (name, shared, has_approval), (pipeline, task, repository) in asking.items():
         if name not in rules:
             message = f"there is no secret {name!r}, without which the task {task!r} fails"
             warnings[name] = ("no-secret", message, f"set it before that starts: pistage secret set {name}")
+        elif not repository and (rule := codec.from_json(SecretRule, rules[name])).repositories:
+            message = f"{repositories_text(name, rule)}, so the task {task!r} will fail"
+            warnings[name] = ("no-secret", message, "push the commit; a run that is submitted never gets it")
         elif not has_approval and (by := codec.from_json(SecretRule, rules[name]).approved_by):
             message = f"{demand_text(name, by)}, and the task {task!r} asks for none, so it will fail"
             warnings[name] = ("no-approval", message, ASK_FOR_APPROVAL)

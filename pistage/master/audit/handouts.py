@@ -50,5 +50,6 @@ def _entry_of_attempt(request: web.Request, attempt: Row) -> AuditEntry:
             "pipeline": printable(attempt["name"]),
             "task": printable(attempt["task_name"]),
             "attempt": attempt["attempt_id"],
-        },
+        }
+        | {key: printable(attempt[key]) for key in ("repository", "ref", "commit") if attempt["repository_id"]},
     )

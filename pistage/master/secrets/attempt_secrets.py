@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from sqlite3 import Row
@@ -15,8 +16,10 @@ from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, Approver, demand_text, meets_demand
 from pistage.core.demand import constraint_text, is_met
 from pistage.core.model import AgentInfo
+from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SecretRule, secret_uses_in
+from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.id_tokens import IdTokenSigner
 from pistage.master.secrets.store import SecretStore
@@ -103,6 +106,25 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
         "run_number": row["number"],
         "task": row["task_name"],
         "agent": row["agent_name"],
+    } | ({} if row["repository_id"] is None else _claims_of_commit(row))
+
+
+def _claims_of_commit(row: Row) -> dict[str, str]:
+    """The facts of a repository's run. They make its subject, also in a step of an action, which any branch may use."""
+    if not row["has_repository"]:
+        reason = f"the repository {row['repository']} of this run was removed, so it gets no identity tokens"
+        raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
+    git: GitFacts = codec.from_json(GitFacts, row["git"])
+    return {
+        "sub": f"project:{row['project']}:repository:{git.repository.replace(':', '%3A')}:ref:{git.ref}",
+        "repository": git.repository,
+        "repository_id": row["repository_id"],
+        "ref": git.ref,
+        "branch": git.branch,
+        "tag": git.tag,
+        "event": git.event,
+        "commit": git.commit,
+        "pull_request": "" if git.pull_request is None else str(git.pull_request.number),
     }
 
 
@@ -112,6 +134,8 @@ def auths_in(task: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, rule: SecretRule) -> None:
+    if rule.repositories:
+        _refuse_unless_of_repository(use.name, rule, row)
     if row["is_untrusted"] and not rule.allows_untrusted:
         reason = f"the secret {use.name!r} is not for runs that are marked untrusted"
         raise PistageError(Code.FORBIDDEN, reason, hint=f"`pistage secret set {use.name} --untrusted` changes that")
@@ -129,6 +153,31 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
         _refuse_unless_approved(
             use.name, rule, await approval_queries.given_to(snapshot, row["run_id"], row["task_name"])
         )
+
+
+def repositories_text(name: str, rule: SecretRule) -> str:
+    """For which runs of repositories a secret is, in words."""
+    refs = refs_text(rule.branches, rule.tags)
+    return f"the secret {name!r} is for runs of {' or '.join(rule.repositories)}{refs and ' on '}{refs} alone"
+
+
+def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
+    hint = f"`pistage secret set {name} --repo …` changes that"
+    if row["repository_id"] is None:
+        why, hint = "this run is of no repository", "push the commit; a run that is submitted never gets it"
+    elif not row["has_repository"]:
+        why, hint = "the repository of this run was removed", "push a new commit"
+    elif row["repository"] not in rule.repositories:
+        why = f"this run is of {row['repository']}"
+    elif row["repository_id"] not in rule.repository_ids:
+        why = f"{row['repository']} was removed and added again since that was set"
+        repositories = shlex.join(word for one in rule.repositories for word in ("--repo", one))
+        hint = f"if it is the same one: pistage secret set {name} {repositories}"
+    elif (rule.branches or rule.tags) and not is_among(row["ref"], rule.branches, rule.tags):
+        why, hint = f"this run is of {ref_text(row['ref'])}", "skip the task there, as by when: .git.branch == 'main'"
+    else:
+        return
+    raise PistageError(Code.FORBIDDEN, f"{repositories_text(name, rule)}, and {why}", hint=hint)
 
 
 def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -> None:

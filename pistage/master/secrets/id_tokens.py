@@ -43,6 +43,14 @@ _CLAIMS: Final = (
     "run_number",
     "task",
     "agent",
+    "repository",
+    "repository_id",
+    "ref",
+    "branch",
+    "tag",
+    "event",
+    "commit",
+    "pull_request",
 )
 
 

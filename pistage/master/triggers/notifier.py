@@ -13,11 +13,12 @@ from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from pistage import __version__, wire
-from pistage.core import limits
+from pistage.core import codec, limits
 from pistage.core.commands import RecordTry
 from pistage.core.definition.templates.notice_messages import TEST, NoticeContent, body_of, headers_of
 from pistage.core.machine import Outcome
 from pistage.core.notices import NoticeState, Receiver, retry_delay_ms
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import notification_queries
@@ -30,6 +31,7 @@ _CHECK_EVERY_S: Final = 1.0  # the clock may be set
 _RETRY_S: Final = 0.5
 _TEST_S: Final = 6.0  # the client waits for the result, and tries another master after 8 s
 _AGENT: Final = f"Pistage/{__version__}"
+_SAMPLE_PUSH: Final = GitFacts(repository="test", event=GitEvent.PUSH, commit="0" * 40, branch="main")
 _INTERNAL_ERROR: Final = PostResult(verdict=NoticeState.WAITING, reason="a bug in Pistage; see the master's log")
 
 
@@ -260,6 +262,7 @@ def sample_notice(name: str, project: str, at: str) -> NoticeContent:
         "retry_of": None,
         "reason": "task 'main': exit code 1",
         "started_by": {"kind": "api", "name": "", "nominal": None, "run": None},
+        "git": codec.to_jsonable(GitFacts, _SAMPLE_PUSH),
         "created_at": at,
         "started_at": at,
         "finished_at": at,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -13,22 +14,42 @@ from pistage.cli.process import signals
 from pistage.cli.screen import stdio
 from pistage.client import all_items
 from pistage.config import ClientConfig, Config
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
+from pistage.core.repositories.ref_rules import ref_text
 
 cache_verb = click.Group(
     "cache", help="List and remove the files that steps keep for later runs of their pipeline ('cache')."
 )
 
 
+def _ref_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in (
+        click.option("--pull-request", type=click.IntRange(min=1), metavar="NUMBER", help="Only of this pull request."),
+        click.option("--tag", metavar="TAG", help="Only of this tag."),
+        click.option("--branch", metavar="BRANCH", help="Only of this branch of a repository."),
+    ):
+        command = option(command)
+    return command
+
+
 @cache_verb.command(
     "ls", help="List caches, of all pipelines or of one. A key has one for each content of its `files`."
 )
 @click.argument("pipeline", required=False)
+@click.option("--repo", "repository", metavar="REPOSITORY", help="Only of this repository.")
+@_ref_options
 @stdio.format_option()
 @options.client_options
-def list_caches(*, pipeline: str | None, fmt: str, config: Config[ClientConfig]) -> None:
+def list_caches(
+    *, pipeline: str | None, fmt: str, config: Config[ClientConfig], repository: str | None = None, **named: Any
+) -> None:
+    ref = _ref_in(**named)
+
     async def fetch() -> list[dict[str, Any]]:
         async with connect(config) as connection:
-            return await all_items(partial(connection.client.fetch_caches, pipeline=pipeline))
+            return await all_items(
+                partial(connection.client.fetch_caches, pipeline=pipeline, repository=repository, ref=ref)
+            )
 
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["pipeline"]),
@@ -47,17 +68,30 @@ def list_caches(*, pipeline: str | None, fmt: str, config: Config[ClientConfig])
 )
 @click.argument("pipeline")
 @click.argument("key", required=False)
+@_ref_options
 @options.client_options
-def remove_caches(*, pipeline: str, key: str | None, config: Config[ClientConfig]) -> None:
+def remove_caches(*, pipeline: str, key: str | None, config: Config[ClientConfig], **named: Any) -> None:
+    ref = _ref_in(**named)
+
     async def remove() -> int:
         async with connect(config) as connection:
-            return await connection.client.remove_caches(pipeline, key=key)
+            return await connection.client.remove_caches(pipeline, key=key, ref=ref)
 
     count = signals.run(remove())
     stdio.say(f"{pipeline}: {count:,} cache{'s' * (count != 1)} removed")
 
 
+def _ref_in(*, branch: str | None = None, tag: str | None = None, pull_request: int | None = None) -> str | None:
+    named = ((BRANCHES, branch), (TAGS, tag), (PULL_REQUESTS, pull_request))
+    refs = [f"{kind}{name}" for kind, name in named if name is not None]
+    if len(refs) > 1:
+        raise click.UsageError("give one of --branch, --tag and --pull-request")
+    return refs[0] if refs else None
+
+
 def _user(cache: dict[str, Any]) -> str:
+    if cache.get("ref") and not cache["is_untrusted"]:
+        return f"{'the action on ' * cache['is_of_action']}{ref_text(cache['ref'])}"
     if cache["is_untrusted"]:
         return f"untrusted: {cache['stranger'] or 'any'}"
     return "the action" if cache["is_of_action"] else "every run"

@@ -16,6 +16,7 @@ from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.client import all_items
 from pistage.config import ClientConfig, Config
+from pistage.core.repositories.ref_rules import refs_text
 
 after_verb = click.Group(
     "after", help="List and remove definitions that run after other runs. `pistage run FILE` sets one that has `after`."
@@ -67,7 +68,12 @@ def print_registered(after: Mapping[str, Any] | None, target: str) -> None:
 
 
 def _afters(one: Any) -> str:
-    return ", ".join(f"{after['pipeline']} {after['state']}" for after in one["after"])
+    return ", ".join(f"{after['pipeline']} {after['state']}{_refs(after)}" for after in one["after"])
+
+
+def _refs(after: Any) -> str:
+    refs = refs_text(after.get("branches", ()), after.get("tags", ()))
+    return refs and f" on {refs}"
 
 
 def _describe_latest(latest: Any) -> str:

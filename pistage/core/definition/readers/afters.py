@@ -7,8 +7,9 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
-from pistage.core.definition.document.fields import check_keys, choice_field, name_field, wrong_kind
+from pistage.core.definition.document.fields import check_keys, choice_field, name_field, texts_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.trigger_settings import After, Ending
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 from pistage.core.values.scalars import ScalarKind
@@ -19,6 +20,10 @@ AFTER: Final = level_of(
     "after",
     KeySpec("pipeline", "The pipeline whose runs start this one.", schemas.name()),
     KeySpec("state", "How these runs must end; succeeded by default.", schemas.choice(Ending)),
+    KeySpec(
+        "branch", "Of a repository's pipeline: patterns of branches, in place of the default one.", schemas.texts()
+    ),
+    KeySpec("tag", "The same for tags.", schemas.texts()),
 )
 
 
@@ -62,10 +67,21 @@ def _written(report: DocumentReport, node: Node) -> After | None:
             check_keys(report, node, AFTER)
             pipeline = name_field(report, node.get("pipeline"), node, "after.pipeline")
             state = choice_field(report, node.get("state"), "after.state", Ending) or Ending.SUCCEEDED
-            return None if pipeline is None else After(pipeline=pipeline, state=state)
+            branches, tags = (_patterns(report, node.get(key), f"after.{key}") for key in ("branch", "tag"))
+            return None if pipeline is None else After(pipeline=pipeline, state=state, branches=branches, tags=tags)
         case ScalarNode(kind=ScalarKind.TEXT):
             pipeline = name_field(report, node, node, "after")
             return None if pipeline is None else After(pipeline=pipeline)
         case _:
             wrong_kind(report, node, "after", _EXPECTED, "write for example after: Build")
             return None
+
+
+def _patterns(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...]:
+    patterns = texts_field(report, node, label) or ()
+    if node is not None and len(patterns) > limits.AFTERS_OF_DEFINITION_MAX:
+        message = f"{label} has {len(patterns)} patterns; at most {limits.AFTERS_OF_DEFINITION_MAX} are allowed"
+        report.error(node, "too-many-afters", message, REF_PATTERNS)
+    elif node is not None and (bad := next((one for one in patterns if not is_ref_pattern(one)), None)) is not None:
+        report.error(node, "bad-name", f"{label}: {bad[:100]!r} is no pattern", REF_PATTERNS)
+    return patterns

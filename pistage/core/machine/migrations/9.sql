@@ -131,6 +131,8 @@ CREATE INDEX audit_by_action ON audit (action, at);
 CREATE INDEX audit_by_outcome ON audit (outcome, at) WHERE outcome != 'done';
 ALTER TABLE run ADD COLUMN stranger TEXT;
 ALTER TABLE run ADD COLUMN earlier_owners TEXT;
+ALTER TABLE run ADD COLUMN needs_approval INTEGER;
+ALTER TABLE run ADD COLUMN repository_id TEXT;
 ALTER TABLE delivery ADD COLUMN approval INTEGER;
 CREATE TABLE approval (
   run_id TEXT NOT NULL,
@@ -158,6 +160,8 @@ CREATE TABLE cache (
   is_untrusted INTEGER NOT NULL,
   stranger TEXT NOT NULL,
   action TEXT NOT NULL,
+  repository_id TEXT NOT NULL,
+  git_ref TEXT NOT NULL,
   key TEXT NOT NULL,
   files_hash TEXT NOT NULL,
   run_id TEXT NOT NULL,
@@ -166,12 +170,14 @@ CREATE TABLE cache (
   size INTEGER NOT NULL,
   at INTEGER NOT NULL,
   used_at INTEGER NOT NULL,
-  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, key, files_hash)
+  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash)
 ) WITHOUT ROWID;
 INSERT INTO cache
-SELECT project, pipeline, is_untrusted, '', '', key, files_hash, run_id, bundle, files, size, at, used_at FROM former_cache;
+SELECT project, pipeline, is_untrusted, '', '', '', '', key, files_hash, run_id, bundle, files, size, at, used_at
+FROM former_cache;
 DROP TABLE former_cache;
 CREATE INDEX cache_by_use ON cache (used_at);
+CREATE INDEX cache_by_ref ON cache (repository_id, git_ref);
 ALTER TABLE agent_invitation ADD COLUMN token TEXT;
 ALTER TABLE agent_invitation ADD COLUMN maker TEXT;
 ALTER TABLE agent_invitation ADD COLUMN name TEXT;

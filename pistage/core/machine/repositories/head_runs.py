@@ -1,27 +1,76 @@
-"""Makes the runs of a head that has moved."""
+"""Makes the runs of a head that has moved, and ends what the move leaves behind: older runs, and caches."""
 
 from __future__ import annotations
+
+from typing import Final
 
 from pistage.core import commands as c
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.machine.runs import strangers
+from pistage.core.machine.repository_runs import APPROVAL_POSITION
+from pistage.core.machine.runs import cancellation, kept_files, late_tasks, strangers
 from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
+from pistage.core.plans.forks import awaiting_approval
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, GitFacts
+from pistage.core.repositories.ref_rules import ref_text
+from pistage.core.repositories.settings import ForkRule
 from pistage.errors import PistageError
+
+# The + keeps SQLite to the few runs that have not ended, rather than all that a ref ever had.
+_OPEN_RUNS: Final = """
+SELECT id, git_ref, git_commit, pull_request, git_file FROM run
+WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND +repository_id = ?
+  AND +pull_request IS NOT NULL AND +git_ref <> ?
+ORDER BY +id
+"""
 
 
 def make_runs_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> list[str]:
     """Make the runs of a move, and return their ids. One that is refused is made as a run that has failed."""
+    if move.before not in {"", move.after}:
+        _cancel_older(tx, repository, move)
+    if not move.after:
+        kept_files.remove_caches_of(tx, repository.project, repository.id, move.ref)
     for run in move.runs:
-        origin = _origin_of(repository, run)
-        draft = makers.acting_for(tx, repository.project, repository.owner, draft_of(tx, run.plan))
-        try:
-            make_runs(tx, origin, [(run.run_id, draft)])
-        except PistageError as refusal:  # its concurrency group is full
-            make_runs(tx, origin, [(run.run_id, makers.refused(tx, draft, refusal.message))])
+        _make(tx, repository, run)
     return [run.run_id for run in move.runs]
+
+
+def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
+    """Cancel the runs of a pull request that has a newer commit, or is closed. Those of the default branch go on.
+
+    A run of a push makes way only for one of its file: `paths` may keep the newer push from testing what it changed.
+    """
+    files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
+    about = (repository.project, repository.id, BRANCHES + repository.default_branch)
+    for run_id, ref, commit, number, file in tx.db.execute(_OPEN_RUNS, about).fetchall():
+        if not move.after and move.ref in {ref, f"{PULL_REQUESTS}{number}"}:
+            end = "closed" if move.ref.startswith(PULL_REQUESTS) else "deleted"
+            cancellation.cancel_now(tx, run_id, f"{ref_text(move.ref)} was {end}")
+        elif ref == move.ref and commit != move.after and (ref.startswith(PULL_REQUESTS) or file in files):
+            cancellation.cancel_now(tx, run_id, f"pull request {number} has a newer commit, {move.after[:10]}")
+
+
+def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun) -> None:
+    origin, plan = _origin_of(repository, run), run.plan
+    if origin.needs_approval and plan.git is not None:
+        plan = awaiting_approval(plan, _question(plan.git))
+    draft = makers.acting_for(tx, repository.project, repository.owner, draft_of(tx, plan))
+    try:
+        make_runs(tx, origin, [(run.run_id, draft)])
+    except PistageError as refusal:  # its concurrency group is full
+        draft = makers.refused(tx, draft, refusal.message)
+        make_runs(tx, origin, [(run.run_id, draft)])
+    if origin.needs_approval and draft.has_due_tasks:  # ask at once, so that one decision finds all runs of the commit
+        first = c.Resolution(run_id=run.run_id, position=APPROVAL_POSITION)
+        late_tasks.resolve(tx, c.ResolveTasks(resolutions=(first,)))
+
+
+def _question(git: GitFacts) -> str:
+    by = f" by {git.pull_request.author}" if git.pull_request and git.pull_request.author else ""
+    return f"Run commit {git.commit} of {ref_text(git.ref)}{by}? It is from a fork: read its changes first."
 
 
 def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
@@ -31,7 +80,9 @@ def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
         project=repository.project,
         owner=repository.owner,
         source=run.source,
+        repository_id=repository.id,
         trigger=Trigger(kind=Starter.REPOSITORY, name=repository.name),
         is_untrusted=fork is not None,
+        needs_approval=fork is not None and repository.settings.forks is not ForkRule.RUN,
         stranger=None if fork is None else strangers.of_pull_request(f"repository {repository.name}", fork.number),
     )

@@ -8,6 +8,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import secrets
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs import kept_files
 from pistage.core.machine.subjects import Subject
 from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY, SecretRule
 from pistage.core.repositories.settings import Forge, Repository
@@ -102,6 +103,7 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
         raise PistageError(Code.NOT_FOUND, f"no repository {command.name!r}", hint="see pistage repo ls")
     for sql in _ROWS_OF_REPOSITORY:
         tx.db.execute(sql, tuple(known))
+    kept_files.remove_caches_of(tx, command.project, known[0])
     secrets.delete(tx, command.project, SECRET_OF_REPOSITORY + command.name)
     tx.subjects.append(Subject("repository", *key, is_gone=True))
     return {}

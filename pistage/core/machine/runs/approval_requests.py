@@ -14,7 +14,10 @@ from pistage.core.commands import versions
 from pistage.core.machine import notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.repository_runs import APPROVAL_POSITION
+from pistage.core.model import Starter
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Task
 from pistage.core.plans.secrets import SecretRule
@@ -29,7 +32,26 @@ SELECT name, rule FROM secret WHERE project = ? AND name IN (SELECT value FROM j
 _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
 _SPEC: Final = """SELECT spec FROM task WHERE run_id = ? AND position = ? AND instr(spec, '"approval":{')"""
 _MAY_FAIL: Final = "SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ? AND position = ? AND may_fail"
-_RUN: Final = "SELECT project, name, number, owner, earlier_owners FROM run WHERE id = ?"
+_RUN: Final = "SELECT project, name, number FROM run WHERE id = ?"
+_STARTED: Final = """
+SELECT owner, earlier_owners, IIF(json_valid(started_by), json_extract(started_by, '$.kind'), NULL),
+  IIF(repository_id IS NOT NULL AND json_valid(plan), json_extract(plan, '$.git'), NULL)
+FROM run WHERE id = ?
+"""
+#: The approvals in a state of all runs of a fork's commit, by one of these runs; write the columns before it.
+OF_SAME_COMMIT: Final = f"""
+FROM run AS one JOIN run ON run.project = one.project AND run.git_commit = one.git_commit
+  AND run.repository_id = one.repository_id AND run.git_ref = one.git_ref AND run.needs_approval
+JOIN approval ON approval.run_id = run.id AND approval.position = {APPROVAL_POSITION}
+WHERE one.id = :run_id AND approval.state = :state ORDER BY run.id
+"""
+_TAKE_OVER: Final = f"""
+INSERT INTO approval (run_id, position, project, task, state, asked_at, until, decided_at, decided_by, approver,
+                      comment, message, terms, inputs)
+SELECT one.id, position, run.project, :task, approval.state, asked_at, until, decided_at, decided_by, approver,
+  comment, message, terms, inputs
+{OF_SAME_COMMIT} LIMIT 1
+"""
 _LATE: Final = "SELECT late FROM task_values WHERE run_id = ? AND position = ?"
 _ASK: Final = """
 INSERT INTO approval (run_id, position, project, task, state, asked_at, until, comment, message, terms, inputs)
@@ -49,6 +71,9 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
         return bool(known[0] != ApprovalState.APPROVED)
     task = _planned(tx.db, key.id)
     if task is None or task.approval is None:
+        return False
+    same = {"run_id": key.run_id, "task": key.name, "state": ApprovalState.APPROVED}
+    if task.approval.is_of_fork and tx.db.execute(_TAKE_OVER, same).rowcount:
         return False
     _ask(tx, key, task, task.approval, _late_message(tx.db, task, first) or task.approval.message)
     return True
@@ -73,13 +98,14 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
 
 
 def _ask(tx: Transaction, key: TaskKey, task: Task, approval: Approval, message: str) -> None:
-    project, pipeline, number, owner, earlier = tx.db.execute(_RUN, (key.run_id,)).fetchone()
+    project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
     named = {use.name for step in task.steps() if step.skip_reason is None for use in step.secrets}
     terms = ApprovalTerms(
         by=approval.by,
         allows_self=approval.allows_self,
-        starters=_starters(owner, earlier),
+        starters=_starters(tx.db, key.run_id, is_of_fork=approval.is_of_fork),
         secrets=tuple(sorted(name for name in named if ":" not in name)),
+        is_of_fork=approval.is_of_fork,
     )
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)
     times = (tx.at, tx.at + round(1000 * approval.timeout_s))
@@ -107,13 +133,26 @@ def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
     """Count those who started a run as starters of one that retries it or comes after it, even once it is removed."""
     if command_version(tx.db) < versions.APPROVALS_SINCE:  # every master must store the same rows
         return
-    if (row := tx.db.execute(_RUN, (earlier_id,)).fetchone()) is not None:
-        owners = codec.canonical_json(_starters(*row[-2:]))
+    if tx.db.execute(_RUN, (earlier_id,)).fetchone() is not None:
+        owners = codec.canonical_json(_starters(tx.db, earlier_id))
         tx.db.execute("UPDATE run SET earlier_owners = ? WHERE id = ?", (owners, run_id))
 
 
-def _starters(owner: str, earlier_owners: str | None) -> tuple[str, ...]:
-    return tuple(sorted({owner, *json.loads(earlier_owners or "[]")}))
+def _starters(db: sqlite3.Connection, run_id: str, *, is_of_fork: bool = False) -> tuple[str, ...]:
+    """Who started a run. For the approval of a fork's commit only the author of its pull request counts.
+
+    Who added a repository owns its runs, but starts none. Logins at its forge count as the names of users.
+    """
+    owner, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
+    names = {owner, *json.loads(earlier_owners or "[]")}
+    git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
+    if git is not None:
+        author = git.pull_request.author if git.pull_request and git.event is GitEvent.PULL_REQUEST else ""
+        if is_of_fork:
+            names = {author.lower()}
+        elif kind in {Starter.REPOSITORY, Starter.SCHEDULE}:
+            names = {git.sender.lower(), author.lower()}
+    return tuple(sorted(names - {""}))
 
 
 def has_people(db: sqlite3.Connection) -> bool:

@@ -38,6 +38,7 @@ _EXPIRE: Final = """
 UPDATE approval SET state = 'expired', decided_at = ?1
 WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURNING task
 """
+_OF_SAME_COMMIT: Final = f"SELECT run.id, position, task {approval_requests.OF_SAME_COMMIT}"
 _IS_MATRIX: Final = "SELECT legs_max IS NOT NULL FROM task WHERE run_id = ? AND position = ?"
 _TOO_LATE: Final = "nobody approved it in time"
 _AGAIN: Final = "once the run has ended, pistage retry asks again"
@@ -49,7 +50,7 @@ def carry_out(tx: Transaction, command: c.ApprovalCommand) -> dict[str, object]:
 
 
 def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
-    """Approve or reject a task. The first decision counts."""
+    """Approve or reject a task; one of a fork's commit in all runs of that. The first decision counts."""
     row = tx.db.execute(_ASKED, (command.run_id, command.task)).fetchone()
     if row is None:
         message = f"the task {command.task!r} does not wait for an approval"
@@ -60,14 +61,21 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
         return {"is_new": False}
     _refuse_unless_open(asked, command.task, tx.at)
     who = codec.to_json(Approver, _approver(tx, command, asked))
-    key = TaskKey(command.run_id, asked.position, command.task)
-    tx.db.execute(_DECIDE, (verdict, tx.at, command.owner, who, command.comment, inputs, *key.id))
-    tx.record(key.run_id, f"approval_{verdict}", task=key.name, owner=command.owner, comment=command.comment)
-    if command.is_approved:
-        _release(tx, key)
-    else:
-        _cancel(tx, key, f"rejected by {command.owner}{command.comment and ': '}{command.comment}")
+    for key in _decided_together(tx, TaskKey(command.run_id, asked.position, command.task), asked):
+        tx.db.execute(_DECIDE, (verdict, tx.at, command.owner, who, command.comment, inputs, *key.id))
+        tx.record(key.run_id, f"approval_{verdict}", task=key.name, owner=command.owner, comment=command.comment)
+        if command.is_approved:
+            _release(tx, key)
+        else:
+            _cancel(tx, key, f"rejected by {command.owner}{command.comment and ': '}{command.comment}")
     return {"is_new": True}
+
+
+def _decided_together(tx: Transaction, key: TaskKey, asked: _Asked) -> list[TaskKey]:
+    if not codec.from_json(ApprovalTerms, asked.terms).is_of_fork:
+        return [key]
+    rows = tx.db.execute(_OF_SAME_COMMIT, {"run_id": key.run_id, "state": ApprovalState.WAITING}).fetchall()
+    return [TaskKey(*row) for row in rows]
 
 
 def _refuse_unless_open(asked: _Asked, task: str, at: int) -> None:
@@ -102,7 +110,7 @@ def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:
 def _release(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute("UPDATE task SET reason = '' WHERE run_id = ? AND position = ?", key.id)
     if not tx.db.execute(_IS_MATRIX, key.id).fetchone()[0]:
-        states.queue_task(tx, key)
+        states.release_task(tx, key)
     states.settle(tx, key.run_id)  # which queues legs
 
 

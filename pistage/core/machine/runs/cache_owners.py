@@ -1,4 +1,4 @@
-"""Whose caches an attempt uses: those of its pipeline, apart for each stranger and for each registered action.
+"""Whose caches an attempt uses: those of its pipeline, apart for each stranger, registered action and ref.
 
 Anybody can give a definition the name of an action, so the name alone must not lead to files that run with its secrets.
 """
@@ -18,7 +18,7 @@ from pistage.core.plans.secrets import secret_uses_in
 OWNER_OF_ATTEMPT: Final = f"""
 SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC},
   (SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source),
-  (SELECT value FROM meta WHERE key = 'command_version')
+  (SELECT value FROM meta WHERE key = 'command_version'), run.repository_id, run.git_ref
 FROM attempt JOIN run ON run.id = attempt.run_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 WHERE attempt.id = ?
@@ -34,11 +34,13 @@ class CacheOwner:
     is_untrusted: bool = False
     stranger: str = ""
     action: str = ""
+    repository_id: str = ""
+    git_ref: str = ""
 
 
 def cache_owner(row: Sequence[Any]) -> CacheOwner:
     """The owner in a row of `OWNER_OF_ATTEMPT`."""
-    project, pipeline, is_untrusted, stranger, plan, spec, whole, version = row
+    project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref = row
     if int(version or versions.FIRST) < versions.STRANGERS_SINCE:  # every master must store the same rows
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
     asking = {use.action for use in secret_uses_in(json.loads(spec)["body"])}
@@ -49,4 +51,6 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
         is_untrusted=bool(is_untrusted),
         stranger=stranger if is_untrusted else "",
         action=whole or " ".join(texts),
+        repository_id=repository_id or "",
+        git_ref=git_ref if repository_id else "",
     )

@@ -11,7 +11,7 @@ from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.errors import Code, PistageError
 
 _ACTIVE = """
-SELECT id, name, number FROM run
+SELECT id, name, number, git_ref FROM run
 WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL
 ORDER BY created_at, rowid
 """
@@ -30,7 +30,7 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
     for concurrency in dict.fromkeys(one for one in asked if one is not None and one.overflow is Overflow.REFUSE):
         active = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
         if len(active) + counts[concurrency.group] > concurrency.limit:
-            names = ", ".join(f"{name}#{number}" for _, name, number in active[:5])
+            names = ", ".join(f"{name}#{number}" for _, name, number, _ in active[:5])
             raise PistageError(
                 Code.CONFLICT,
                 f"the concurrency group {concurrency.group!r} is full: at most {concurrency.limit} at one time"
@@ -39,11 +39,17 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
             )
 
 
-def cancel_excess(tx: Transaction, project: str, made: Iterable[Concurrency | None], newest: str) -> None:
-    """Cancel the oldest runs above the limit of groups with `overflow: cancel-old`. `newest` is for the reason."""
+def cancel_excess(
+    tx: Transaction, project: str, made: Iterable[Concurrency | None], newest: str, ref: str | None = None
+) -> None:
+    """Cancel the oldest runs above the limit of groups with `overflow: cancel-old`. `newest` is for the reason.
+
+    For a run of a repository only runs of its `ref` count; it waits for those of others.
+    """
     asking = [one for one in made if one is not None and one.overflow is Overflow.CANCEL_OLD]
     for concurrency in dict.fromkeys(asking):
-        active = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
-        for run_id, _, _ in active[: min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))]:
+        rows = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
+        active = [run_id for run_id, _, _, its_ref in rows if ref in {None, its_ref}]
+        for run_id in active[: min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))]:
             reason = f"{newest} took its place in the concurrency group {concurrency.group!r}"
             cancellation.cancel_now(tx, run_id, reason)

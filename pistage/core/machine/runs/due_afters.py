@@ -6,6 +6,7 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repository_runs import is_meant_by_name
 from pistage.core.model import State, Trigger
 from pistage.core.trigger_settings import AfterRule
 
@@ -33,7 +34,12 @@ def mark_due_afters(tx: Transaction, run_id: str) -> None:
         depth, outcome, reason = 0, "", ""
         if rule is None or trigger is None:
             outcome, reason = "failed", UNREADABLE
-        elif not any(after.pipeline == name and after.is_met_by(State(state)) for after in rule.afters):
+        elif not any(
+            after.pipeline == name
+            and after.is_met_by(State(state))
+            and is_meant_by_name(tx.db, run_id, after.branches, after.tags)
+            for after in rule.afters
+        ):
             continue
         elif (depth := trigger.depth + 1) > limits.AFTER_DEPTH_MAX:
             outcome = "skipped"

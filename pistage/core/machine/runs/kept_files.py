@@ -22,15 +22,17 @@ SET attempt_id = excluded.attempt_id, bundle = excluded.bundle, files = excluded
 _REPLACED_ARTIFACT: Final = """
 SELECT size FROM artifact WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
 """
-_PUT_CACHE: Final = """
-INSERT INTO cache (project, pipeline, is_untrusted, stranger, action, key, files_hash, run_id, bundle, files, size, at,
-                   used_at)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
-ON CONFLICT (project, pipeline, is_untrusted, stranger, action, key, files_hash) DO UPDATE
+#: The columns of the primary key of `cache`: those of a `CacheOwner`, and two more.
+CACHE_KEY: Final = "project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash"
+_PUT_CACHE: Final = f"""
+INSERT INTO cache ({CACHE_KEY}, run_id, bundle, files, size, at, used_at)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+ON CONFLICT ({CACHE_KEY}) DO UPDATE
 SET run_id = excluded.run_id, bundle = excluded.bundle, files = excluded.files, size = excluded.size,
     at = excluded.at, used_at = excluded.used_at
 """
-_CACHE: Final = "WHERE (project, pipeline, is_untrusted, stranger, action, key, files_hash) = (?, ?, ?, ?, ?, ?, ?)"
+_CACHE: Final = f"WHERE ({CACHE_KEY}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 
 
 def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, task: str) -> None:
@@ -52,12 +54,21 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
 
 
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
-    """Record a cache, for later runs of the pipeline."""
+    """Record a cache, for later runs of the pipeline. None is kept for a ref that is gone."""
     owner = cache_owner(tx.db.execute(OWNER_OF_ATTEMPT, (event.attempt_id,)).fetchone())
+    if owner.repository_id and not tx.db.execute(_HAS_HEAD, (owner.repository_id, owner.git_ref)).fetchone():
+        return
     about = (event.key, event.files_hash, run_id, event.bundle, event.files, event.size, tx.at, tx.at)
     replaced = _size_in(tx.db.execute(f"SELECT size FROM cache {_CACHE}", (*astuple(owner), *about[:2])))
     tx.db.execute(_PUT_CACHE, (*astuple(owner), *about))
     stored_bytes.count(tx, owner.project, event.size - replaced)
+
+
+def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str | None = None) -> None:
+    """Remove the caches of a repository, or of one of its refs."""
+    sql = "DELETE FROM cache WHERE repository_id = ? AND git_ref = COALESCE(?, git_ref) RETURNING size"
+    if gone := tx.db.execute(sql, (repository_id, ref)).fetchall():
+        stored_bytes.count(tx, project, -_size_in(gone))
 
 
 def drop_with_output(tx: Transaction, run_id: str) -> None:
@@ -112,4 +123,5 @@ def _size_in(rows: Iterable[tuple[int]]) -> int:
 
 
 def _cache_key(key: c.CacheKey) -> tuple[object, ...]:
-    return key.project, key.pipeline, key.is_untrusted, key.stranger, key.action, key.key, key.files_hash
+    owner = (key.project, key.pipeline, key.is_untrusted, key.stranger, key.action, key.repository_id, key.git_ref)
+    return *owner, key.key, key.files_hash

@@ -45,7 +45,7 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
             _constrain(tx, key, row[3], one.constraints)
             if not approval_requests.hold_back(tx, key, key):
-                states.queue_task(tx, key)
+                states.release_task(tx, key)
     for run_id in dict.fromkeys(one.run_id for one in command.resolutions):
         states.settle(tx, run_id)
     return {"refused": refused}

@@ -8,20 +8,25 @@ import shlex
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, states, strangers
 from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.plan import Plan
 from pistage.errors import Code, PistageError
 
-_SOURCE = "SELECT project, name, number, state, plan, started_by, is_untrusted, stranger FROM run WHERE id = ?"
+_SOURCE = """
+SELECT project, name, number, state, plan, started_by, is_untrusted, stranger, repository_id FROM run WHERE id = ?
+"""
 _COPY_RUN = """
 INSERT INTO run (id, project, name, number, owner, started_by, nominal, state, reason, priority, queue, concurrency,
                  concurrency_limit, retry_of, notes, is_pinned, output_dropped_reason, created_at, is_untrusted,
-                 stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source)
+                 stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source,
+                 needs_approval, repository_id)
 SELECT :run_id, project, name, :number, :owner, :trigger, nominal, 'queued', '', IIF(:stranger IS NULL, priority, 0),
        queue, IIF(:stranger IS NULL, concurrency, :group), concurrency_limit, id, '[]', 0, '', :at, is_untrusted,
-       :stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source
+       :stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source,
+       needs_approval, repository_id
 FROM run WHERE id = :source
 """
 _COPY_TASKS = """
@@ -72,7 +77,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     source = tx.db.execute(_SOURCE, (command.retry_of,)).fetchone()
     if source is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.retry_of}", hint="see pistage ps")
-    project, name, old_number, state, head, started_by, is_untrusted, stranger = source
+    project, name, old_number, state, head, started_by, is_untrusted, stranger, repository_id = source
     if not State(state).is_terminal:
         raise PistageError(
             Code.CONFLICT,
@@ -87,7 +92,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             hint=f"once that is mended: pistage run {shlex.quote(name)}",
         )
     stranger = strangers.stranger_of(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
-    space = strangers.group_space(project, stranger)
+    space = strangers.group_space(project, stranger, repository_id)
     concurrency.refuse_if_full(tx, space, [plan.concurrency])
     number = take_numbers(tx, project, name, 1)
     depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of a chain of runs
@@ -101,7 +106,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
     states.settle(tx, command.run_id)
-    concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}")
+    concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))
     remember_answer(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
 

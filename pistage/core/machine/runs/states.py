@@ -12,6 +12,7 @@ from pistage.core.commands import versions
 from pistage.core.machine import notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
+from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approval_requests, legs, outputs, queued_tasks, stored_bytes
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
@@ -91,10 +92,16 @@ class _TaskRow(NamedTuple):
 
 
 _TASKS = f"SELECT {', '.join(_TaskRow._fields)} FROM task WHERE run_id = ? ORDER BY position"
+_UNAPPROVED = "its commit was not approved"
 
 
 def _settle_tasks(tx: Transaction, run_id: str) -> None:
     rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (run_id,)).fetchall()]
+    first = State(rows[APPROVAL_POSITION].state)
+    if first.is_terminal and first is not State.SUCCEEDED and _needs_approval(tx, run_id):
+        for row in (row for row in rows if row.state == State.PENDING):  # also those with `when: always`
+            end_task(tx, TaskKey(run_id, row.position, row.name), State.PENDING, State.CANCELLED, _UNAPPROVED)
+        return
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
     for row in rows:
         if row.is_split:
@@ -116,6 +123,10 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
             queue_task(tx, key)
         else:
             end_task(tx, key, State.PENDING, move.to, move.reason)
+
+
+def _needs_approval(tx: Transaction, run_id: str) -> bool:
+    return bool(tx.db.execute("SELECT needs_approval FROM run WHERE id = ?", (run_id,)).fetchone()[0])
 
 
 def _state_for_others(state: State, may_fail: int | None) -> State:
@@ -214,6 +225,17 @@ def _ask_for_values(tx: Transaction, key: TaskKey) -> None:
         "UPDATE task SET late_state = 'due' WHERE run_id = ? AND position = ? AND late_state = 'waiting'", key.id
     )
     tx.has_due_tasks = tx.has_due_tasks or changed.rowcount > 0
+
+
+def release_task(tx: Transaction, key: TaskKey) -> None:
+    """Queue a late task that nothing holds back. That of a fork's approval has no steps, and succeeds at once.
+
+    The caller must call `settle` afterwards.
+    """
+    if key.position == APPROVAL_POSITION and _needs_approval(tx, key.run_id):
+        end_task(tx, key, State.PENDING, State.SUCCEEDED, "")
+    else:
+        queue_task(tx, key)
 
 
 def queue_task(tx: Transaction, key: TaskKey) -> None:

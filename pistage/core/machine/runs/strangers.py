@@ -22,6 +22,8 @@ def of_pull_request(webhook: str, pull_request: int | None) -> str | None:
     return None if pull_request is None else f"pull request {pull_request} of {webhook}"
 
 
-def group_space(project: str, stranger: str | None) -> str:
-    """Among which runs the name of a concurrency group counts."""
-    return project if stranger is None else f"{project}:{stranger}"
+def group_space(project: str, stranger: str | None, repository_id: str | None = None) -> str:
+    """Among which runs the name of a concurrency group counts. It has no slash: the group follows after one."""
+    if stranger is not None:
+        return f"{project}:{stranger.replace('/', '%2F')}"
+    return project if repository_id is None else f"{project}:repository {repository_id}"

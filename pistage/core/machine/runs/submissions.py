@@ -18,6 +18,7 @@ from pistage.core.demand import demands_of
 from pistage.core.machine import meta, notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
+from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs import strangers
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
@@ -37,6 +38,7 @@ INSERT INTO run (id, project, name, number, owner, started_by, schedule_id, nomi
                  pull_request, plan, source)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
+_MARK_RUN = "UPDATE run SET repository_id = ?, needs_approval = ? WHERE id = ?"
 _INSERT_TASK = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
                   demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
@@ -68,11 +70,13 @@ class Origin:
     schedule_id: str | None = None
     is_untrusted: bool = False
     stranger: str | None = None  # of an untrusted run, if it is known
+    needs_approval: bool = False  # of a fork: the first task of its plan stands for that
+    repository_id: str | None = None  # unless it is given, `make_runs` finds it by the facts
 
     @property
     def group_space(self) -> str:
         """Among which runs the name of a concurrency group counts."""
-        return strangers.group_space(self.project, self.stranger)
+        return strangers.group_space(self.project, self.stranger, self.repository_id)
 
     def priority_of(self, plan: Plan) -> int:
         """The priority that a run begins with: a stranger cannot ask for one."""
@@ -132,12 +136,15 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
 
     Drafts must come from `draft_of` in the same transaction.
     """
-    if runs:  # untrusted ones are made one by one
+    if runs:  # untrusted ones are made one by one, and so are those of commits
         stranger = strangers.stranger_of(tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0])
-        origin = replace(origin, stranger=stranger)
+        repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
+        origin = replace(origin, stranger=stranger, repository_id=repository_id)
     groups.refuse_if_full(tx, origin.group_space, [draft.concurrency for _, draft in runs])
     made = _numbered(tx, origin.project, runs)
     tx.db.executemany(_INSERT_RUN, [_run_row(origin, tx.at, *one) for one in made])
+    if origin.repository_id is not None:
+        tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
     tx.db.executemany(_INSERT_TASK, [(run_id, *task) for run_id, _, draft in made for task in draft.tasks])
     for run_id, number, draft in made:
         tx.changes.extend([TaskQueued(_waiting(origin, tx.at, run_id, draft, task)) for task in draft.queued])
@@ -150,8 +157,8 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
             mark_due_afters(tx, run_id)
             notices.run_ended(tx, run_id)
     if made:
-        newest = f"{made[-1][2].name}#{made[-1][1]}"
-        groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest)
+        newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
+        groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
     return [(run_id, number) for run_id, number, _ in made]
 
 

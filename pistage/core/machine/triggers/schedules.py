@@ -11,7 +11,8 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.cron.schedules import Overlap, Schedule
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.runs import concurrency
+from pistage.core.machine.repository_runs import repository_id_of
+from pistage.core.machine.runs import concurrency, strangers
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
@@ -233,7 +234,8 @@ def _in_own_group(draft: Draft, known: _Known, schedule: Schedule) -> Draft:
 
 
 def _refuse_if_too_many_wait(tx: Transaction, known: _Known, draft: Draft) -> None:
-    (waiting,) = tx.db.execute(_WAITING, (concurrency.stored_group(known.project, draft.concurrency),)).fetchone()
+    space = strangers.group_space(known.project, None, repository_id_of(tx.db, known.project, draft.plan.git))
+    (waiting,) = tx.db.execute(_WAITING, (concurrency.stored_group(space, draft.concurrency),)).fetchone()
     if waiting >= limits.SCHEDULE_QUEUED_MAX:
         raise PistageError(Code.CONFLICT, f"{waiting} runs wait for each other already")
 

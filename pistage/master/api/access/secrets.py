@@ -22,6 +22,7 @@ from pistage.core.definition.document.units import constraint_of
 from pistage.core.demand import constraint_text
 from pistage.core.plans.plan import Constraint
 from pistage.core.plans.secrets import SECRET_NAME, SecretRule
+from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -36,6 +37,7 @@ from pistage.master.secrets.sources import SecretSources
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
+from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
@@ -53,7 +55,7 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 
 _EXPECTED: Final = (
     '{"value": text, or "source": "vault:a/b#c", "actions": [names], "agents": ["zone=prod"], "untrusted": false,'
-    ' "approved_by": ["role:admin"]}'
+    ' "approved_by": ["role:admin"], "repositories": [names], "branches": ["main"], "tags": ["v*"]}'
 )
 _IS_ELSEWHERE: Final = b""  # the sealed value of a secret that has a source
 _AUDITED_AT_ONCE: Final = 2_000  # rows of one request; the other attempts ask for themselves
@@ -155,8 +157,10 @@ class SecretHandlers:
         return http.answer(await self._shown(self.callers.project_of(request), request.match_info["name"]))
 
     @Route("PUT", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, body=SecretBody, answers={200: ShownSecret})
-    @summary("""Set a secret: {"value", "source", "actions", "agents", "untrusted", "approved_by"}. What is left out
-    stays as it is. In place of a `value`, `source` says where the masters read it whenever a step needs it:
+    @summary("""Set a secret: {"value", "source", "actions", "agents", "untrusted", "approved_by", "repositories",
+    "branches", "tags"}. What is left out stays as it is. With `repositories` only their runs get it, and with patterns
+    of `branches` or `tags` only the runs of those.
+    In place of a `value`, `source` says where the masters read it whenever a step needs it:
     "vault:team/app#token"; only operators set one. With `actions` only steps of these registered actions get it,
     with `agents` only on agents with these labels, with `approved_by` only tasks that one of these people approved,
     and with `untrusted` also runs that are marked so. To change anything but the value takes an admin.""")
@@ -173,6 +177,7 @@ class SecretHandlers:
         await self._refuse_predefined(sent.actions or (), project)
         agents = None if sent.agents is None else tuple(map(_constraint, sent.agents))
         approved_by = None if sent.approved_by is None else tuple(dict.fromkeys(map(_approver, sent.approved_by)))
+        of_repositories = await self._rule_of_repositories(sent, project)
 
         def changed(rule: SecretRule) -> SecretRule:
             new = replace(
@@ -182,12 +187,33 @@ class SecretHandlers:
                 allows_untrusted=rule.allows_untrusted if sent.untrusted is None else sent.untrusted,
                 source=rule.source if value is None else sent.source or "",
                 approved_by=rule.approved_by if approved_by is None else approved_by,
+                **of_repositories,
             )
             check_change_of_rule(self.callers, request, rule, new)
+            if (new.branches or new.tags) and not new.repositories:
+                raise PistageError(Code.INVALID, "branches and tags are those of a repository", hint="name it: --repo")
             return new
 
         await self.secrets.put(project, name, value, changed, self.callers.owner_of(request))
         return http.answer(await self._shown(project, name))
+
+    async def _rule_of_repositories(self, sent: SecretBody, project: str) -> dict[str, Any]:
+        """The fields of the rule that the body sets about repositories."""
+        given = {"repositories": sent.repositories, "branches": sent.branches, "tags": sent.tags}
+        fields = {name: tuple(dict.fromkeys(items)) for name, items in given.items() if items is not None}
+        for pattern in (*(sent.branches or ()), *(sent.tags or ())):
+            if not is_ref_pattern(pattern):
+                raise PistageError(Code.INVALID, f"{pattern!r} is no pattern of branches or tags", hint=REF_PATTERNS)
+        if sent.repositories is None:
+            return fields
+        ids = []
+        async with self.replica.reader.single() as snapshot:
+            for name in fields["repositories"]:
+                if (repository := await repository_queries.named(snapshot, project, name)) is None:
+                    hint = "add it first; pistage repo ls lists them"
+                    raise PistageError(Code.INVALID, f"there is no repository {name!r}", hint=hint)
+                ids.append(repository.id)
+        return fields | {"repository_ids": tuple(ids)}
 
     async def _refuse_predefined(self, actions: Iterable[str], project: str) -> None:
         """Callers say where a predefined action sends what it gets, so no secret can be bound to one."""
@@ -283,4 +309,7 @@ def _view(row: Row) -> dict[str, Any]:
         "untrusted": rule.allows_untrusted,
         "source": rule.source,
         "approved_by": list(rule.approved_by),
+        "repositories": list(rule.repositories),
+        "branches": list(rule.branches),
+        "tags": list(rule.tags),
     }

@@ -21,8 +21,8 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 
-_KEY: Final = tuple[str, str, int, str, str, str, str]  # of a row, with which it begins
-_KEY_COLUMNS: Final = 7
+_KEY: Final = tuple[str, str, int, str, str, str, str, str, str]  # of a row, with which it begins
+_KEY_COLUMNS: Final = 9
 
 
 @dataclass
@@ -37,32 +37,41 @@ class CacheHandlers:
         "/api/v1/caches",
         Permission.VIEWER,
         By.READ,
-        query="pipeline limit cursor",
+        query="pipeline repository ref limit cursor",
         answers={200: PageOf(StoredCache)},
     )
-    @summary("List caches by pipeline; ?pipeline= &limit= &cursor=.")
+    @summary("List caches by pipeline; ?pipeline= &repository= &ref=refs/heads/main &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         project, pipeline = self.callers.project_of(request), request.query.get("pipeline")
         limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
         after = _after(request.query.get("cursor"))
         async with self.replica.reader.snapshot() as snapshot:
             rows = await file_queries.caches(
-                snapshot, project, pipeline=pipeline, key=None, after=after, limit=limit + 1
+                snapshot,
+                project,
+                pipeline=pipeline,
+                key=None,
+                after=after,
+                limit=limit + 1,
+                repository=request.query.get("repository"),
+                ref=request.query.get("ref"),
             )
             applied_index = await snapshot.applied_index()
         cursor = json.dumps(rows[limit - 1][:_KEY_COLUMNS]) if len(rows) > limit else None
         items = [_view(row) for row in rows[:limit]]
         return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
 
-    @Route("DELETE", "/api/v1/caches/{name}", Permission.EDITOR, By.LEADER, query="key", answers={200: RemovedCaches})
-    @summary("Remove the caches of the pipeline {name}, or with ?key= those of one key.")
+    @Route(
+        "DELETE", "/api/v1/caches/{name}", Permission.EDITOR, By.LEADER, query="key ref", answers={200: RemovedCaches}
+    )
+    @summary("Remove the caches of the pipeline {name}, or with ?key= those of one key, with &ref= of one ref.")
     async def remove(self, request: web.Request) -> web.Response:
         project, pipeline, key = self.callers.project_of(request), request.match_info["name"], request.query.get("key")
-        removed = 0
+        removed, ref = 0, request.query.get("ref")
         while True:
             async with self.replica.reader.single() as snapshot:
                 rows = await file_queries.caches(
-                    snapshot, project, pipeline=pipeline, key=key, after=(), limit=limits.STORED_REMOVALS_MAX
+                    snapshot, project, pipeline=pipeline, key=key, after=(), limit=limits.STORED_REMOVALS_MAX, ref=ref
                 )
             if not rows:
                 break
@@ -70,6 +79,7 @@ class CacheHandlers:
             removed += len(rows)
         if not removed:
             which = "" if key is None else f" {key[:100]!r}"
+            which += "" if ref is None else f" of {ref[:100]!r}"
             raise PistageError(
                 Code.NOT_FOUND, f"{pipeline[:100]!r} has no cache{which}", hint="pistage cache ls lists them"
             )
@@ -91,6 +101,8 @@ def _view(row: Row) -> dict[str, Any]:
         "is_untrusted": bool(row["is_untrusted"]),
         "stranger": row["stranger"] or None,
         "is_of_action": bool(row["action"]),
+        "repository": row["repository"],
+        "ref": row["git_ref"] or None,
         "run_id": row["run_id"],
         "files": row["files"],
         "size": row["size"],

@@ -8,7 +8,7 @@ from typing import Any, Final
 from pistage import wire
 from pistage.core import codec
 from pistage.core.cron import CronError, Schedule, Timer, next_after
-from pistage.core.trigger_settings import AfterRule
+from pistage.core.trigger_settings import After, AfterRule
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
@@ -102,12 +102,17 @@ async def rule_view(snapshot: Snapshot, row: Row, count: int = 1) -> dict[str, A
         "name": row["definition"],
         "project": row["project"],
         "owner": row["owner"],
-        "after": [{"pipeline": after.pipeline, "state": after.state} for after in rule.afters],
+        "after": [_after(after) for after in rule.afters],
         "with": dict(rule.parameters),
         "latest": [_latest(one) for one in await after_queries.followed_runs(snapshot, row["id"], count)],
         "created_at": rfc3339(row["created_at"]),
         "changed_at": rfc3339(row["at"]),
     }
+
+
+def _after(after: After) -> dict[str, Any]:
+    refs = {"branches": list(after.branches), "tags": list(after.tags)} if after.branches or after.tags else {}
+    return {"pipeline": after.pipeline, "state": after.state} | refs
 
 
 def _latest(row: Row) -> dict[str, Any]:

@@ -12,8 +12,10 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
+from pistage.core.machine.runs.kept_files import CACHE_KEY
 from pistage.core.machine.runs.outputs import IS_READ
 from pistage.core.model import Feature, State
+from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Reader, Snapshot
@@ -114,8 +116,10 @@ class StoringAttempt:
     project: str
     pipeline: str
     is_untrusted: bool
-    stranger: str = ""  # these two as in `CacheOwner`
+    stranger: str = ""  # these four as in `CacheOwner`
     action: str = ""
+    repository_id: str = ""
+    git_ref: str = ""
 
 
 async def storing_attempt(snapshot: Snapshot, attempt_id: str, fence: int, agent_id: str | None) -> StoringAttempt:
@@ -160,38 +164,52 @@ _STORED: Final = "SELECT attempt_id, name FROM artifact WHERE run_id = ?"
 
 
 async def best_cache(snapshot: Snapshot, attempt: StoringAttempt, key: str, files_hash: str) -> Row | None:
-    """The cache to begin with: one with the same hash, else the newest of the key and paths, a stranger's own first.
+    """The cache to begin with: one with the same hash, else the newest of the key and paths, the attempt's own first.
 
+    Beside its own a stranger reads the trusted ones, and a ref of a repository those of the default branch.
     What older agents store has no digest of its paths. It is offered for any, and the agent looks whether it fits.
     """
     whose = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
-    return await snapshot.row(_BEST_CACHE, (*whose, key, files_hash))
+    return await snapshot.row(_BEST_CACHE, (*whose, key, files_hash, attempt.repository_id, attempt.git_ref))
 
 
-_CACHE_KEY: Final = "project, pipeline, is_untrusted, stranger, action, key, files_hash"
 _BEST_CACHE: Final = f"""
-SELECT {_CACHE_KEY}, bundle, used_at, files_hash = ?7 AS is_exact
+SELECT {CACHE_KEY}, bundle, used_at, files_hash = ?7 AS is_exact
 FROM cache
 WHERE project = ?1 AND pipeline = ?2 AND is_untrusted IN (0, ?3) AND stranger IN ('', ?4) AND action = ?5 AND key = ?6
   AND (NOT is_untrusted OR stranger = ?4)
+  AND repository_id = ?8 AND git_ref IN (?9, (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = ?8))
   AND substr(files_hash, 1, instr(files_hash, ':')) IN ('', substr(?7, 1, instr(?7, ':')))
-ORDER BY files_hash = ?7 DESC, is_untrusted DESC, at DESC, files_hash LIMIT 1
+ORDER BY files_hash = ?7 DESC, is_untrusted DESC, git_ref = ?9 DESC, at DESC, files_hash LIMIT 1
 """
 
 
 async def caches(
-    snapshot: Snapshot, project: str, *, pipeline: str | None, key: str | None, after: Sequence[object], limit: int
+    snapshot: Snapshot,
+    project: str,
+    *,
+    pipeline: str | None,
+    key: str | None,
+    after: Sequence[object],
+    limit: int,
+    repository: str | None = None,
+    ref: str | None = None,
 ) -> list[Row]:
     """Caches of a project in the order of their keys, which they begin with; `after` is such a key, or empty."""
-    return await snapshot.rows(_CACHES, (*(after or (project, *_BEFORE_ALL)), project, pipeline, key, limit))
+    return await snapshot.rows(
+        _CACHES, (*(after or (project, *_BEFORE_ALL)), project, pipeline, key, limit, repository, ref)
+    )
 
 
-_BEFORE_ALL: Final = ("", -1, "", "", "", "")
+_BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
 _CACHES: Final = f"""
-SELECT {_CACHE_KEY}, run_id, files, size, at, used_at FROM cache
-WHERE ({_CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7)
-  AND project = ?8 AND pipeline = COALESCE(?9, pipeline) AND key = COALESCE(?10, key)
-ORDER BY {_CACHE_KEY} LIMIT ?11
+SELECT {CACHE_KEY}, run_id, files, size, at, used_at,
+  (SELECT name FROM repository WHERE id = cache.repository_id) AS repository
+FROM cache
+WHERE ({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)
+  AND project = ?10 AND pipeline = COALESCE(?11, pipeline) AND key = COALESCE(?12, key)
+  AND (?14 IS NULL OR repository = ?14) AND git_ref = COALESCE(?15, git_ref)
+ORDER BY {CACHE_KEY} LIMIT ?13
 """
 
 
@@ -215,7 +233,7 @@ SELECT bundle, run_id, position, name FROM artifact
 WHERE (run_id, position, name) > (?, ?, ?) ORDER BY run_id, position, name LIMIT ?
 """
 _CACHE_BUNDLES: Final = f"""
-SELECT bundle, {_CACHE_KEY} FROM cache WHERE ({_CACHE_KEY}) > (?, ?, ?, ?, ?, ?, ?) ORDER BY {_CACHE_KEY} LIMIT ?
+SELECT bundle, {CACHE_KEY} FROM cache WHERE ({CACHE_KEY}) > (?, ?, ?, ?, ?, ?, ?, ?, ?) ORDER BY {CACHE_KEY} LIMIT ?
 """
 
 
@@ -273,8 +291,8 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
 
 
 _LEAST_USED: Final = f"""
-SELECT {_CACHE_KEY}, size, used_at FROM cache
-ORDER BY used_at > ?, is_untrusted DESC, used_at, {_CACHE_KEY} LIMIT ?
+SELECT {CACHE_KEY}, size, used_at FROM cache
+ORDER BY used_at > ?, is_untrusted DESC, used_at, {CACHE_KEY} LIMIT ?
 """
 
 
@@ -288,6 +306,8 @@ def cache_key(row: Row) -> CacheKey:
         files_hash=row["files_hash"],
         stranger=row["stranger"],
         action=row["action"],
+        repository_id=row["repository_id"],
+        git_ref=row["git_ref"],
     )
 
 

@@ -114,7 +114,8 @@ LEFT JOIN receiver ON receiver.project = delivery.project AND receiver.name = de
 WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waiting'
 """
 _RUN: Final = """
-SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at
+SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at,
+  IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git
 FROM run WHERE id = ?
 """
 _TASKS: Final = """
@@ -138,6 +139,7 @@ async def _told(snapshot: Snapshot, run_id: str) -> NoticeContent:
             "reason": _printable(run["reason"], limits.REASON_CHARS_MAX),
             "started_by": {"kind": str(trigger.kind), "name": trigger.name, "nominal": rfc3339(trigger.nominal)}
             | {"run": trigger.run_id or None},
+            "git": None if run["git"] is None else json.loads(run["git"]),
         }
         | _times(run, "created_at", "started_at", "finished_at"),
         tasks=[

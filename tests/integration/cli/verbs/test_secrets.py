@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from pistage.errors import Code, PistageError
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 TOKEN = {
@@ -33,6 +34,9 @@ class KeepingMaster(FakeMaster):
             case "PUT", ["secrets", name]:
                 body: dict[str, Any] = json.loads(await request.text())
                 self.requests.append(("PUT", path, body))
+                if name == "new" and "value" not in body:
+                    refusal = PistageError(Code.NOT_FOUND, "no secret 'new'")
+                    return web.json_response(refusal.to_problem(), status=404)
                 return web.json_response(TOKEN | {"name": name} | {k: v for k, v in body.items() if k != "value"})
         return await super().handle(request)
 
@@ -88,3 +92,26 @@ def test_a_value_and_a_place_are_refused(pistage: Pistage, master: KeepingMaster
     (tmp_path / "value").write_text("correct horse\n")
     assert pistage("secret", "set", "db", "--from", "env:DB", "--file", str(tmp_path / "value")) == 2
     assert not master.requests
+
+
+def test_repositories_branches_and_tags_are_sent_and_shown(
+    pistage: Pistage, master: KeepingMaster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "value").write_text("correct horse\n")
+    put = ("secret", "set", "key", "--file", str(tmp_path / "value"))
+    assert pistage(*put, "--repo", "shop/prices", "--branch", "main") == 0
+    rule = {"repositories": ["shop/prices"], "branches": ["main"], "tags": []}
+    assert master.requests[-1][2] == {"value": "correct horse"} | rule
+    assert "action Release in shop/prices (branch main) on zone=prod" in capsys.readouterr().err
+    assert pistage(*put, "--no-repo") == 0
+    assert master.requests[-1][2] == {"value": "correct horse", "repositories": [], "branches": [], "tags": []}
+    assert pistage(*put, "--any-ref", "--tag", "v*") != 0
+
+
+def test_a_new_secret_with_a_rule_is_asked_for_at_a_terminal(
+    pistage: Pistage, master: KeepingMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("getpass.getpass", lambda _: "correct horse")
+    assert pistage("secret", "set", "new", "--repo", "shop/prices", "--tag", "v*") == 0
+    assert [body.get("value") for _, _, body in master.requests[-2:]] == [None, "correct horse"]

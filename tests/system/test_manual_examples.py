@@ -28,6 +28,7 @@ from pistage.core.definition.templates.filters import FILTERS, TESTS
 from pistage.core.definition.templates.template import parse_template, render
 from pistage.core.definition.templates.values import Fuel
 from pistage.predefined import predefined_actions
+from tests.support.core.definition.commits import a_commit
 from tests.support.paths import ROOT
 
 PAGES = [
@@ -70,9 +71,15 @@ class Example:
         return found[1] if found else None
 
     @property
+    def is_of_repository(self) -> bool:
+        """Whether it is a file of `.pistage/`, which is planned for a commit."""
+        return re.search(r"(?m)^(?:on:|# \.pistage/)", self.text) is not None
+
+    @property
     def may_run(self) -> bool:
         """Whether tests run the definition. They never run one that has a URL or a receiver of notices."""
-        return not self.said.startswith("planned only") and not re.search(r"://|notify:|/tmp/", self.text)
+        is_planned_only = self.said.startswith("planned only") or self.is_of_repository
+        return not is_planned_only and not re.search(r"://|notify:|/tmp/", self.text)
 
 
 def examples_of(page: str) -> Iterator[Example]:
@@ -97,7 +104,9 @@ def examples_of(page: str) -> Iterator[Example]:
 EXAMPLES = [example for page in PAGES for example in examples_of(page)]
 DEFINITIONS = [example for example in EXAMPLES if example.language in {"yaml", "json"}]
 COMMANDS = [example for example in EXAMPLES if example.language == "sh"]
-ACTIONS: Mapping[str, str] = predefined_actions() | {document_name(one.text): one.text for one in DEFINITIONS}
+ACTIONS: Mapping[str, str] = predefined_actions() | {
+    document_name(one.text): one.text for one in DEFINITIONS if not one.is_of_repository
+}
 
 
 def action_called(name: str) -> ActionText | None:
@@ -106,7 +115,8 @@ def action_called(name: str) -> ActionText | None:
 
 @pytest.mark.parametrize("example", DEFINITIONS, ids=lambda example: example.at)
 def test_every_definition_is_planned_without_a_warning(example: Example) -> None:
-    planned = make_plan(example.text, actions=action_called, default_image="alpine:3")
+    commit = a_commit(example.text) if example.is_of_repository else None
+    planned = make_plan(example.text, actions=action_called, default_image="alpine:3", commit=commit)
     assert not planned.findings
 
 

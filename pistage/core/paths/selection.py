@@ -48,6 +48,11 @@ def fits_whole(patterns: Iterable[str], name: str) -> bool:
     return bool(name) and _expression(texts, is_whole=True).fullmatch(name) is not None
 
 
+def expression_of(pattern: str, *, is_whole: bool) -> re.Pattern[str]:
+    """What fits a clean pattern or, unless `is_whole`, is below something that does. Use its `fullmatch`."""
+    return _expression([_text(pattern)], is_whole=is_whole)
+
+
 def root_of(pattern: str) -> str:
     """The path above everything that fits the pattern, or the one that it names."""
     parts = pattern.split("/")

@@ -38,6 +38,7 @@ from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.plans.changes import with_mounts, without_caches
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Mount
+from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
 from pistage.core.values.text import NoTextError, decode_text
@@ -90,12 +91,18 @@ class Submission:
     keeps_parameters: bool = False  # they will be stored, so they must name secrets instead of having them
     is_untrusted: bool = False  # its run is that of a stranger
     is_of_runner: bool = False  # see `of_runner`
+    commit: Commit | None = None  # its file `commit.git.file` is planned; only the masters set this
 
     def of_runner(self) -> Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
         if self.action is None or self.mounts:
             raise needs_editor("a mount" if self.mounts else "a definition")
         return replace(self, is_of_runner=True, names_secrets=False)
+
+    @property
+    def size(self) -> int:
+        """How much text may have to be read for it, beside that of actions."""
+        return len(self.text) if self.commit is None else sum(map(len, self.commit.files.values()))
 
     @property
     def has_stored_text(self) -> bool:
@@ -176,7 +183,8 @@ class Planner:
             if submission.is_of_runner:
                 text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
             planned = make_plan(
-                text,
+                _document_of(submission, text),
+                commit=submission.commit,
                 actions=actions,
                 parameters=submission.parameters,
                 start_node=submission.start_node,
@@ -196,7 +204,7 @@ class Planner:
                 plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
             return replace(planned, plan=plan), text
 
-        return await self._with_actions(project, work, size=len(submission.text))
+        return await self._with_actions(project, work, size=submission.size)
 
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[Planned, str]:
         """The same for a run that the leader is about to make: the masters keep its secret values."""
@@ -267,7 +275,8 @@ class Planner:
 
         def work(actions: Actions) -> Lint:
             return lint(
-                _text_of(submission, actions),
+                _document_of(submission, _text_of(submission, actions)),
+                commit=submission.commit,
                 actions=actions,
                 languages=self._languages,
                 is_stored=submission.has_stored_text,
@@ -275,7 +284,7 @@ class Planner:
                 knows_approvals=self._knows_approvals(),
             )
 
-        return await self._with_actions(project, work, size=len(submission.text))
+        return await self._with_actions(project, work, size=submission.size)
 
     async def find_action(self, name: str, project: str) -> ActionText:
         """The newest version of a registered action, else the predefined one. PistageError `not_found`."""
@@ -388,6 +397,10 @@ def _action_named(name: str, actions: Actions) -> ActionText:
 
 def _text_of(submission: Submission, actions: Actions) -> str:
     return submission.text if submission.action is None else _action_named(submission.action, actions).text
+
+
+def _document_of(submission: Submission, text: str) -> str | bytes:
+    return text if submission.commit is None else submission.commit.files[submission.commit.git.file]
 
 
 def _text_for_runner(

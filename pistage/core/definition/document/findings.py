@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Literal
 
 from pistage.core import limits
+from pistage.core.repositories.commits import DIRECTORY
 from pistage.core.values.nodes import ScalarNode, SourcePosition
 from pistage.errors import Code, PistageError
 
@@ -18,8 +19,9 @@ class Finding:
     """One error or warning: what was expected and what was found, what to do, and where.
 
     `path` is the place in the document (`uses.main[0].run`), `line` and `column` count from 1, and `action` names the
-    action whose text is meant, None for the document itself. For an input given to a run, `path` is the place in the
-    given values (`with.port`), while `line` and `column` are those of the input's declaration.
+    action whose text is meant, or the path of another file of the commit; None for the document itself. For an input
+    given to a run, `path` is the place in the given values (`with.port`), while `line` and `column` are those of the
+    input's declaration.
     """
 
     severity: Literal["error", "warning"]
@@ -35,11 +37,25 @@ class Finding:
         """The finding as JSON values."""
         return asdict(self)
 
+    def in_file(self, file: str) -> str:
+        """The finding as `FILE:LINE: message (hint)`, if the document itself is `file`."""
+        origin = origin_of(self.action) or file
+        place = f"{origin}:{self.line}" if self.line else origin
+        said = f"{place}: {self.message}" + (f" ({self.hint})" if self.hint else "")
+        return said if origin in {file, self.action} else f"{file}: {said}"
+
     def __str__(self) -> str:
-        inside = f"action {self.action}" if self.action else ""
+        inside = origin_of(self.action)
         position = f"line {self.line}, column {self.column}" if self.line else ""  # 0 for what was given to a run
         place = ", ".join(filter(None, (inside, position, self.path)))
         return f"{place}: {self.message}" if place else self.message
+
+
+def origin_of(action: str | None) -> str:
+    """What people call the text that `Finding.action` names; "" for the document itself."""
+    if not action:
+        return ""
+    return action if action.startswith(f"{DIRECTORY}/") else f"action {action}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,6 +81,7 @@ class LintReport:
     def __init__(self, *, is_stored: bool = False, homes: Mapping[str, KeyHome] | None = None) -> None:
         self.is_stored = is_stored
         self.homes = homes or {}
+        self.files: set[str] = set()  # of the commit, which a `dep` names: no actions, so their slips are errors
         self.findings_max = limits.FINDINGS_MAX
         self._findings: dict[Finding, None] = {}
         self._errors = 0
@@ -127,7 +144,12 @@ class DocumentReport:
     @property
     def forgives_slips(self) -> bool:
         """Whether slips are warnings only: the document is stored, or an action."""
-        return self.lint_report.is_stored or self.action is not None
+        return self.lint_report.is_stored or self.is_of_action
+
+    @property
+    def is_of_action(self) -> bool:
+        """Whether the document is a registered or a predefined action that another one uses."""
+        return self.action is not None and self.action not in self.lint_report.files
 
     def error(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
         """Report an error at `at`."""

@@ -138,7 +138,10 @@ def _rows(*rows: tuple[str, str, str]) -> Mapping[str, _Advice]:
 
 
 #: The hint for keys by which other tools start runs.
-STARTS: Final = "a time starts runs by 'schedule', the end of others by 'after', a push by pistage webhook add"
+STARTS: Final = (
+    "a push starts runs by on: {push: main} at the top of a file in .pistage/, a time by 'schedule', the end of others"
+    " by 'after', other events by pistage webhook add"
+)
 #: The key here, its names in other tools, and a hint. The tools are GitHub and GitLab, Woodpecker and Drone, Argo and
 #: Tekton, Compose, Airflow, Dagu, CircleCI and Azure. Keys that are mere notes there (`id`, `version`) are left out.
 _TABLE: Final = (
@@ -148,6 +151,7 @@ _TABLE: Final = (
         " run_if only_if if_changed",
         f"write for example {ON_MAIN}",
     ),
+    ("paths", "paths paths_ignore", "write paths: [src, '!**/*.md'] in a group, or in 'on' for the whole file"),
     ("", "branch event", f"a condition is {ON_MAIN}; a parameter stands in 'with'"),
     (
         "when",
@@ -296,6 +300,7 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
         ("message", "prompt text description instructions", "write for example message: Deploy it?"),
         ("inputs", "fields parameters input with", "write for example inputs: {ticket: {required: true}}"),
     ),
+    "checkout": _rows(("depth", "fetch_depth", "write for example depth: 0, for all commits")),
     "concurrency": _rows(("overflow", "cancel_in_progress", "write overflow: cancel-old")),
     "retry": _rows(
         ("limit", "max attempts max_attempts count times max_retries", "write for example limit: 2"),

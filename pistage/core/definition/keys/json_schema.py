@@ -50,7 +50,8 @@ def definition_schema() -> Schema:
     starts = {"anyOf": [{"required": ["crontab"]}, {"required": ["after"]}]}
     named = {"if": starts, "then": {"required": ["name"]}}
     with_uses: Schema = {"if": {"required": ["uses"]}, "then": refer("definition"), "else": refer("alone")}
-    definition = mapping(DEFINITION, "name", "uses")
+    with_uses["allOf"] = [one_present("name", "on")]  # the file of a repository has a name of its own
+    definition = mapping(DEFINITION, "uses")
     definition["properties"]["uses"]["additionalProperties"] = _steps_or_group()
     return {
         "$schema": _DIALECT,
@@ -66,7 +67,7 @@ def definition_schema() -> Schema:
         "else": with_uses,
         "$defs": {
             "definition": definition,
-            "alone": _with_work(mapping(LEAF, "name")),
+            "alone": _with_work(mapping(LEAF)),
             "step": _with_work(mapping(STEP)),
             "pipeline": mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named]},
             "task": mapping(JSON_TASK, "name", "steps")

@@ -9,6 +9,7 @@ from typing import Final
 from pistage.core.definition.document.declaration import KeySpec, Level, Where, level_of, spellings_of
 from pistage.core.definition.document.findings import KeyHome
 from pistage.core.definition.keys.table import JSON, KEYS, ROOTS, STEPS, TASKS, WHOLE_DEFINITION
+from pistage.core.definition.repository.events import events_schema
 from pistage.core.plans.plan import Plan
 
 
@@ -52,6 +53,7 @@ LEAF: Final = level_of(
     *_keys_at(Where.STEP, but=("from", "may_fail")),
     *_keys_at(Where.DEFINITION, but=("uses",)),
     *(key for key in GROUP.declared if key.name in {"artifacts", "reports", "approve"}),
+    KeySpec("on", "The events that start it, and the retries of its step.", events_schema(is_of_step_too=True)),
     has_work=True,
 )
 #: A group that consists of one step.

@@ -12,6 +12,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.table import KEYS
 from pistage.core.definition.readers.agent_labels import LateConstraint
 from pistage.core.definition.readers.retries import RetryAsked
+from pistage.core.plans.git import Checkout
 from pistage.core.plans.plan import (
     RETRIED_DEFAULT,
     Attachment,
@@ -44,6 +45,7 @@ class SharedSettings:
     secrets: Mapping[str, StepSecret] = field(default_factory=dict)  # by their variables
     timeout_s: float | None = None
     workspace: Workspace | None = None
+    checkout: Checkout | None = None
     retry: RetryAsked | None = None
     cpus_milli: int | None = None
     memory_bytes: int | None = None
@@ -82,6 +84,7 @@ class SharedSettings:
             "'networks'": self.networks,
             "'services'": self.services,
             **{f"'{name}'": True for sets, name in _REACHING_IN.items() if sets in self.fields},
+            "a checkout (unless its group has 'checkout: false')": self.checkout,
             "a workspace ('workspace', 'artifacts', 'files', 'reports' or a plugin)": self.workspace,
         }
         return next((key for key, value in said.items() if value), "")
@@ -111,6 +114,7 @@ class SharedSettings:
             secrets={**without(far.secrets, {**self.env, **self.secrets}), **self.secrets},
             timeout_s=_first(self.timeout_s, far.timeout_s),
             workspace=_first(self.workspace, far.workspace),
+            checkout=_first(self.checkout, far.checkout),
             retry=_first(self.retry, far.retry),
             cpus_milli=_first(self.cpus_milli, far.cpus_milli),
             memory_bytes=_first(self.memory_bytes, far.memory_bytes),

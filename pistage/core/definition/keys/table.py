@@ -55,6 +55,9 @@ from pistage.core.definition.readers.storage import (
     network_schema,
     queue_field,
 )
+from pistage.core.definition.repository.checkouts import checkout_schema
+from pistage.core.definition.repository.events import events_schema
+from pistage.core.definition.repository.filters import patterns_schema
 from pistage.core.plans.plan import OnPartition, Plan, Step, Task, Workspace
 
 #: The same place in both dialects.
@@ -212,7 +215,13 @@ _OF_STEPS: Final = (
         more="Beside `script`.",
         home=_SCRIPT_STEP,
     ),
-    KeySpec("dep", "An action, by name.", text(), Where.STEP, more="See [actions](#build-on-actions)."),
+    KeySpec(
+        "dep",
+        "An action, by name, or a file of the same commit: ./build.yaml.",
+        text(),
+        Where.STEP,
+        more="See [actions](#build-on-actions).",
+    ),
     KeySpec(
         "from",
         "The group of the preceding `dep` in whose container this step runs.",
@@ -400,6 +409,33 @@ _SETTINGS: Final = (
     ),
 )
 
+#: They have an effect only in the run of a commit, and none in what is used by a `dep`.
+_OF_REPOSITORIES: Final = (
+    KeySpec(
+        "on",
+        "The events of its repository that start it.",
+        events_schema(),
+        Where.DEFINITION,
+        more="See [events](triggers.md#events-of-a-repository).",
+    ),
+    KeySpec(
+        "paths",
+        "Files of which the event must change one, or the task is skipped; `!` excludes.",
+        patterns_schema(),
+        Where.TASK,
+        more="See [changed files](triggers.md#changed-files).",
+    ),
+    KeySpec(
+        "checkout",
+        "What /workspace has of the commit when a task begins; false for nothing.",
+        checkout_schema(),
+        Where.DEFINITION | Where.TASK,
+        more="See [files of a repository](#keep-it-in-a-repository).",
+        home="a definition or a group",
+        is_minor=True,
+    ),
+)
+
 #: In an action that is used by a `dep` they have no effect.
 _OF_RUNS: Final = (
     KeySpec(
@@ -544,4 +580,4 @@ IGNORED: Final = tuple(
     for one in names.split()
 )
 
-KEYS: Final = (*_OF_STRUCTURE, *_OF_TASKS, *_OF_STEPS, *_SETTINGS, *_OF_RUNS, *_OF_JSON, *IGNORED)
+KEYS: Final = (*_OF_STRUCTURE, *_OF_TASKS, *_OF_STEPS, *_SETTINGS, *_OF_REPOSITORIES, *_OF_RUNS, *_OF_JSON, *IGNORED)

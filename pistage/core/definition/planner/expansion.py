@@ -120,11 +120,7 @@ class Expander:
         rendered = self.renderer.settings(group.settings, use.scope, report)
         own = use.asking(read_settings(rendered, report, SETTINGS_AT[Where.TASK])).over(use.own)
         if use.is_root:
-            kept = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}
-            # A plugin works on the files that the steps before it have left.
-            has_plugin = any(step.node.get("settings") is not None for step in group.steps)
-            asked = own.workspace or (Workspace.SHARED if has_plugin else None)
-            own = replace(own, workspace=workspace_with_files(asked, kept, report))
+            own = replace(own, workspace=_workspace_of(group, own.workspace, task, report), checkout=task.checkout)
         if not use.is_root and use.caller is not None:
             check_nested_group(group, own, use.far, use.caller, action=use.definition.name, task=task)
             use = replace(use, conditions=_with(use.conditions, verdict))
@@ -217,7 +213,7 @@ class Expander:
             retried=settings.retried if reactions.retries is None and self.budget.may_share else RETRIED_DEFAULT,
             reentry=reactions.reentry or (),
             failed=reactions.failed or (),
-            action=None if use.is_root else use.definition.name,
+            action=use.title,
             may_fail=step.may_fail,
             cache=FilesReader(report, self.renderer, scope).of_step(step.node.get("cache")),
             is_plugin=is_plugin,
@@ -266,7 +262,7 @@ class Expander:
         node = step.node.get("run")
         if node is None:
             return None
-        lines = texts_field(use.definition.report, self.renderer.node(node, scope, use.definition.report), "run")
+        lines = texts_field(use.definition.report, self.renderer.code(node, scope, use.definition.report), "run")
         return with_newlines("\n".join(lines or ()))
 
     def _words(self, step: StepSource, key: str, scope: Scope, use: Use) -> tuple[str, ...] | None:
@@ -275,7 +271,8 @@ class Expander:
             return None
         if key == "command":
             check_command(node, use.definition.report)
-        return words_field(use.definition.report, self.renderer.node(node, scope, use.definition.report), key)
+        rendered = self.renderer.code(node, scope, use.definition.report, are_words=True)
+        return words_field(use.definition.report, rendered, key)
 
     def _settings_of(self, step: StepSource, scope: Scope, use: Use) -> SharedSettings:
         report = use.definition.report
@@ -290,6 +287,7 @@ class Expander:
         report = use.definition.report
         if step.on is None:
             return Reactions()
+        self.renderer.refuse_free_text(step.on, scope, report)
         return parse_reactions(self.renderer.map(step.on, scope, report), report)
 
     def _verdict(self, use: Use, step: StepSource) -> ConditionResult:
@@ -353,9 +351,9 @@ class Expander:
         if definition is None:
             return None
         if step.with_ is not None and definition.inputs is None:
-            if definition.name not in self.used:
-                self.used[definition.name] = used_in(definition.node, self.renderer)
-            self._check_usage(report, step.with_, self.used[definition.name], definition.name)
+            if name not in self.used:
+                self.used[name] = used_in(definition.node, self.renderer)
+            self._check_usage(report, step.with_, self.used[name], definition.name)
         given = admit_to_action(
             definition.inputs,
             Scope(binding, is_root=False, is_skipped=scope.is_skipped),
@@ -365,9 +363,8 @@ class Expander:
             with_=step.with_,
             dep=step.dep,
         )
-        inner_scope = self.renderer.defaults(
-            definition.with_, given, definition.report, f"with of action {definition.name}"
-        )
+        origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
+        inner_scope = self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
         own = evaluate_when(definition.when, inner_scope, self.renderer, definition.report)
         skip_reason = use.skip_reason or verdict.skip_reason or own.skip_reason
         conditions = _with(_with(use.conditions, verdict), own)
@@ -384,6 +381,7 @@ class Expander:
             skip_reason=skip_reason,
             conditions=conditions,
             when=own.when,
+            is_file=self.library.is_file(name),
             caller=use.caller or (report, step.node),
         )
 
@@ -417,6 +415,18 @@ def matrix_of(
     scope = replace(scope, late=scope.late and replace(scope.late, matrix=frozenset()))  # a list cannot name itself
     matrix, lists = MatrixReader(report, renderer, scope).read(group.matrix)
     return matrix and replace(matrix, max_parallel=group.max_parallel, fail_fast=group.fail_fast), lists
+
+
+def _workspace_of(
+    group: GroupSource, asked: Workspace | None, task: TaskBuilder, report: DocumentReport
+) -> Workspace | None:
+    if task.checkout is not None and asked is Workspace.OWN:
+        message = "a checkout needs one workspace for all containers of the task, not 'workspace: own'"
+        report.error(group.node, "own-workspace", message, "take 'workspace: own' out, or write 'checkout: false'")
+    # A plugin works on the files that the steps before it have left.
+    has_files = task.checkout is not None or any(step.node.get("settings") is not None for step in group.steps)
+    kept = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}
+    return workspace_with_files(asked or (Workspace.SHARED if has_files else None), kept, report)
 
 
 def _has_command(step: StepSource) -> bool:

@@ -31,17 +31,22 @@ from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.tasks import plan_groups
 from pistage.core.definition.readers.afters import afters_field
 from pistage.core.definition.readers.schedules import Schedules, schedules_field
+from pistage.core.definition.repository.events import Events, parts_of_on
+from pistage.core.definition.repository.files import name_by_file, run_name
 from pistage.core.definition.source.library import Actions, Library, dialect_of
 from pistage.core.definition.source.loading import Document, read_document
 from pistage.core.definition.source.parsing import parse_pistages
+from pistage.core.definition.templates.git_values import git_parameter
 from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import with_stored_secrets
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
 from pistage.core.definition.templates.values import TemplateError
+from pistage.core.plans.changes import with_steps
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Network, Plan, Task, Volume
+from pistage.core.plans.plan import Network, Plan, Step, Task, Volume
+from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.trigger_settings import After
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePosition, shortened
 
@@ -60,7 +65,8 @@ class Lint:
     """The result of checking a document without running it.
 
     `normalised` is its text after repairs (see `core.values.yaml.repairs`), None if it needed none. `images_missing`
-    has the paths of steps that start a container without an image. `schedules` and `afters` are its triggers.
+    has the paths of steps that start a container without an image. `schedules`, `afters` and `events` are its
+    triggers.
     """
 
     findings: tuple[Finding, ...]
@@ -74,6 +80,7 @@ class Lint:
     actions_missing: tuple[str, ...] = ()
     schedules: Schedules = field(default_factory=dict)
     afters: tuple[After, ...] = ()
+    events: Events | None = None
 
     @property
     def errors(self) -> tuple[Finding, ...]:
@@ -101,6 +108,7 @@ def make_plan(
     keeps_parameters: bool = False,
     secret_suffix: Callable[[str], str] | None = None,
     knows_approvals: bool = True,
+    commit: Commit | None = None,
 ) -> Planned:
     """Plan a document; PistageError `invalid` has every finding in its details.
 
@@ -114,12 +122,15 @@ def make_plan(
     With `names_secrets`, a parameter can be `{from_secret: NAME}`. With `keeps_parameters` secret ones must be, since
     the parameters are stored as they are. `secret_suffix` ends the name of the secret for a value that was given.
     Unless every master `knows_approvals`, they are errors.
+
+    With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
+    facts and its tasks a checkout; whether the event fits `on` is not asked.
     """
-    lint_report = LintReport(is_stored=is_stored or is_unattended, homes=HOMES)
+    lint_report = LintReport(is_stored=(is_stored or is_unattended) and commit is None, homes=HOMES)
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
     planner.library.default_image, planner.renderer.may_share = default_image, may_share
     planner.names_secrets, planner.renderer.keeps_parameters = names_secrets, keeps_parameters
-    planner.knows_approvals = knows_approvals
+    planner.knows_approvals, planner.library.commit = knows_approvals, commit
     if secret_suffix is not None:
         planner.renderer.secrets.suffix_of = secret_suffix
     plan = planner.plan(text, parameters or {}, start_node)
@@ -136,14 +147,18 @@ def lint(
     is_stored: bool = False,
     given: Collection[str] = (),
     knows_approvals: bool = True,
+    commit: Commit | None = None,
 ) -> Lint:
     """Check a document before its parameters are known. With `actions` None no action is found.
 
     `is_stored` and `knows_approvals` are as for `make_plan`; `given` names parameters that its runs will get.
+
+    A document whose `on` has events is checked as the file of a repository. So is any with a `commit`, of which only
+    the files count: the findings hold for every event.
     """
-    lint_report = LintReport(is_stored=is_stored, homes=HOMES)
+    lint_report = LintReport(is_stored=is_stored and commit is None, homes=HOMES)
     planner = _Planner(lint_report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
-    planner.knows_approvals = knows_approvals
+    planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
     planner.plan(text, {}, None, given)
     document = planner.document
     return Lint(
@@ -158,6 +173,7 @@ def lint(
         actions_missing=tuple(sorted(planner.library.missing)),
         schedules=planner.schedules,
         afters=planner.afters,
+        events=planner.events,
     )
 
 
@@ -197,6 +213,7 @@ class _Planner:
         self.images_missing: tuple[str, ...] = ()
         self.schedules: Schedules = {}
         self.afters: tuple[After, ...] = ()
+        self.events: Events | None = None
 
     def plan(
         self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
@@ -214,6 +231,7 @@ class _Planner:
                 return None
             check_texts(root, report)
             self.dialect = dialect_of(root, report)
+            self._note_repository(root, report)
             self.afters = afters_field(report, root.get("after"), self.name)
             given = self._given(parameters, report)
             known = (name for name, entry in given.entries.items() if not entry.is_unknown)
@@ -242,7 +260,24 @@ class _Planner:
     def _note_name(self, root: MapNode) -> None:
         """Keep the name, for lint and to detect actions that depend on this document. The dialect checks it."""
         self.name = name_field(LintReport().for_document(), root.get("name"), root)
+        if root.get("name") is None and self.library.commit is not None:
+            self.name = name_by_file(self.library.commit.git.file)
         self.library.root_name = self.name or ""
+
+    def _note_repository(self, root: MapNode, report: DocumentReport) -> None:
+        """Find out whether the document is the file of a repository, and refuse what such a file cannot have."""
+        commit, is_strict = self.library.commit, self.renderer.is_strict
+        on = parts_of_on(root)[0] if self.dialect == "pistages" and not report.forgives_slips else None
+        if commit is None and (on is None or is_strict):
+            return
+        self.library.is_of_repository = True
+        self.renderer.git = git_parameter(commit.git if commit is not None and is_strict else None)
+        if root.get("after") is not None:
+            hint = "write both as groups of one file, with 'needs'; or register a definition by pistage submit"
+            report.error(root.keys["after"], "after-in-repository", "a repository's file cannot have 'after'", hint)
+        if self.dialect == "pipeline":
+            message = "a repository's file cannot be pipeline JSON"
+            report.error(root, "pipeline-in-repository", message, "write its tasks as groups of 'uses'")
 
     def _given(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
         entries = {}
@@ -270,11 +305,19 @@ class _Planner:
         return self._parts_of_pistages(root, report, given) if self.dialect == "pistages" else None
 
     def _parts_of_pistages(self, root: MapNode, report: DocumentReport, given: Scope) -> PlanParts | None:
-        definition = parse_pistages(root, report)
+        commit, name = self.library.commit, self.name
+        if commit is None and self.library.is_of_repository:
+            name = name or NAMELESS  # it will be called like its file
+        definition = parse_pistages(root, report, default_name=name, file="" if commit is None else commit.git.file)
         if definition is None:
             return None
         parts = plan_groups(definition, given, self.library, self.renderer)
-        self.images_missing = parts.images_missing
+        self.images_missing, self.events = parts.images_missing, definition.events
+        if self.events is not None and not self.library.is_of_repository and not self.lint_report.errors_count:
+            message = "this run is of no commit: 'on' starts nothing, and tasks have no checkout"
+            report.warn(
+                root.keys["on"], "no-commit", message, f"keep the file in {DIRECTORY}/, and see pistage repo add"
+            )
         check_scheduled(definition.inputs, root.get("schedule"), report, self.renderer)
         has_group = parts.concurrency is not None
         schedules = schedules_field(report, root.get("schedule"), self.name or "", has_group=has_group)
@@ -308,6 +351,7 @@ class _Planner:
             concurrency=parts.concurrency,
             **fields,
         )
+        plan = plan if self.library.commit is None else _of_commit(plan, self.library.commit)
         check_approvals(plan, report, root, are_known=self.knows_approvals)
         if len(to_json(Plan, plan).encode()) > limits.PLAN_BYTES_MAX:
             report.error(
@@ -344,6 +388,16 @@ class _Planner:
 def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[str, Any]:
     """The values of the keys that set a field of the plan itself, by the names of these fields."""
     return {key.sets[1]: value for key, value in read_keys(report, root, OF_PLAN[dialect]) if key.sets}
+
+
+def _of_commit(plan: Plan, commit: Commit) -> Plan:
+    """The plan with the facts. Its secrets are exposed: a file is no registered action, even with the text of one."""
+
+    def exposed(step: Step) -> Step:
+        return replace(step, secrets=tuple(replace(one, is_exposed=True) for one in step.secrets))
+
+    tasks = tuple(replace(task, body=with_steps(task.body, exposed)) for task in plan.tasks)
+    return replace(plan, name=run_name(commit.git, plan.name), tasks=tasks, git=commit.git)
 
 
 def _start_of(parts: PlanParts) -> tuple[str | None, SourcePosition]:

@@ -15,6 +15,7 @@ from pistage.core.definition.readers.kept_files import late_patterns
 from pistage.core.definition.templates.late_templates import LateString
 from pistage.core.demand import constraint_text
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.git import Checkout
 from pistage.core.plans.kept_files import Cache
 from pistage.core.plans.late_values import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.plan import Constraint, Context, Parameter, RegistryAuth, Retry, Service, Step, Task, Workspace
@@ -86,6 +87,8 @@ class TaskBuilder:
     outputs: frozenset[str] = frozenset()  # the names of those that the task declares
     artifacts: frozenset[str] = frozenset()
     has_reports: bool = False
+    checkout: Checkout | None = None
+    retry: Retry = field(default_factory=Retry)  # unless its settings have one
     takes_matrix: bool = False  # from the action that is all of the task
     matrix: tuple[Matrix | None, tuple[LateValue, ...]] = (None, ())  # with the lists that are known late
     contexts: list[Context] = field(default_factory=list)
@@ -129,10 +132,11 @@ class TaskBuilder:
         if not self.budget.may_share:  # the first release knows only one time for all clean-ups
             fields.pop("cleanup_s", None)
         return fields | {
-            "retry": settings.retry.task if settings.retry else Retry(),
+            "retry": settings.retry.task if settings.retry else self.retry,
             "timeout_s": settings.timeout_s or limits.TASK_TIMEOUT_DEFAULT_S,
             "shares_workspace": settings.workspace is Workspace.SHARED,
             "approval": self._approval,
+            "checkout": self.checkout,
         }
 
     def new_context(

@@ -26,15 +26,19 @@ from pistage.core.definition.readers.conditions import ConditionResult, evaluate
 from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.kept_files import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
-from pistage.core.definition.readers.retries import check_growth
+from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_growth
+from pistage.core.definition.repository.checkouts import checkout_field
+from pistage.core.definition.repository.files import run_name
+from pistage.core.definition.repository.filters import ChangedFiles
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, GroupSource
 from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, names_of_group
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.git import Checkout
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix
 from pistage.core.plans.left_files import names_env
-from pistage.core.plans.plan import Block, Concurrency, Task, When
+from pistage.core.plans.plan import Block, Concurrency, Retry, Task, When
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 
 
@@ -45,20 +49,23 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     needs = needs_of(definition.groups, report)
     check_indentation(definition)
     given = admit_to_run(definition.inputs, given, report, renderer)
-    scope = replace(renderer.defaults(definition.with_, given, report, "with of the definition"), late=LateNames())
+    scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
+    scope = replace(scope, late=LateNames())
     for name in LATE_NAMES & scope.entries.keys():
         at = definition.with_.keys.get(name) if definition.with_ is not None else None
         message = f"the parameter '{name}' hides what '.{name}' names in groups, such as outputs of other groups"
         report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename it to use them")
-    concurrency = _concurrency(definition, scope, renderer)
+    concurrency = _concurrency(definition, scope, renderer, library)
     expander = Expander(library, renderer, Budget(may_share=renderer.may_share))
     verdict = evaluate_when(definition.when, scope, renderer, report)
     is_skipped = verdict.skip_reason is not None
     use = Use(definition=definition, scope=replace(scope, is_skipped=is_skipped), skip_reason=verdict.skip_reason)
     use = expander.settled(use)
     group_of = {group.name: _with_action(group, library, report) for group in definition.groups}
+    changed = ChangedFiles(library.commit)
+    uses = {name: _unless_unchanged(use, group, changed) for name, group in group_of.items()}
     tasks = tuple(
-        _task(expander, use, group_of[name], [group_of[one] for one in needed], verdict.when)
+        _task(expander, uses[name], group_of[name], [group_of[one] for one in needed], verdict.when)
         for name, needed in needs.items()
     )
     check_that_they_wait(definition, tasks)
@@ -81,11 +88,23 @@ def _with_action(group: GroupSource, library: Library, report: DocumentReport) -
     return replace(group, has_matrix_of_action=len(action.groups) == 1 and action.groups[0].matrix is not None)
 
 
-def _concurrency(definition: Definition, scope: Scope, renderer: Renderer) -> Concurrency | None:
+def _unless_unchanged(use: Use, group: GroupSource, changed: ChangedFiles) -> Use:
+    reason = use.skip_reason or changed.reason_to_skip(group.paths)
+    return use if reason is None else replace(use, skip_reason=reason, scope=replace(use.scope, is_skipped=True))
+
+
+def _checkout(definition: Definition, group: GroupSource, library: Library) -> Checkout | None:
+    of_file = checkout_field(definition.report, definition.node.get("checkout"), Checkout())
+    of_group = checkout_field(definition.report, group.checkout, of_file)
+    return of_group if library.is_of_repository else None
+
+
+def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, library: Library) -> Concurrency | None:
     """The name of a concurrency group may be a template: `deploy-{{ .env }}`."""
     node = definition.node.get("concurrency")
     rendered = None if node is None else renderer.node(node, scope, definition.report)
-    return concurrency_field(definition.report, rendered, definition.name)
+    name = definition.name if library.commit is None else run_name(library.commit.git, definition.name)
+    return concurrency_field(definition.report, rendered, name)
 
 
 def _in_group(use: Use, group: GroupSource, needed: Sequence[GroupSource]) -> Use:
@@ -107,6 +126,8 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         outputs=frozenset(one.name for one in group.outputs),
         artifacts=names_of_artifacts(group.artifacts),
         has_reports=group.reports is not None,
+        checkout=_checkout(use.definition, group, expander.library),
+        retry=Retry() if use.definition.events is None else WITHOUT_FAILURES,
         takes_matrix=bool(group.has_matrix_of_action),
     )
     expanded = expander.group(use, group, builder)

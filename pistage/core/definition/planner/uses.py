@@ -36,11 +36,17 @@ class Use:
     skip_reason: str | None = None
     conditions: tuple[LateString, ...] = ()  # late ones, of the steps that led here and of the action itself
     when: When | None = None
+    is_file: bool = False  # of the commit, and no action
     caller: tuple[DocumentReport, SourcePosition] | None = None  # the step at the root that led here
 
     @property
     def is_root(self) -> bool:
         return not self.chain
+
+    @property
+    def title(self) -> str | None:
+        """The action or the file for people; None at the root."""
+        return None if self.is_root else self.chain[-1] if self.is_file else self.definition.name
 
     @property
     def is_alone(self) -> bool:
@@ -58,7 +64,7 @@ class Use:
 
     def asking(self, settings: SharedSettings) -> SharedSettings:
         """The settings, whose secrets know this action. `isolation` takes that back where it is shared."""
-        return settings if self.is_root else settings.asked_by(self.chain[-1])
+        return settings if self.is_root or self.is_file else settings.asked_by(self.chain[-1])
 
 
 def has_own_images(definition: Definition, actions_with_images: Collection[str]) -> bool:

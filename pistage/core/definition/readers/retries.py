@@ -23,6 +23,10 @@ RETRIED_WORDS = {
     "timeout": FailureClass.TIMEOUT,
 }
 _GROWTH_DEFAULT = 2.0
+#: The default of a file that events start: a second try would hide a test that fails now and then.
+WITHOUT_FAILURES: Final = Retry(
+    limits={kind: most for kind, most in Retry().limits.items() if kind not in RETRIED_DEFAULT}
+)
 
 _FACTOR: Final = schemas.number(limits.RETRY_MEMORY_FACTOR_MAX) | {"exclusiveMinimum": 1}
 _RETRIED: Final = schemas.choice(RETRIED_WORDS)

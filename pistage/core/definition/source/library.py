@@ -12,10 +12,12 @@ from pistage.core.definition.document.foreign_hints import hint_for_action
 from pistage.core.definition.document.unknown_keys import LATER, explain_unknown_key
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
+from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
 from pistage.core.definition.source.loading import read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Pin
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, Commit
 from pistage.core.values.nodes import MapNode, ScalarNode, shortened
 from pistage.errors import closest_match
 
@@ -113,13 +115,23 @@ class Library:
     root_name: str = ""
     languages: Mapping[str, Language] = field(default_factory=lambda: DEFAULTS)
     default_image: str = ""  # for steps that get no image from anywhere else
+    is_of_repository: bool = False  # the root is a file of one; lint may know that without a `commit`
+    commit: Commit | None = None
     pins: dict[str, Pin] = field(default_factory=dict)
     missing: dict[str, None] = field(default_factory=dict)
     _definitions: dict[str, Definition | None] = field(default_factory=dict)
 
+    def is_file(self, dep: str) -> bool:
+        """Whether a `dep` names a file of the commit. That is never pinned, so it gets no secret of an action."""
+        return self.is_of_repository and names_a_file(dep)
+
     def definition_of(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
         """The action that `dep` names; None after a finding. `chain` are the actions that led here, outermost first."""
         name = dep.text
+        if self.is_file(name) and report.is_of_action:  # the file would run with the secrets of the action
+            message = f"a registered action cannot use the file '{shortened(name)}' of its caller"
+            report.error(dep, "file-in-action", message, "register that as an action, too")
+            return None
         if name in chain:
             self._refuse_cycle(dep, report, (*chain[chain.index(name) :], name))
             return None
@@ -139,6 +151,8 @@ class Library:
 
     def _load(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:
         name = dep.text
+        if self.is_file(name):
+            return self._load_file(dep, report)
         found = self.actions(name) if self.actions is not None else None
         if found is None:
             self.missing[name] = None
@@ -150,31 +164,60 @@ class Library:
             sha256=found.sha256 or sha256(found.text.encode()).hexdigest(),
             is_predefined=found.is_predefined,
         )
-        return self._parse(found, dep, report)
+        return self._parse(found.name, found.text, dep, report)
 
-    def _parse(self, found: ActionText, dep: ScalarNode, report: DocumentReport) -> Definition | None:
-        document = read_document(found.text, self.lint_report, action=found.name)
+    def _load_file(self, dep: ScalarNode, report: DocumentReport) -> Definition | None:
+        path = path_of(dep.text)
+        if self.commit is None or path not in self.commit.files:
+            self.missing[dep.text] = None
+            self._note_missing_file(dep, report)
+            return None
+        self.lint_report.files.add(path)
+        return self._parse(path, self.commit.files[path], dep, report, file=path)
+
+    def _parse(
+        self, name: str, text: str | bytes, dep: ScalarNode, report: DocumentReport, *, file: str = ""
+    ) -> Definition | None:
+        document = read_document(text, self.lint_report, action=name)
         if document is None:
             return None
-        inside = self.lint_report.for_document(found.name)
+        inside = self.lint_report.for_document(name)
         dialect = dialect_of(document.root, inside)
         if dialect == "pipeline":
             report.error(
                 dep,
                 "dep-on-pipeline",
-                f"'{shortened(found.name)}' is a pipeline with tasks; a 'dep' names an action with 'run' or 'uses'",
+                f"'{shortened(name)}' is a pipeline with tasks; a 'dep' names an action with 'run' or 'uses'",
                 "run that pipeline by itself",
             )
-        return parse_pistages(document.root, inside) if dialect == "pistages" else None
+        if dialect != "pistages":
+            return None
+        return parse_pistages(document.root, inside, default_name=name_by_file(file), file=file)
+
+    def _note_missing_file(self, dep: ScalarNode, report: DocumentReport) -> None:
+        path = path_of(dep.text)
+        if self.commit is None:
+            message = f"the file '{shortened(dep.text)}' is not checked"
+            report.warn(dep, "unknown-file", message, f"pistage lint finds it for a file in {DIRECTORY}/")
+            return
+        near = closest_match(dep.text, map(dep_for, self.commit.files)) if len(self.missing) <= _COMPARED_MAX else None
+        hint = f"'dep' names a {' or '.join(ENDINGS)} file below {DIRECTORY}/, from the directory of its own file"
+        message = f"there is no file '{shortened(path)}'"
+        report.error(dep, "unknown-file", message, f"did you mean '{shortened(path_of(near))}'?" if near else hint)
 
     def _note_missing(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> None:
         name = dep.text
-        if name == self.root_name:
+        if self.is_file(name):
+            self._note_missing_file(dep, report)
+            return
+        if name == self.root_name and not self.is_of_repository:
             self._refuse_cycle(dep, report, (name, *chain, name))
             return
         via = f" (needed by {_chained(chain)})" if chain else ""
         near = meant_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
         known = hint_for_action(name)
+        if self.is_of_repository and name.endswith(ENDINGS):
+            known = f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"
         hint = (
             f"did you mean '{shortened(near, 40)}'?"
             if near

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pistage.core import limits
 from pistage.core.definition.document.fields import (
@@ -24,6 +24,9 @@ from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
+from pistage.core.definition.repository.events import Events, events_field, parts_of_on
+from pistage.core.definition.repository.files import names_a_file, one_spelling
+from pistage.core.definition.repository.filters import NameFilter, paths_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
 from pistage.core.plans.late_values import Output
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null
@@ -68,6 +71,8 @@ class GroupSource:
     files: Node | None = None
     reports: Node | None = None
     approve: Node | None = None
+    paths: NameFilter | None = None
+    checkout: Node | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,24 +90,34 @@ class Definition:
     when: Node | None
     settings: MapNode
     node_count: int
+    events: Events | None = None
 
 
-def parse_pistages(root: MapNode, report: DocumentReport) -> Definition | None:
-    """The definition in a document; None after an error that leaves nothing to plan."""
-    name = name_field(report, root.entries.get("name"), root)
+def parse_pistages(
+    root: MapNode, report: DocumentReport, *, default_name: str | None = None, file: str = ""
+) -> Definition | None:
+    """The definition in a document; None after an error that leaves nothing to plan.
+
+    `file` is its path in a repository, to which other files in its `dep` are relative.
+    """
+    name = default_name
+    if root.get("name") is not None or name is None:
+        name = name_field(report, root.entries.get("name"), root)
     has_uses = root.get("uses") is not None or ("uses" in root.entries and not root.entries.keys() & {"run", "script"})
     check_keys(report, root, DEFINITION if has_uses else LEAF)
     is_async = boolean_field(report, root.get("async"), "async")
     with_ = map_field(report, root.get("with"), "with")
     inputs = inputs_field(report, root.get("inputs"), with_)
-    groups = _groups(root, report) if has_uses else _leaf(root, report)
+    of_events, of_step = parts_of_on(root)
+    events = events_field(report, of_events)
+    groups = _groups(root, report) if has_uses else _leaf(root, of_step, report)
     if name is None or not groups:
         return None
     return Definition(
         name=name,
         node=root,
         report=report,
-        groups=groups,
+        groups=tuple(_with_files_spelt_once(group, file) for group in groups) if file else groups,
         inputs=inputs,
         with_=with_,
         is_async=is_async,
@@ -110,13 +125,24 @@ def parse_pistages(root: MapNode, report: DocumentReport) -> Definition | None:
         when=root.get("when"),
         settings=_settings(root),
         node_count=sum(1 for _ in below(root)),
+        events=events,
     )
 
 
-def _leaf(root: MapNode, report: DocumentReport) -> tuple[GroupSource, ...]:
+def _with_files_spelt_once(group: GroupSource, file: str) -> GroupSource:
+    steps = (
+        replace(step, dep=replace(step.dep, text=one_spelling(step.dep.text, file)))
+        if step.dep is not None and names_a_file(step.dep.text)
+        else step
+        for step in group.steps
+    )
+    return replace(group, steps=tuple(steps))
+
+
+def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[GroupSource, ...]:
     """A document without `uses` is one group, `main`, with one step. Settings stay with the definition."""
     body = root.without(*_NOT_OF_ONLY_STEP)
-    step = _step(body, report)
+    step = _step(body if on is None else replace(body, entries={**body.entries, "on": on}), report)
     if step is None:
         return ()
     artifacts, reports, approve = root.get("artifacts"), root.get("reports"), root.get("approve")
@@ -209,6 +235,8 @@ def _group_with(
         files=keys.get("files"),
         reports=keys.get("reports"),
         approve=keys.get("approve"),
+        paths=paths_field(report, keys.get("paths")),
+        checkout=keys.get("checkout"),
     )
 
 

@@ -85,6 +85,8 @@ def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
             return owner.get(name, missing)
         case str() | None:
             pass
+        case bool() | Boolean() if _spelled(tree) == "git.pull_request" and not is_truthy(owner):
+            return False if name == "is_fork" else ""  # so one condition serves pushes and pull requests
         case Sequence():
             index = key.value if isinstance(key, Number) else key
             if isinstance(index, bool) or not isinstance(index, int):

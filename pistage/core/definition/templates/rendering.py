@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Flag, auto
 from typing import Final
@@ -10,6 +10,12 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_expressions import hint_for_template
+from pistage.core.definition.templates.git_values import (
+    GIT,
+    free_texts_in,
+    how_scripts_read_text,
+    problems_of_facts,
+)
 from pistage.core.definition.templates.late_templates import (
     LATE_NAMES,
     WHERE,
@@ -41,11 +47,13 @@ from pistage.core.definition.templates.values import RAW_HINT, Fuel, TemplateErr
 from pistage.core.plans.environment import variable_of
 from pistage.core.plans.plan import Parameter, Step
 from pistage.core.values.nodes import (
+    NOT_IN_THE_DOCUMENT,
     ListNode,
     MapNode,
     Node,
     ScalarNode,
     SourcePosition,
+    below,
     is_null,
     shortened,
     text_values,
@@ -92,6 +100,7 @@ class Renderer:
     needed: dict[str, None] = field(default_factory=dict)
     keeps_parameters: bool = False  # what is given will be stored as it is
     secrets: SecretNames = field(default_factory=SecretNames)
+    git: ScopedParameter | None = None  # `.git` of every scope, in the file of a repository
     _templates: dict[str, Template] = field(default_factory=dict)
     _parameters: dict[int, _ParametersOfSteps] = field(default_factory=dict)  # by the identity of their entries
 
@@ -136,9 +145,41 @@ class Renderer:
 
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Settings of a definition, a group or a step, rendered."""
+        services = node.get("services")
+        for service in services.entries.values() if isinstance(services, MapNode) else ():
+            if isinstance(service, MapNode):
+                self.refuse_free_text(service.get("command"), scope, report, are_words=True)
+                self.refuse_free_text(service.get("health"), scope, report)
         if isinstance(node.entries.get("env"), ScalarNode):  # wrong, and the error would quote a secret in it
             return self.map(node, scope, report, dict.fromkeys(LATE_SETTINGS, Special.LATE))
         return self.map(node, scope, report, _IN_SETTINGS)
+
+    def code(self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False) -> Node:
+        """A script or a command, rendered. With `are_words` the items of a list are arguments, and no lines."""
+        self.refuse_free_text(node, scope, report, are_words=are_words)
+        return self.node(node, scope, report)
+
+    def refuse_free_text(
+        self, node: Node | None, scope: Scope, report: DocumentReport, *, are_words: bool = False
+    ) -> None:
+        """Report texts of a commit that would become a part of the code in `node`, also where that is skipped.
+
+        An action takes any text for a parameter, so it is trusted where it quotes one or makes an argument of it.
+        """
+        if node is None or (report.is_of_action and are_words and isinstance(node, ListNode)):
+            return
+        for at, path in self._free_texts(node, scope, trusts_quoting=report.is_of_action):
+            name = shortened(".".join(path))
+            message = f"'.{name}' has a text that the maker of a commit chose, which could run as code here"
+            report.error(at, "free-text", message, how_scripts_read_text(path))
+
+    def _free_texts(
+        self, node: Node, scope: Scope, *, trusts_quoting: bool = False
+    ) -> Iterator[tuple[ScalarNode, tuple[str, ...]]]:
+        for one in below(node) if self.git is not None else ():
+            if isinstance(one, ScalarNode) and is_template(one.text):
+                found = free_texts_in(self.segments_of(one.text), scope, trusts_quoting=trusts_quoting)
+                yield from ((one, path) for path in found)
 
     def scalar(
         self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE
@@ -218,24 +259,45 @@ class Renderer:
     ) -> dict[str, ScopedParameter]:
         """The parameters of a `with`, rendered in `scope`. Nulls are skipped."""
         found: dict[str, ScopedParameter] = {}
+        self._refuse_own_git(node, report)
         for name, item in node.entries.items() if node is not None else ():
             if is_null(item):
                 continue
-            value, is_known = self.value(item, scope, report, Special.LATE | Special.SECRET)
-            found[name] = ScopedParameter(value, origin, is_binding, not is_known)
+            found[name] = self._entry(item, scope, report, origin, is_binding=is_binding)
         return found
 
-    def defaults(self, node: MapNode | None, given: Scope, report: DocumentReport, origin: str) -> Scope:
+    def _entry(
+        self, node: Node, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
+    ) -> ScopedParameter:
+        value, is_known = self.value(node, scope, report, Special.LATE | Special.SECRET)
+        return ScopedParameter(value, origin, is_binding, not is_known, any(self._free_texts(node, scope)))
+
+    def _refuse_own_git(self, with_: MapNode | None, report: DocumentReport) -> None:
+        if self.git is not None and with_ is not None and GIT in with_.entries:
+            self.refuse_git_parameter(with_.keys[GIT], report)
+
+    def refuse_git_parameter(self, at: SourcePosition, report: DocumentReport) -> None:
+        """Report a parameter that would hide the facts of the commit."""
+        message = f"no parameter can be called '{GIT}' in the run of a commit: '.{GIT}' has the facts of that"
+        report.error(at, "hidden-name", message, "rename it")
+
+    def defaults(
+        self, node: MapNode | None, given: Scope, report: DocumentReport, origin: str, inputs: Node | None = None
+    ) -> Scope:
         """The scope of a document: the given parameters, and defaults from its `with` for those that are not given.
 
         A default can use the given parameters and the defaults before it.
         """
         entries = dict(given.entries)
+        if self.git is not None:
+            if GIT in entries or GIT in (given.declared or ()):
+                self.refuse_git_parameter(inputs or NOT_IN_THE_DOCUMENT, report)
+            self._refuse_own_git(node, report)
+            entries[GIT] = self.git
         scope = replace(given, entries=entries)
         for name, item in node.entries.items() if node is not None else ():
-            if name not in given.entries and not is_null(item) and len(entries) <= limits.PARAMETERS_MAX:
-                value, is_known = self.value(item, scope, report, Special.LATE | Special.SECRET)
-                entries[name] = ScopedParameter(value, origin, False, not is_known)
+            if name not in entries and not is_null(item) and len(entries) <= limits.PARAMETERS_MAX:
+                entries[name] = self._entry(item, scope, report, origin)
         check_names(scope, report, node)
         return scope
 
@@ -271,7 +333,7 @@ class Renderer:
             return tuple(
                 shown(Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin), entry.value)
                 for name, entry in sorted(scope.entries.items())
-                if not entry.is_unknown
+                if not entry.is_unknown and entry is not self.git
             )
         except TemplateError as error:
             report.error(at, error.code, error.message, error.hint)
@@ -301,6 +363,10 @@ class Renderer:
     ) -> ScalarNode | None:
         """`node` with the text of a template that uses late or secret parameters; None if it uses neither."""
         names = template.names | template.optional
+        if self.git is not None and GIT in names and (problems := list(problems_of_facts(template.segments))):
+            for problem, hint in problems:
+                report.error(node, "unknown-fact", problem, hint)
+            return _unknown(node)
         if late := scope.late_names_in(names):
             if Special.LATE in may_have:
                 return self._late_text(node, template, late, scope, report)
@@ -414,6 +480,8 @@ def _in_braces(condition: str) -> str:
 
 def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     """The hint how to provide missing parameters."""
+    if GIT in missing:
+        return "'.git' has the facts of a commit in a file of .pistage/; a parameter of that name needs a value"
     strange = [name for name in missing if not scope.may_take(name)]
     if strange:
         return f"declare '{shortened(strange[0], 40)}' in 'inputs', or make it of them in 'with'"

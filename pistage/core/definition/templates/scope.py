@@ -26,6 +26,7 @@ class ScopedParameter:
     origin: str
     is_binding: bool = False
     is_unknown: bool = False  # lint: it will have a value, but not yet
+    is_free_text: bool = False  # it is made of a text that the maker of a commit chose; see `git_values`
 
 
 @dataclass(frozen=True, slots=True)

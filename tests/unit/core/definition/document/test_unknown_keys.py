@@ -98,8 +98,8 @@ def test_a_key_of_another_tool_is_refused_with_its_equivalent(key: str, here: st
     [
         ("name: a\njobs:\n  b:\n    steps: [{run: x}]\n", "'jobs' is called 'uses' here"),
         ("name: a\nsteps: [{run: x}]\n", "write uses: {main: […]}"),
-        ("name: a\non: push\nuses: {main: [{image: i, run: x}]}\n", "pistage webhook add"),
-        (f"{LEAF}on: {{push: {{branches: [main]}}}}\n", "pistage webhook add"),
+        ("name: a\nuses: {main: [{image: i, run: x, on: push}]}\n", "pistage webhook add"),
+        (f"{LEAF}on: {{push: {{branches: [main]}}}}\n", "write push: ['main']"),
         (f"{LEAF}concurrency: {{group: a, cancel-in-progress: true}}\n", "overflow: cancel-old"),
         (in_group("run", "make"), "belongs to a step"),
         (in_task("depends_on"), 'write "dependencies"'),

@@ -1,0 +1,47 @@
+"""Reads `checkout`: what a task's workspace has of the run's commit when its first step begins."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
+from pistage.core.definition.document.fields import boolean_field, check_keys, count_field, wrong_kind
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.plans.git import Checkout
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true
+from pistage.core.values.scalars import ScalarKind
+
+CHECKOUT: Final = level_of(
+    "checkout",
+    KeySpec("depth", "How many commits; 1 by default, 0 for all.", schemas.count(limits.CHECKOUT_DEPTH_MAX)),
+    KeySpec("submodules", "Whether submodules are checked out, too.", schemas.boolean()),
+    KeySpec("lfs", "Whether the files of Git LFS are fetched.", schemas.boolean()),
+)
+
+
+def checkout_schema() -> Schema:
+    return schemas.any_of(schemas.boolean(), schemas.mapping(CHECKOUT))
+
+
+def checkout_field(report: DocumentReport, node: Node | None, far: Checkout | None) -> Checkout | None:
+    """The checkout that `node` asks for, with its gaps filled from `far`; None for none."""
+    if node is None:
+        return far
+    made = far or Checkout()
+    if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
+        return made if is_true(node) else None
+    if not isinstance(node, MapNode):
+        expected = "true, false, or a mapping with 'depth', 'submodules' and 'lfs'"
+        wrong_kind(report, node, "checkout", expected, "write for example checkout: {depth: 0}")
+        return far
+    check_keys(report, node, CHECKOUT)
+    depth = count_field(report, node.get("depth"), "checkout.depth", limits.CHECKOUT_DEPTH_MAX)
+    return replace(
+        made,
+        depth=made.depth if depth is None else depth,
+        has_submodules=boolean_field(report, node.get("submodules"), "checkout.submodules", made.has_submodules),
+        has_lfs=boolean_field(report, node.get("lfs"), "checkout.lfs", made.has_lfs),
+    )

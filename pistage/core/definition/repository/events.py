@@ -1,0 +1,199 @@
+"""Reads `on` of a file, and tells whether an event of its repository fits it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import NOTE, KeySpec, Schema, level_of
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.readers.reactions import ON
+from pistage.core.definition.repository.filters import (
+    ChangedFiles,
+    NameFilter,
+    paths_field,
+    patterns_schema,
+    refs_field,
+)
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.repositories.commits import Commit
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, is_true, shortened
+from pistage.core.values.scalars import ScalarKind
+from pistage.errors import closest_match
+
+_KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST)
+_REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
+EVENTS: Final = level_of(
+    "on",
+    KeySpec("push", "Branches whose pushes start it: true, a pattern, or a list; `!` excludes.", _REFS),
+    KeySpec("tag", "Tags that start it, written like branches.", _REFS),
+    KeySpec("pull_request", "Pull requests that start it, by the branch that they go into.", _REFS),
+    KeySpec("paths", "Files of which a push or a pull request must change one; `!` excludes.", patterns_schema()),
+)
+_SKIP: Final = re.compile(
+    r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
+)
+_EXAMPLE: Final = "write for example on: {push: main, tag: 'v*', pull_request: true}"
+_BY_HAND: Final = "take it out: pistage run starts the file in a working tree, and pistage retry repeats a run"
+#: What other tools have in `on`, and what to write for it.
+_FOREIGN: Final[Mapping[str, str]] = {
+    name: hint
+    for names, hint in (
+        ("tags release create", "write tag: true, or tag: 'v*'"),
+        ("branch branches", "write push: [main], with the names of the branches"),
+        ("pull_requests pull-request merge_request merge_requests pr", "write pull_request: true"),
+        ("pull_request_target", "write pull_request: true; the run is of the pull request's own commit"),
+        ("schedule cron", "write it beside 'on': schedule: '30 2 * * *'"),
+        ("workflow_dispatch manual", _BY_HAND),
+        ("workflow_call", "take it out: other files use this one by dep: ./FILE"),
+        ("workflow_run", "write both as groups of one file, with 'needs'"),
+        ("merge_group", "write push: with the pattern of the merge queue's branches"),
+    )
+    for name in names.split()
+}
+_IGNORING: Final = ("paths-ignore", "paths_ignore")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Events:
+    """The key `on` of a file: a filter for each kind of event that starts it, and one for the changed files."""
+
+    filters: Mapping[GitEvent, NameFilter]
+    paths: NameFilter | None = None
+
+    def reason_to_skip(self, commit: Commit) -> str | None:
+        """Why the event makes no run of the file; None if it makes one."""
+        git = commit.git
+        if git.event in _KINDS:
+            if git.event not in self.filters:
+                return f"'on' has no '{git.event}'"
+            if not self.filters[git.event].takes(name := _name_of(git)):
+                return f"'{shortened(name)}' does not fit on.{git.event}: {self.filters[git.event]}"
+        return ChangedFiles(commit).reason_to_skip(self.paths)
+
+
+def skip_asked_in(git: GitFacts) -> str | None:
+    """The words by which the message of a commit asks for no runs. They count for pushes and pull requests alone."""
+    found = _SKIP.search(git.message) if git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST} else None
+    return None if found is None else found[0]
+
+
+def events_schema(*, is_of_step_too: bool = False) -> Schema:
+    level = level_of("on", *EVENTS.declared, *ON.declared) if is_of_step_too else EVENTS
+    kind: Schema = {"type": "string", "pattern": f"^(?:{'|'.join(_KINDS)})$"}
+    return schemas.any_of(kind, schemas.list_of(kind, least=1), schemas.mapping(level))
+
+
+def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
+    """What the `on` at the top of a document says of events, and what it says of the step that the document is."""
+    node = root.get("on")
+    if root.get("uses") is not None or not isinstance(node, MapNode):
+        return node, None
+    if not any(map(_is_of_events, node.entries.keys() - ON.keys)):
+        return None, node
+    of_step = _only(node, ON.keys)
+    return _only(node, node.entries.keys() - ON.keys), of_step if of_step.entries else None
+
+
+def events_field(report: DocumentReport, node: Node | None) -> Events | None:
+    """The events in `on`; None if it is absent or names none.
+
+    Its mistakes are slips, since a stored definition may have an `on` that earlier releases ignored.
+    """
+    if node is None:
+        return None
+    said = _as_mapping(node)
+    unknown = [key for key in said.entries if key not in EVENTS.keys and not re.match(NOTE, key)]
+    for key in unknown:
+        report.slip(said.keys[key], "unknown-key", f"'{shortened(key)}' means nothing in 'on'", _hint_for(key, said))
+    if not unknown and said.entries.keys().isdisjoint(_KINDS):
+        report.slip(node, "no-event", "'on' names no event", _EXAMPLE)
+    asked = {kind: _filter_of(report, kind, said) for kind in _KINDS if kind in said.entries}
+    paths = paths_field(report, said.get("paths"), "on.paths")
+    filters = {kind: one for kind, one in asked.items() if one is not None}
+    return Events(filters=filters, paths=paths) if asked else None
+
+
+def _name_of(git: GitFacts) -> str:
+    if git.event is GitEvent.PULL_REQUEST and git.pull_request is not None:
+        return git.pull_request.base
+    return git.tag if git.event is GitEvent.TAG else git.branch
+
+
+def _is_of_events(key: str) -> bool:
+    return key in {*EVENTS.keys, *_FOREIGN, *_IGNORING} or closest_match(key, EVENTS.keys | ON.keys) in EVENTS.keys
+
+
+def _only(node: MapNode, keys: frozenset[str] | set[str]) -> MapNode:
+    kept = [key for key in node.entries if key in keys]
+    return replace(node, entries={key: node.entries[key] for key in kept}, keys={key: node.keys[key] for key in kept})
+
+
+def _as_mapping(node: Node) -> MapNode:
+    """`on: push` and `on: [push, tag]` are mappings whose keys have no values."""
+    if isinstance(node, MapNode):
+        return node
+    items = node.items if isinstance(node, ListNode) else (node,)
+    entries: dict[str, Node] = {}
+    keys: dict[str, ScalarNode] = {}
+    for item in items:
+        if isinstance(item, MapNode):
+            entries, keys = entries | item.entries, keys | item.keys
+        elif isinstance(item, ScalarNode):
+            entries[item.text], keys[item.text] = replace(item, text="", kind=ScalarKind.NULL), item
+    return MapNode(entries=entries, keys=keys, line=node.line, column=node.column, path=node.path)
+
+
+def _filter_of(report: DocumentReport, kind: GitEvent, on: MapNode) -> NameFilter | None:
+    node = on.entries[kind]
+    if is_null(node):
+        return NameFilter()
+    if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
+        return NameFilter() if is_true(node) else None
+    if isinstance(node, MapNode):
+        message = f"on.{kind} must be true, a pattern or a list of them, not a mapping"
+        report.slip(node, "wrong-kind", message, f"write {', '.join(_instead_of(kind, node))} in 'on'")
+        return None
+    if isinstance(node, ScalarNode) and node.text.lower() in {"yes", "no", "on", "off", "true", "false"}:
+        report.slip(node, "wrong-kind", f"'{node.text}' is read as a name in on.{kind}", "write true or false")
+        return None
+    return refs_field(report, node, f"on.{kind}")
+
+
+def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
+    """The keys of `on` for an event with the filters of GitHub Actions."""
+    branches, tags, paths = (_listed(node, name) for name in ("branches", "tags", "paths"))
+    if kind is GitEvent.TAG:
+        yield f"tag: {tags or 'true'}"
+    elif branches or not tags:
+        yield f"{kind}: {branches or 'true'}"
+    if tags and kind is not GitEvent.TAG:
+        yield f"tag: {tags}"
+    if paths:
+        yield f"paths: {paths}"
+
+
+def _listed(node: MapNode, name: str) -> str:
+    """The list for the keys NAME and NAME-ignore; "" if there is neither."""
+    texts = [
+        f"'{sign}{shortened(one.text)}'"
+        for key, sign in ((name, ""), (f"{name}-ignore", "!"), (f"{name}_ignore", "!"))
+        if (value := node.get(key)) is not None
+        for one in (value.items[:20] if isinstance(value, ListNode) else (value,))
+        if isinstance(one, ScalarNode)
+    ]
+    return f"[{', '.join(texts)}]" if texts else ""
+
+
+def _hint_for(key: str, on: MapNode) -> str:
+    if key in _IGNORING:
+        return f"write paths: {_listed(on, 'paths') or repr(['!docs'])}"
+    if key in ON.keys:
+        return f"write it in a step: on: {{{key}: …}}"
+    if key in _FOREIGN:
+        return _FOREIGN[key]
+    near = closest_match(key, EVENTS.keys)
+    return f"did you mean '{near}'?" if near else f"{_EXAMPLE}; other events start runs by pistage webhook add"

@@ -1,0 +1,148 @@
+"""Filters of branches, tags and changed files: lists of patterns, of which the last one that fits decides."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document import schemas
+from pistage.core.definition.document.declaration import Schema
+from pistage.core.definition.document.fields import describe_node
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.templates.template import is_template
+from pistage.core.paths.patterns import PathPatternError, clean_pattern
+from pistage.core.paths.selection import expression_of
+from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
+from pistage.core.repositories.commits import Commit
+from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
+from pistage.core.values.scalars import ScalarKind
+
+_NOT: Final = "!"
+_NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
+_OF_EXPRESSIONS: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
+_MATCHING_MAX: Final = 200_000_000  # characters of patterns times those of paths, for one file: about a second at worst
+_COMPILING_CHARS: Final = 5_000  # a pattern takes as long to compile as to match against so many characters
+_PATH_CHARS: Final = 16  # the same for the call that matches one path
+
+
+@dataclass(frozen=True, slots=True)
+class NameFilter:
+    """Patterns, of which those that begin with `!` exclude. A list that begins so begins with everything."""
+
+    patterns: tuple[str, ...] = ("**",)
+
+    def takes(self, name: str) -> bool:
+        """Whether a branch or a tag passes."""
+        return self._takes_any([name], is_whole=True)
+
+    def takes_a_file_of(self, paths: Sequence[str]) -> bool:
+        """Whether one of the files passes. A directory stands for all that is in it."""
+        return self._takes_any(paths, is_whole=False)
+
+    def _takes_any(self, names: Sequence[str], *, is_whole: bool) -> bool:
+        rules = [
+            (expression_of(one.removeprefix(_NOT), is_whole=is_whole), not one.startswith(_NOT))
+            for one in reversed(self.patterns)
+        ]
+        otherwise = self.patterns[0].startswith(_NOT)
+        return any(next((takes for rule, takes in rules if rule.fullmatch(name)), otherwise) for name in names)
+
+    def __str__(self) -> str:
+        return shortened(", ".join(self.patterns), 100)
+
+
+class ChangedFiles:
+    """The files that an event changes. Every filter fits if they are not known, or too many to be matched."""
+
+    def __init__(self, commit: Commit | None) -> None:
+        has_changes = commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.SCHEDULE}
+        self._paths = commit.changed if commit is not None and has_changes else None
+        self._chars = _COMPILING_CHARS + sum(len(path) + _PATH_CHARS for path in self._paths or ())
+        self._left = _MATCHING_MAX
+
+    def reason_to_skip(self, paths: NameFilter | None) -> str | None:
+        """Why something with these `paths` does not run; None if it runs."""
+        if paths is None or self._paths is None:
+            return None
+        self._left -= self._chars * sum(map(len, paths.patterns))
+        return None if self._left < 0 or paths.takes_a_file_of(self._paths) else f"no changed file fits {paths}"
+
+
+def patterns_schema() -> Schema:
+    one: Schema = {"type": ["string", "number"], "pattern": r"\S"}
+    return schemas.any_of(one, schemas.list_of(one, least=1, most=limits.FILTER_PATTERNS_MAX))
+
+
+def paths_field(report: DocumentReport, node: Node | None, label: str = "paths") -> NameFilter | None:
+    """A filter of changed files; None if it is absent or wrong."""
+    return None if node is None else _filter(report, node, label, _path_pattern)
+
+
+def refs_field(report: DocumentReport, node: Node, label: str) -> NameFilter | None:
+    """A filter of branches or tags; None if it is wrong."""
+    return _filter(report, node, label, _ref_pattern)
+
+
+def _filter(report: DocumentReport, node: Node, label: str, clean: Callable[[str], str]) -> NameFilter | None:
+    items = node.items if isinstance(node, ListNode) else (node,)
+    if not 0 < len(items) <= limits.FILTER_PATTERNS_MAX:
+        message = f"{label} has {len(items)} patterns; it takes 1 to {limits.FILTER_PATTERNS_MAX}"
+        report.slip(node, "bad-pattern", message, "'*' stands for a part of a name, '**' for any number of names")
+        return None
+    found = [one for item in items if (one := _pattern(report, item, label, clean)) is not None]
+    return NameFilter(tuple(found)) if len(found) == len(items) else None
+
+
+def _pattern(report: DocumentReport, node: Node, label: str, clean: Callable[[str], str]) -> str | None:
+    if not isinstance(node, ScalarNode) or node.kind in {ScalarKind.NULL, ScalarKind.BOOLEAN}:
+        message = f"{label} must be a pattern or a list of them, not {describe_node(node)}"
+        report.slip(node, "wrong-kind", message, "write each in quotes: ['a/**', '!a/b']")
+        return None
+    sign = _NOT if node.text.startswith(_NOT) else ""
+    try:
+        return sign + clean(_with_known_signs(node.text.removeprefix(sign)))
+    except PathPatternError as error:
+        report.slip(node, "bad-pattern", f"'{shortened(node.text)}' in {label} {error}", error.hint)
+        return None
+
+
+def _with_known_signs(text: str) -> str:
+    """The pattern with `**/*.md` for `**.md`. PathPatternError for what only other kinds of patterns have."""
+    if not 0 < len(text) <= limits.FILTER_PATTERN_CHARS_MAX:
+        most = limits.FILTER_PATTERN_CHARS_MAX
+        raise PathPatternError("is empty or too long", f"a pattern has 1 to {most} characters")
+    if is_template(text):
+        raise PathPatternError("has a template", "write a plain pattern; a condition stands in 'when'")
+    if _OF_EXPRESSIONS.search(text):
+        raise PathPatternError("is a regular expression", "write it with *, ?, [0-9] and **, as in 'v[0-9]*'")
+    if re.search(r"\{[^{}]*,", text) or ", " in text:
+        raise PathPatternError("lists several", "write a list, with a pattern for each")
+    if text.count("[") > text.count("]"):
+        raise PathPatternError("has a '[' that does not end", "close it, or write [[] for the sign itself")
+    text = re.sub(r"(?<![^/])\*\*(?=[^/*])", "**/*", text)
+    if any("**" in part and part != "**" for part in text.split("/")):
+        raise PathPatternError("has '**' within a name", "write '*' for a part of a name, and '/**' for all below it")
+    return text
+
+
+def _ref_pattern(text: str) -> str:
+    for prefix, key in ((BRANCHES, "push"), (TAGS, "tag")):
+        if text.startswith(prefix):
+            name = shortened(text.removeprefix(prefix))
+            raise PathPatternError(f"begins with {prefix}", f"write the name alone: {key}: '{name}'")
+    if _NOT_IN_NAMES.search(text):
+        raise PathPatternError("fits no name that Git allows", "write for example main, or 'release/*'")
+    return text
+
+
+def _path_pattern(text: str) -> str:
+    if text.startswith("/"):
+        hint = f"write it from the root of the repository: '{shortened(text.lstrip('/')) or '**'}'"
+        raise PathPatternError("is absolute", hint)
+    if text.startswith(_NOT):
+        raise PathPatternError("begins with two '!'", "write one to exclude files")
+    pattern = clean_pattern(text, may_be_anywhere=True)
+    return "**" if pattern == "." else pattern

@@ -1,0 +1,28 @@
+"""Tells whether an event makes a run of a file, before the file is planned."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from pistage.core.definition.document.findings import LintReport, StopError
+from pistage.core.definition.keys.levels import HOMES
+from pistage.core.definition.repository.events import events_field, parts_of_on, skip_asked_in
+from pistage.core.definition.source.loading import read_document
+from pistage.core.repositories.commits import Commit
+
+
+def reason_for_no_run(commit: Commit) -> str | None:
+    """Why the event makes no run of `commit.git.file`.
+
+    None if it makes one. So does a file of which that cannot be told, since its run fails and says why.
+    """
+    if words := skip_asked_in(commit.git):
+        return f"the message has {words}"
+    lint_report = LintReport(homes=HOMES)
+    with suppress(StopError):
+        document = read_document(commit.files[commit.git.file], lint_report)
+        if document is not None:
+            events = events_field(lint_report.for_document(), parts_of_on(document.root)[0])
+            if not lint_report.errors:
+                return "it has no 'on'" if events is None else events.reason_to_skip(commit)
+    return None

@@ -1,0 +1,155 @@
+"""`.git` in templates: the facts of a run's commit, and which texts are made of those that anybody can choose.
+
+A message or the name of a branch is *free text*. It never becomes a part of a script, nor by way of parameters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from pistage.core.definition.templates.scope import Scope, ScopedParameter
+from pistage.core.definition.templates.template import Branching, Segment
+from pistage.core.definition.templates.values import Expression, Value
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.core.values.nodes import shortened
+from pistage.errors import closest_match
+
+if TYPE_CHECKING:
+    from jinja2 import nodes
+
+GIT: Final = "git"
+_ORIGIN: Final = "the commit"
+_PULL_REQUEST: Final = "pull_request"
+_SHORT_COMMIT_CHARS: Final = 7
+#: The facts that are made of digits and known words alone.
+_FIXED: Final = frozenset(
+    {("event",), ("commit",), ("short_commit",), (_PULL_REQUEST, "number"), (_PULL_REQUEST, "is_fork")}
+)
+_WITHOUT_VARIABLES: Final = frozenset({("commit_url",), (_PULL_REQUEST, "author"), (_PULL_REQUEST, "url")})
+_TO_NUMBERS: Final = frozenset({"length", "count", "int", "float"})
+_QUOTING: Final = frozenset({"q", "quote"})
+
+
+def git_parameter(git: GitFacts | None) -> ScopedParameter:
+    """`.git`, which no `with` overrides. Without facts, as in lint, its value is not known."""
+    return ScopedParameter({} if git is None else _values_of(git), _ORIGIN, is_binding=True, is_unknown=git is None)
+
+
+def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
+    """A message and a hint for each name below `.git` that a template has and no commit."""
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+
+    for path in (path for one in _expressions_in(segments) for path in paths_of({GIT}, one.tree)):
+        known: Value = _ALL
+        for count, name in enumerate(path[1:], 1):
+            names = list(known) if isinstance(known, dict) else []
+            if not isinstance(known, dict) or name not in known:
+                above, near = "." + ".".join(path[:count]), closest_match(name, names)
+                listed = f"{above} has {', '.join(names)}" if names else f"write {above} alone"
+                spelled = shortened("." + ".".join(path))
+                yield f"there is no '{spelled}'", f"did you mean {above}.{near}?" if near else listed
+                break
+            known = known[name]
+
+
+def free_texts_in(
+    segments: Sequence[Segment], scope: Scope, *, trusts_quoting: bool = False
+) -> Iterator[tuple[str, ...]]:
+    """The facts and parameters with free text that a template prints, as paths. What it only compares is none."""
+    for segment in segments:
+        if isinstance(segment, Branching):
+            for _, body in segment.branches:
+                yield from free_texts_in(body, scope, trusts_quoting=trusts_quoting)
+        elif isinstance(segment, Expression) and not (trusts_quoting and _is_quoted(segment.tree)):
+            yield from (path for path in _printed_by(segment.tree) if _is_free(path, scope))
+
+
+def how_scripts_read_text(path: tuple[str, ...]) -> str:
+    """How a script gets the free text at a path."""
+    if path[0] == GIT and path[1:] and path[1:] not in _WITHOUT_VARIABLES:
+        return f'write "$PISTAGE_{"_".join(path).upper()}"'
+    variable = shortened(path[-1], 40).upper()
+    return f"write env: {{{variable}: '{{{{ .{shortened('.'.join(path))} }}}}'}}, and read \"${variable}\""
+
+
+def _values_of(git: GitFacts) -> dict[str, Value]:
+    texts = {
+        "repository": git.repository,
+        "event": str(git.event),
+        "branch": git.branch,
+        "tag": git.tag,
+        "ref": git.ref,
+        "default_branch": git.default_branch,
+        "commit": git.commit,
+        "short_commit": git.commit[:_SHORT_COMMIT_CHARS],
+        "message": git.message,
+        "author": git.author,
+        "sender": git.sender,
+        "url": git.url,
+        "commit_url": git.commit_url,
+    }
+    return _for_commands(texts) | {_PULL_REQUEST: git.pull_request is not None and _values_of_pull(git.pull_request)}
+
+
+def _values_of_pull(about: PullRequest) -> dict[str, Value]:
+    texts = {"title": about.title, "author": about.author, "branch": about.branch, "base": about.base, "url": about.url}
+    return {"number": about.number, **_for_commands(texts), "is_fork": about.is_fork}
+
+
+def _for_commands(texts: dict[str, str]) -> dict[str, Value]:
+    return {name: text.replace("\0", "") for name, text in texts.items()}
+
+
+def _expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
+    for segment in segments:
+        if isinstance(segment, Expression):
+            yield segment
+        elif isinstance(segment, Branching):
+            for condition, body in segment.branches:
+                yield from () if condition is None else (condition,)
+                yield from _expressions_in(body)
+
+
+def _is_free(path: tuple[str, ...], scope: Scope) -> bool:
+    if path[0] == GIT:
+        return path[1:] not in _FIXED
+    return path[0] in scope.entries and scope.entries[path[0]].is_free_text
+
+
+def _is_quoted(tree: nodes.Node) -> bool:
+    from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
+
+    return isinstance(tree, nodes.Filter) and tree.name in _QUOTING
+
+
+def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
+    """The names, each with its parts, whose text can get into the value of an expression."""
+    from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
+
+    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - the same
+
+    match tree:
+        case nodes.Compare() | nodes.Test() | nodes.Not():
+            return
+        case nodes.Filter() if tree.name in _TO_NUMBERS:
+            return
+        case nodes.CondExpr():
+            parts: list[nodes.Node] = [one for one in (tree.expr1, tree.expr2) if one is not None]
+        case _ if is_path(tree):
+            yield from paths_of(
+                {one.name for one in (tree, *tree.find_all(nodes.Name)) if isinstance(one, nodes.Name)}, tree
+            )
+            return
+        case nodes.Getitem():
+            parts = [tree.node]
+        case _:
+            parts = list(tree.iter_child_nodes())
+    for part in parts:
+        yield from _printed_by(part)
+
+
+#: Every name that `.git` can have.
+_ALL: Final = _values_of(
+    GitFacts(repository="", event=GitEvent.PUSH, commit="", pull_request=PullRequest(number=0, branch="", base=""))
+)

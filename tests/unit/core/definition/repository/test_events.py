@@ -1,0 +1,138 @@
+"""Which events make a run of a file."""
+
+import pytest
+
+from pistage.core.definition import lint, make_plan
+from pistage.core.definition.source.starts import reason_for_no_run
+from pistage.core.plans.git import GitEvent
+from pistage.core.plans.plan import FailureClass, Retry
+from tests.support.core.definition.commits import EXAMPLE, a_commit, errors_at, of_pull_request, of_tag, plan_at
+from tests.support.core.definition.documents import library, only_task
+
+WORK = "uses: {test: {image: i, run: x}}\n"
+
+
+def runs(on: str, changed: tuple[str, ...] | None = None, **facts: object) -> bool:
+    text = f"on: {on}\n{WORK}"
+    assert lint(text, actions=None).findings == ()
+    return reason_for_no_run(a_commit(text, changed=changed, **facts)) is None
+
+
+def test_the_example_of_the_manual_deploys_from_main_alone() -> None:
+    found = lint(EXAMPLE, actions=None)
+    assert (found.findings, found.parameters_needed) == ((), ())
+    plan = plan_at(commit := a_commit(EXAMPLE))
+    assert (plan.name, plan.git, plan.task_of("deploy").skip_reason) == ("shop/prices/CI", commit.git, None)
+    for facts in ({"branch": "release/1"}, of_tag("v1"), of_pull_request(branch="main")):
+        assert reason_for_no_run(commit := a_commit(EXAMPLE, **facts)) is None
+        assert plan_at(commit).task_of("deploy").skip_reason
+
+
+@pytest.mark.parametrize(
+    ("on", "facts", "expected"),
+    [
+        ("push", {"branch": "a/b"}, True),
+        ("push", of_tag("v1"), False),
+        ("[push, pull_request]", of_pull_request(), True),
+        ("{push: , tag: }", of_tag("v1"), True),
+        ("{push: false, tag: true}", {}, False),
+        ("{push: main}", {"branch": "main/x"}, False),
+        ("{push: 'release/*'}", {"branch": "release/1/x"}, False),
+        ("{push: 'release/**'}", {"branch": "release/1/x"}, True),
+        ("{push: ['!wip/**']}", {}, True),
+        ("{push: ['!wip/**']}", {"branch": "wip/a"}, False),
+        ("{push: ['r/*', '!r/old*', r/old-lts]}", {"branch": "r/old-lts"}, True),
+        ("{push: [1.10]}", {"branch": "1.10"}, True),
+        ("{pull_request: main}", of_pull_request("next", branch="main"), False),
+        ("{pull_request: main}", of_pull_request("main"), True),
+        ("{pull_request: true}", {"pull_request": of_pull_request()["pull_request"]}, False),
+    ],
+)
+def test_an_event_fits_by_its_kind_and_name(on: str, facts: dict[str, object], expected: bool) -> None:
+    assert runs(on, **facts) is expected
+
+
+@pytest.mark.parametrize(
+    ("paths", "changed", "expected"),
+    [
+        ("src", ("src/a/b.py",), True),
+        ("src", ("docs/src",), False),
+        ("src", (), False),
+        ("src", None, True),
+        ("'**.md'", ("a/b.md",), True),
+        ("['!docs/', '!**/*.md']", ("docs/a.png", "README.md"), False),
+        ("['!docs/', '!**/*.md']", ("docs/a.png", "main.py"), True),
+        ("[src, '!**/*.md']", ("src/README.md", "other.py"), False),
+    ],
+)
+def test_paths_need_a_changed_file_that_fits(paths: str, changed: tuple[str, ...] | None, expected: bool) -> None:
+    assert runs(f"{{push: true, paths: {paths}}}", changed) is expected
+    task = plan_at(a_commit(f"uses: {{a: {{paths: {paths}, run: x}}}}", changed=changed)).task_of("a")
+    assert (task.skip_reason is None) is expected
+
+
+def test_tags_and_schedules_heed_neither_paths_nor_the_message() -> None:
+    for facts in (of_tag("v1"), {"event": GitEvent.SCHEDULE}):
+        assert runs("{tag: true, paths: src}", ("docs/a",), message="[skip ci]", **facts)
+
+
+def test_a_task_that_paths_skip_holds_nobody_up() -> None:
+    text = "uses: {a: {run: x}, b: {needs: a, paths: web, run: x}, c: {needs: b, run: x}}"
+    plan = plan_at(a_commit(text, changed=("api/a",)))
+    assert plan.task_of("b").skip_reason == "no changed file fits web"
+    assert (plan.task_of("c").needs, plan.task_of("c").skip_reason) == (("b", "a"), None)
+
+
+@pytest.mark.parametrize("words", ["[skip ci]", "[CI SKIP]", "[no ci]", "[skip-ci]", "[skip actions]", "***NO_CI***"])
+def test_a_message_can_ask_for_no_run(words: str) -> None:
+    assert not runs("push", message=f"Mend\n\n{words}")
+    assert not runs("pull_request", message=words, **of_pull_request())
+    assert runs("push", message="skip ci")
+
+
+@pytest.mark.parametrize(
+    ("on", "hint"),
+    [
+        ("{push: refs/heads/main}", "push: 'main'"),
+        ("{push: 'refs/tags/v*'}", "tag: 'v*'"),
+        ("{tag: 'v[0-9]+.[0-9]+'}", "'v[0-9]*'"),
+        ("{push: '{a,b}'}", "write a list"),
+        ("{push: 'a b'}", "release/*"),
+        ("{push: 'a**'}", "'/**'"),
+        ("{push: 'v[1'}", "close it"),
+        ("{push: '{{ .x }}'}", "'when'"),
+        ("{push: yes}", "true or false"),
+        ("{push: []}", "'*'"),
+        ("{pussh: true}", "did you mean 'push'?"),
+        ("{paths: src}", "push: main"),
+        ("{push: true, paths: /src}", "'src'"),
+        ("{push: true, paths-ignore: ['docs/**']}", "paths: ['!docs/**']"),
+        ("{push: {branches: [main], tags: ['v*']}}", "write push: ['main'], tag: ['v*'] in 'on'"),
+        ("{push: {tags: ['v*']}}", "write tag: ['v*'] in 'on'"),
+        ("{pull_request: {branches-ignore: [a], paths: [b]}}", "write pull_request: ['!a'], paths: ['b'] in 'on'"),
+        ("[push, workflow_dispatch]", "pistage retry"),
+        ("{schedule: [{cron: '0 0 * * *'}]}", "beside 'on'"),
+    ],
+)
+def test_a_mistake_in_on_says_what_to_write_and_makes_a_failed_run(on: str, hint: str) -> None:
+    for work in (WORK, "run: x\n"):
+        text = f"name: a\non: {on}\n{work}"
+        (error,) = lint(text, actions=None).errors
+        assert hint in (error.hint or "") and error.line == 2
+        assert reason_for_no_run(a_commit(text, branch="other")) is None
+        assert errors_at(a_commit(text), is_stored=True) == [error]
+        assert make_plan(text, actions=library({}), is_stored=True).plan.tasks  # releases ignored it
+
+
+def test_a_definition_of_one_step_has_both_meanings_of_on() -> None:
+    assert reason_for_no_run(a_commit("on: {retry: 2}\nrun: x")) == "it has no 'on'"
+    commit = a_commit("on: {push: main, retry: 2}\nrun: x")
+    assert reason_for_no_run(commit) is None
+    (step,) = plan_at(commit).tasks[0].steps()
+    assert step.retries == 2
+    assert only_task("name: a\non: {retry: 2}\nrun: x").retry == Retry()
+
+
+def test_a_file_with_on_retries_failures_only_if_it_says_so() -> None:
+    assert set(plan_at(a_commit(f"on: push\n{WORK}")).tasks[0].retry.limits) == {FailureClass.LOST, FailureClass.PULL}
+    assert plan_at(a_commit(f"on: push\nretry: 2\n{WORK}")).tasks[0].retry.limits[FailureClass.FAILURE] == 2

@@ -1,0 +1,114 @@
+"""`.git`: nothing sets the facts of a commit, and their texts never become code."""
+
+import shlex
+
+import pytest
+
+from pistage.core.definition import lint
+from pistage.core.definition.planner.resolution import resolved
+from tests.support.core.definition.commits import a_commit, errors_at, of_pull_request, plan_at
+from tests.support.core.definition.documents import only_task
+
+HOSTILE = "'; rm -rf / # $(x) {{ x }}"
+
+
+def value_of(expression: str, **facts: object) -> str:
+    step = next(plan_at(a_commit(f'run: x\nenv: {{A: "{{{{ {expression} }}}}"}}', **facts)).tasks[0].steps())
+    assert step.parameters == ()
+    return step.env["A"]
+
+
+def test_templates_have_the_facts() -> None:
+    assert (
+        value_of(".git.repository ~ ' ' ~ .git.ref ~ ' ' ~ .git.short_commit") == "shop/prices refs/heads/main aaaaaaa"
+    )
+    assert value_of(".git.message", message=HOSTILE) == HOSTILE
+    assert value_of(".git.pull_request.number", **of_pull_request()) == "7"
+    plan = plan_at(a_commit("with: {at: '{{ .git.branch }}'}\nconcurrency: 'ci-{{ .at }}-{{ .git.event }}'\nrun: x"))
+    assert plan.concurrency is not None and plan.concurrency.group == "ci-main-push"
+
+
+def test_without_a_pull_request_its_facts_are_false_and_empty() -> None:
+    names = ("", ".is_fork", ".base")
+    assert [value_of(f".git.pull_request{name}") for name in names] == ["false", "false", ""]
+
+
+def test_facts_go_with_late_values_and_stay_text() -> None:
+    env = "env: {A: '{{ .matrix.n }}{{ .git.pull_request.base }}{{ .git.author }}'}"
+    text = "uses: {a: {matrix: {n: [1]}, run: x, " + env + "}}"
+    (leg,) = resolved(plan_at(a_commit(text, author=HOSTILE)).tasks[0], []).legs or ()
+    assert leg.task.values == (f"1{HOSTILE}",)
+
+
+@pytest.mark.parametrize(
+    ("name", "hint"),
+    [
+        (".git.brnach", "did you mean .git.branch?"),
+        (".git.sha", "commit, short_commit"),
+        (".git.pull_request.titel | default('')", ".git.pull_request.title"),
+        (".git.branch.name", "write .git.branch alone"),
+    ],
+)
+def test_a_name_that_no_commit_has_is_an_error_in_lint_too(name: str, hint: str) -> None:
+    text = f"on: push\nwhen: {name} == 'a'\nrun: x"
+    (error,) = lint(text, actions=None).errors
+    assert hint in (error.hint or "") and errors_at(a_commit(text)) == [error]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "with: {git: {branch: main}}\nrun: x",
+        "inputs: {git: {type: string}}\nrun: x",
+        "uses: {a: [{run: x, with: {git: 1}}]}",
+        "uses: {a: [{dep: A, with: {git: {branch: main}}}]}",
+    ],
+)
+def test_no_parameter_hides_the_facts(text: str) -> None:
+    errors = errors_at(a_commit(text), {"A": "name: A\nwhen: .git.branch == 'main'\nrun: x"})
+    assert {one.code for one in errors} == {"hidden-name"}
+
+
+def test_git_is_a_parameter_like_others_only_outside_of_a_commit() -> None:
+    text = "name: a\nrun: echo {{ .git.branch }}"
+    assert next(only_task(text, git={"branch": "b"}).steps()).script == "echo b"
+    assert lint(text, actions=None).parameters_needed == ("git",)
+    assert "hidden-name" in {one.code for one in errors_at(a_commit(text), parameters={"git": {"branch": "b"}})}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "run: echo {{ .git.message }}",
+        "run: 'echo \"{{ .git.branch | q }}\"'",
+        "run: \"{% if true %}{{ ('a' ~ .git['author']) | lower }}{% endif %}\"",
+        "run: echo {{ .git['mes' ~ 'sage'] }}",
+        "run: echo {{ .git | tojson }}",
+        "run: echo {{ .nothing | default(.git.pull_request.title) }}",
+        "when: false\nrun: echo {{ .git.tag }}",
+        "command: [sh, -c, 'echo {{ .git.message }}']",
+        "uses: {a: [{run: x, on: {failed: 'echo {{ .git.message }}'}}]}",
+        "services: {db: {image: i, health: 'test {{ .git.branch }}'}}\nrun: x",
+        "with: {a: ['{{ .git.message }}'], b: 'x{{ .a[0] }}'}\nrun: echo {{ .b }}",
+        "uses: {a: [{dep: Plain, with: {text: '{{ .git.message }}'}}]}",
+    ],
+)
+def test_free_text_is_no_part_of_a_script(text: str) -> None:
+    actions = {"Plain": "name: Plain\ninputs: {text: {type: string}}\nrun: echo {{ .text }}"}
+    assert [one.code for one in errors_at(a_commit(text, message=HOSTILE), actions)] == ["free-text"]
+
+
+def test_lint_names_the_variable_for_a_free_text() -> None:
+    (error,) = lint("on: push\nrun: echo {{ .git.branch }}", actions=None).errors
+    assert error.hint == 'write "$PISTAGE_GIT_BRANCH"'
+
+
+def test_a_script_may_have_fixed_facts_and_what_depends_on_others() -> None:
+    text = "run: x {{ .git.short_commit }} {{ 'a' if .git.branch == 'main' else 'b' }}{% if .git.tag %} c{% endif %}"
+    assert next(plan_at(a_commit(text)).tasks[0].steps()).script == "x aaaaaaa a"
+
+
+def test_an_action_that_quotes_its_parameter_takes_free_text() -> None:
+    commit = a_commit("uses: {a: [{dep: Say, with: {text: '{{ .git.message }}'}}]}", message=HOSTILE)
+    step = next(plan_at(commit, {"Say": "name: Say\nrun: echo {{ .text | q }}"}).tasks[0].steps())
+    assert shlex.split(step.script or "") == ["echo", HOSTILE]

@@ -21,7 +21,7 @@ from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SecretRule, secret_uses_in
 from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.id_tokens import IdTokenSigner
+from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries, approval_queries, attempt_queries, run_queries
@@ -106,7 +106,7 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
         "run_number": row["number"],
         "task": row["task_name"],
         "agent": row["agent_name"],
-    } | ({} if row["repository_id"] is None else _claims_of_commit(row))
+    } | (dict.fromkeys(CLAIMS_OF_COMMIT, "") if row["repository_id"] is None else _claims_of_commit(row))
 
 
 def _claims_of_commit(row: Row) -> dict[str, str]:

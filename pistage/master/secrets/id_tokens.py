@@ -28,6 +28,8 @@ KEYS_PATH: Final = "/.well-known/jwks.json"
 #: For how long a token is good: it is exchanged for a cloud's own credentials at the beginning of a step.
 VALID_S: Final = 3_600
 _BYTES: Final = 32  # of a coordinate, and of each half of a signature
+#: The claims that are empty unless the run is of a repository.
+CLAIMS_OF_COMMIT: Final = ("repository", "repository_id", "ref", "branch", "tag", "event", "commit", "pull_request")
 _CLAIMS: Final = (
     "iss",
     "aud",
@@ -43,14 +45,7 @@ _CLAIMS: Final = (
     "run_number",
     "task",
     "agent",
-    "repository",
-    "repository_id",
-    "ref",
-    "branch",
-    "tag",
-    "event",
-    "commit",
-    "pull_request",
+    *CLAIMS_OF_COMMIT,
 )
 
 

@@ -152,5 +152,5 @@ async def test_no_other_run_has_the_subject_of_a_branch(api: Api, agent: FakeAge
     await api.submit(TOKEN.replace("CI", f"repository:{NAME}:ref:refs/heads/main"))
     submitted = claims_in(await given(api, agent))
     assert submitted["sub"].startswith("project:default:pipeline:")
-    assert "repository" not in submitted
+    assert (submitted["repository"], submitted["branch"]) == ("", "")
     assert "no identity tokens" in await given_to(api, agent, a_pull_request(8, is_fork=True), TOKEN)

@@ -38,6 +38,8 @@ class Schedule(_With, total=False):
     name: str
     project: str
     definition: str | None
+    repository: str | None  # whose `file` has set it
+    file: str | None
     action: str | None
     start_node: str | None
     owner: str

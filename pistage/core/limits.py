@@ -241,6 +241,7 @@ PEER_QUEUE_BYTES_MAX: Final = 32 * MIB  # beyond that messages to the master are
 
 FORGES_MAX: Final = 100  # of a project
 REPOSITORIES_MAX: Final = 5_000  # of the cluster
+REPOSITORY_SCHEDULES_MAX: Final = 100  # in the files of each
 REPOSITORY_EVENTS_KEPT: Final = 100  # of each
 PULL_REQUESTS_MAX: Final = 2_000  # that are open in a repository
 COMMIT_FILES_MAX: Final = 100  # definitions in a commit

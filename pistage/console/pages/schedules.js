@@ -57,7 +57,7 @@ function list(frame) {
 }
 
 const pausedMark = () => stateMark('cancelled', 'paused')
-const whatRuns = ({ action, definition, name }) => (action ? inText`runs ${action}` : definition ? inText`of ${definition}` : inText`runs a definition called ${name}`)
+const whatRuns = ({ action, definition, name, repository, file }) => (file ? inText`runs ${file} of ${repository}` : action ? inText`runs ${action}` : definition ? inText`of ${definition}` : inText`runs a definition called ${name}`)
 
 function one(name, query, frame) {
   const path = `/schedules/${encodeURIComponent(name)}`
@@ -113,7 +113,7 @@ function one(name, query, frame) {
           may('editor') && [
             schedule.is_enabled ? h('button', { on: { click: () => change('pause', inText`${name} is paused`) } }, 'Pause')
               : h('button', { class: 'main', on: { click: () => change('resume', inText`${name} goes on`) } }, 'Resume'),
-            link(edit, 'Change', { class: 'button' }), h('button', { on: { click: remove } }, 'Delete')])),
+            !schedule.file && [link(edit, 'Change', { class: 'button' }), h('button', { on: { click: remove } }, 'Delete')]])),
         h('div', { class: 'columns' },
           h('div', {},
             h('section', { class: 'sheet', 'aria-label': 'Schedule' }, aboutIt(schedule, source)),
@@ -130,7 +130,7 @@ function aboutIt(schedule, source) {
   const { catch_up: caught } = schedule
   return facts([
     ['State', schedule.is_enabled ? stateMark('queued', 'waits for its next time') : [pausedMark(), schedule.paused_reason && ` ${schedule.paused_reason}`]],
-    ['Runs', schedule.action ? link(address(['actions', schedule.action]), schedule.action) : schedule.definition ?? 'a definition of its own'],
+    ['Runs', schedule.file ? inText`${schedule.file} of ${schedule.repository}` : schedule.action ? link(address(['actions', schedule.action]), schedule.action) : schedule.definition ?? 'a definition of its own'],
     ['When', [h('code', {}, schedule.cron), ` ${schedule.timezone}`, schedule.is_once && ', once']],
     ['Parameters', Object.keys(source.with).length > 0 && Object.entries(source.with).map(([key, value]) => h('span', { class: 'label' }, inText`${key} = ${typeof value === 'string' ? value : JSON.stringify(value)}`))],
     ['If one still goes on', Object.fromEntries(OVERLAPS)[schedule.overlap]],

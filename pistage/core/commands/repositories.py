@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from pistage.core.cron.schedules import Schedule
 from pistage.core.plans.git import PullRequest
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import DataKey, SealedSecret
+from pistage.core.repositories.commits import StoredCommit
 from pistage.core.repositories.settings import Forge, Repository
 
 
@@ -129,6 +131,39 @@ class NoteRepository:
     reason: str = ""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FileSchedule:
+    """A schedule in a file, in which `key` tells it from others. `id` and `name` are used if it is new."""
+
+    id: str
+    name: str
+    file: str
+    key: str
+    schedule: Schedule
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FollowSchedules:
+    """Set the schedules of a repository, which run `commit`, and delete its others, but for those of `broken` files.
+
+    `since` is as for `PutSchedules`.
+    """
+
+    kind: Literal["follow_schedules"] = "follow_schedules"
+    at: int = 0
+    since: int
+    repository_id: str
+    commit: StoredCommit | None
+    schedules: tuple[FileSchedule, ...] = ()
+    broken: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        # Checked before the command is proposed, since it would stop every master that applies it.
+        there = {} if self.commit is None else self.commit.files
+        if not all(file in there for file in (*self.broken, *(one.file for one in self.schedules))):
+            raise ValueError("a schedule has no file")
+
+
 SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
-RepositoryCommand = SetupCommand | HeadCommand
+RepositoryCommand = SetupCommand | HeadCommand | FollowSchedules

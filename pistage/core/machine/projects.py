@@ -162,8 +162,8 @@ def _remove_people(tx: Transaction, project: str) -> None:
 
 def _remove_definitions(tx: Transaction, project: str) -> None:
     """Remove triggers, receivers, actions and secrets, each as its own command does."""
-    for name in _names(tx, "SELECT name FROM schedule", project):
-        schedules.delete(tx, c.DeleteSchedule(project=project, name=name))
+    for schedule_id in _names(tx, "SELECT id FROM schedule", project):
+        schedules.drop(tx, schedule_id)
     for name in _names(tx, "SELECT name FROM webhook", project):
         webhooks.delete(tx, c.DeleteWebhook(project=project, name=name))
     for name in _names(tx, "SELECT definition FROM after_rule", project):

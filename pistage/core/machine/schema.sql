@@ -453,11 +453,20 @@ CREATE TABLE schedule (
   spec TEXT NOT NULL, -- JSON of the Schedule
   action TEXT, -- what is run, if that is not the source
   start_node TEXT,
-  sha256 TEXT NOT NULL, -- of the source
+  repository_id TEXT, -- whose `file` has it; NULL if somebody set it
+  file TEXT,
+  sha256 TEXT NOT NULL, -- of the source, unless that is a `file`
   source TEXT NOT NULL
 );
 CREATE UNIQUE INDEX schedule_by_name ON schedule (project, name);
 CREATE INDEX schedule_by_definition ON schedule (project, definition);
+CREATE INDEX schedule_by_repository ON schedule (repository_id) WHERE repository_id IS NOT NULL;
+
+-- The newest commit on the default branch of each repository that has schedules.
+CREATE TABLE scheduled_commit (
+  repository_id TEXT PRIMARY KEY,
+  spec TEXT NOT NULL -- JSON of the StoredCommit
+);
 
 -- What became of the latest times of schedules; of times that were missed, one row for neighbours.
 CREATE TABLE fire (

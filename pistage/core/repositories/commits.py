@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core import limits
@@ -13,6 +13,7 @@ from pistage.errors import Code, PistageError
 #: Definitions stand in this directory. Those in directories below it are only for `dep`.
 DIRECTORY: Final = ".pistage"
 ENDINGS: Final = (".yaml", ".yml")
+_BYTES: Final = "latin-1"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +31,25 @@ class Commit:
     def pipelines(self) -> list[str]:
         """The paths of the files that events may start, in order."""
         return sorted(path for path in self.files if path.count("/") == 1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredCommit:
+    """A commit as the state keeps it for schedules, which so need no mirror. `files` have a character for each byte."""
+
+    git: GitFacts
+    files: Mapping[str, str]
+
+    @staticmethod
+    def of(commit: Commit) -> StoredCommit:
+        return StoredCommit(git=commit.git, files={path: one.decode(_BYTES) for path, one in commit.files.items()})
+
+    def content_of(self, file: str) -> bytes:
+        return self.files[file].encode(_BYTES)
+
+    def for_file(self, file: str) -> Commit:
+        """The commit for a run of this file."""
+        return Commit(git=replace(self.git, file=file), files={path: self.content_of(path) for path in self.files})
 
 
 def refuse_unless_few(sizes: Mapping[str, int]) -> None:

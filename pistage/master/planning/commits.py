@@ -3,20 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import sqlite3
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any, Final
 
 from pistage import wire
 from pistage.core import limits
-from pistage.core.commands import FileRun
+from pistage.core.commands import FileRun, FileSchedule, FollowSchedules
 from pistage.core.definition import Finding, Lint, name_and_notify
+from pistage.core.definition.repository.events import skip_asked_in
 from pistage.core.definition.repository.files import name_by_file, run_name
-from pistage.core.definition.source.starts import reason_for_no_run
+from pistage.core.definition.source.starts import has_schedule, reason_for_no_run
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
-from pistage.core.repositories.commits import Commit
+from pistage.core.repositories.commits import Commit, StoredCommit
+from pistage.core.values.parameters import to_stored
 from pistage.core.values.text import NoTextError, decode_text
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
+from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
+from pistage.master.state.queries import schedule_queries
+
+log = logging.getLogger(__name__)
+
+_NAMELESS: Final = "file"  # for one whose own name cannot be shown
+_NAME_CHARS_MAX: Final = limits.NAME_CHARS_MAX - 10  # of a schedule, which gets a number if its name is taken
 
 
 async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun | str:
@@ -25,15 +40,50 @@ async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun |
     Only the event in `commit.git` is asked for: a push does not fit `on.pull_request`, even if it has a pull request.
     """
     reason = await asyncio.to_thread(reason_for_no_run, commit)
-    if reason is not None:
-        return reason
     submission = submission_of(commit)
-    return FileRun(run_id=wire.new_id(), plan=await plan_of(planner, submission, project), source=submission.text)
+    if reason is None:
+        plan = await plan_of(planner, submission, project)
+    elif errors := await _errors_of_schedules(planner, commit, project):
+        plan = await _refused(commit.git, submission.text, _refusal_of(errors, commit.git.file))
+    else:
+        return reason
+    return FileRun(run_id=wire.new_id(), plan=plan, source=submission.text)
 
 
 async def lint_file(planner: Planner, commit: Commit, project: str) -> Lint:
     """The findings about `commit.git.file` for any event. `Finding.in_file` names the place of each."""
     return await planner.lint(submission_of(commit), project)
+
+
+async def follow_default_branch(
+    replica: Replica, planner: Planner, repository: StoredRepository, commit: Commit | None
+) -> None:
+    """Make the schedules of a repository those in the newest commit of its default branch, which they then run.
+
+    A file with errors keeps the schedules that it had: their runs fail. To repeat the call changes nothing.
+    """
+    async with replica.reader.single() as snapshot:
+        had = await schedule_queries.files_with_schedules(snapshot, repository.id)
+    command = FollowSchedules(since=wire.now_ms(), repository_id=repository.id, commit=None)
+    if commit is not None:
+        git = replace(commit.git, event=GitEvent.SCHEDULE, pull_request=None, sender="", file="")
+        found: dict[str, Lint | None] = {}
+        for file in commit.pipelines:
+            if file in had or await asyncio.to_thread(has_schedule, commit.files[file]):
+                found[file] = await _checked(planner, replace(commit, git=replace(git, file=file)), repository.project)
+        command = replace(
+            command,
+            commit=StoredCommit.of(replace(commit, git=git)),
+            schedules=tuple(one for file, said in found.items() for one in _schedules_in(repository.name, file, said)),
+            broken=tuple(file for file, said in found.items() if said is None or not said.is_ok),
+        )
+    if had or command.schedules:
+        await replica.propose(command)
+
+
+def scheduled_submission(commit: Commit, parameters: dict[str, Any]) -> Submission:
+    """What the schedule in a file submits, with the parameters of its `with`."""
+    return replace(submission_of(commit), parameters=parameters, is_stored=True, names_secrets=True)
 
 
 def submission_of(commit: Commit) -> Submission:
@@ -51,16 +101,48 @@ async def plan_of(planner: Planner, submission: Submission, project: str) -> Pla
     made = await planner.plan_unattended(submission, project)
     if not isinstance(made, PistageError):
         return made[0].plan
-    git = submission.commit.git
-    own, notify = await asyncio.to_thread(name_and_notify, submission.text)
-    plan = Plan(name=run_name(git, own or name_by_file(git.file) or "file"), dialect="pistages", tasks=(), git=git)
-    return replace(plan, notify=notify).refused(_refusal_of(made, git.file)[: limits.REASON_CHARS_MAX])
-
-
-def _refusal_of(error: PistageError, file: str) -> str:
-    found = error.details.get("findings")
+    git, found = submission.commit.git, made.details.get("findings")
     errors = [Finding(**one) for one in found if one["severity"] == "error"] if isinstance(found, list) else []
-    if not errors:
-        return f"{file}: {error}"
-    more = f" (and {len(errors) - 1} more)" if errors[1:] else ""
-    return errors[0].in_file(file) + more
+    return await _refused(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
+
+
+async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:
+    own, notify = await asyncio.to_thread(name_and_notify, text)
+    name = run_name(git, own or name_by_file(git.file) or _NAMELESS)
+    plan = Plan(name=name, dialect="pistages", tasks=(), notify=notify, git=git)
+    return plan.refused(refusal[: limits.REASON_CHARS_MAX])
+
+
+async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:
+    """The errors of a file with `schedule` that is pushed to the default branch. It might never fire to show them."""
+    git = commit.git
+    if git.event is not GitEvent.PUSH or git.branch != git.default_branch or skip_asked_in(git):
+        return ()
+    if not await asyncio.to_thread(has_schedule, commit.files[git.file]):
+        return ()
+    found = await _checked(planner, commit, project)
+    return () if found is None else found.errors
+
+
+async def _checked(planner: Planner, commit: Commit, project: str) -> Lint | None:
+    """What lint finds; None for a bug in Pistage, which must not stop the looks at the repository."""
+    try:
+        return await lint_file(planner, commit, project)
+    except sqlite3.Error as error:
+        raise PistageError(Code.UNAVAILABLE, f"the actions cannot be read now: {error}") from None
+    except Exception:
+        log.exception("repository=%s a file cannot be checked", commit.git.repository)
+        return None
+
+
+def _schedules_in(repository: str, file: str, found: Lint | None) -> Iterator[FileSchedule]:
+    """They are called by their file, so that two files with one `name` have their own."""
+    for name, schedule in found.schedules.items() if found is not None else ():
+        key = "" if found is not None and name == found.name else name
+        whole = "/".join(filter(None, (repository, name_by_file(file) or _NAMELESS, key)))
+        stored = replace(schedule, **to_stored(schedule.parameters, is_exact=True))
+        yield FileSchedule(id=wire.new_id(), name=whole[:_NAME_CHARS_MAX].rstrip(), file=file, key=key, schedule=stored)
+
+
+def _refusal_of(errors: Sequence[Finding], file: str) -> str:
+    return errors[0].in_file(file) + (f" (and {len(errors) - 1} more)" if errors[1:] else "")

@@ -23,10 +23,10 @@ from pistage.core.cron.schedules import LATE_MS
 from pistage.core.machine import Outcome
 from pistage.core.plans.plan import Plan
 from pistage.core.values.parameters import from_stored
-from pistage.errors import TRANSIENT_CODES, PistageError
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.group.due_work import wait_after
 from pistage.master.group.replica import Replica
-from pistage.master.planning import refused_run
+from pistage.master.planning import commits, refused_run
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import EnabledSchedule
@@ -244,6 +244,8 @@ class CronTrigger:
         return {entry.about.id: made[_key_of(entry.about)] for entry in entries}
 
     async def _plan(self, key: str, about: EnabledSchedule) -> _SizedPlan | PistageError:
+        if about.file is not None:
+            return await self._plan_file(about)
         plans = self._plan_cache
         if (made := plans.get(key)) is not None:
             return made
@@ -268,6 +270,18 @@ class CronTrigger:
         if not planned.secrets:  # their values are kept for as long as a run names them
             plans.keep(key, made)
         return made
+
+    async def _plan_file(self, about: EnabledSchedule) -> _SizedPlan | PistageError:
+        """That of a repository's schedule. It is not cached, since every push changes its commit."""
+        async with self._replica.reader.single() as snapshot:
+            commit = await schedule_queries.commit_of(snapshot, about.id)
+        if commit is None:
+            return PistageError(Code.NOT_FOUND, "its repository has it no longer")
+        parameters = from_stored(about.schedule.parameters, about.schedule.written)
+        submission = commits.scheduled_submission(commit, parameters)
+        plan = await commits.plan_of(self._planner, submission, about.project)
+        size = len(codec.to_json(Plan, plan)) + len(submission.text)
+        return _SizedPlan(FirePlan(plan=plan, source=submission.text), size)
 
     async def _decide(self, due: Sequence[tuple[_Entry, Due]], made: dict[str, _SizedPlan | PistageError]) -> None:
         batch = _Batch()
@@ -357,6 +371,8 @@ class _PlanCache:
 
 
 def _key_of(about: EnabledSchedule) -> str:
+    if about.file is not None:
+        return about.id
     parameters = codec.canonical_json(about.schedule.parameters)
     written = about.schedule.written
     return codec.canonical_json([about.project, about.action, about.sha256, about.start_node, parameters, written])

@@ -50,7 +50,7 @@ def list_schedules(*, fmt: str, config: Config[ClientConfig]) -> None:
         "SCHEDULE": lambda one: str(one["name"]),
         "CRON": lambda one: str(one["cron"]),
         "ZONE": lambda one: str(one["timezone"]),
-        "RUNS": lambda one: str(one["action"] or one["definition"] or "a definition"),
+        "RUNS": _runs_cell,
         "BY": lambda one: str(one.get("owner") or "-"),
         "NEXT": _next_cell,
         "LAST": lambda one: "-" if one["last"] is None else _last_cell(one["last"]),
@@ -235,6 +235,12 @@ def show_history(*, name: str, count: int, fmt: str, config: Config[ClientConfig
         "REASON": lambda one: str(one["reason"]) or "-",
     }
     stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())["items"]), columns, fmt=fmt, name="nominal")
+
+
+def _runs_cell(schedule: dict[str, Any]) -> str:
+    if schedule.get("file"):
+        return f"{schedule['file']} of {schedule['repository']}"
+    return str(schedule["action"] or schedule["definition"] or "a definition")
 
 
 def _next_cell(one: Any) -> str:

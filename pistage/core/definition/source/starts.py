@@ -11,6 +11,14 @@ from pistage.core.definition.source.loading import read_document
 from pistage.core.repositories.commits import Commit
 
 
+def has_schedule(content: bytes) -> bool:
+    """Whether a file can be read, and has the key `schedule`."""
+    with suppress(StopError):
+        document = read_document(content, LintReport(homes=HOMES))
+        return document is not None and document.root.get("schedule") is not None
+    return False
+
+
 def reason_for_no_run(commit: Commit) -> str | None:
     """Why the event makes no run of `commit.git.file`.
 

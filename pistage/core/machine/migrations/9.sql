@@ -27,6 +27,13 @@ CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, id) WHERE git
 CREATE INDEX run_by_file ON run (project, repository, git_ref, git_file, id) WHERE repository IS NOT NULL;
 CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
 CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
+ALTER TABLE schedule ADD COLUMN repository_id TEXT;
+ALTER TABLE schedule ADD COLUMN file TEXT;
+CREATE INDEX schedule_by_repository ON schedule (repository_id) WHERE repository_id IS NOT NULL;
+CREATE TABLE scheduled_commit (
+  repository_id TEXT PRIMARY KEY,
+  spec TEXT NOT NULL
+);
 CREATE TABLE forge (
   project TEXT NOT NULL,
   name TEXT NOT NULL,

@@ -8,8 +8,10 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import secrets
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repositories import file_schedules
 from pistage.core.machine.runs import kept_files
 from pistage.core.machine.subjects import Subject
+from pistage.core.machine.triggers import schedules
 from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY, SecretRule
 from pistage.core.repositories.settings import Forge, Repository
 from pistage.errors import Code, PistageError
@@ -91,6 +93,8 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     about = {"id": command.id, "project": project, "name": name, "forge": repository.forge, "owner": command.owner}
     spec = codec.to_json(Repository, repository)
     tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at, "spec": spec})
+    if known is not None:
+        schedules.hand_over(tx, known[0], command.owner)
     tx.subjects.append(Subject("repository", project, name))
     return {"id": command.id if known is None else known[0], "is_new": known is None}
 
@@ -101,6 +105,7 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
     known = tx.db.execute("SELECT id FROM repository WHERE project = ? AND name = ?", key).fetchone()
     if known is None:
         raise PistageError(Code.NOT_FOUND, f"no repository {command.name!r}", hint="see pistage repo ls")
+    file_schedules.delete_all(tx, known[0])
     for sql in _ROWS_OF_REPOSITORY:
         tx.db.execute(sql, tuple(known))
     kept_files.remove_caches_of(tx, command.project, known[0])

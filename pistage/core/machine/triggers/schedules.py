@@ -48,6 +48,11 @@ _ENABLE = """
 UPDATE schedule
 SET fence = ?, is_enabled = ?, paused_reason = ?, decided_until = MAX(decided_until, ?), at = ? WHERE id = ?
 """
+_OF_REPOSITORY = "SELECT id, paused_reason FROM schedule WHERE repository_id = ? ORDER BY id"
+_FILE = """
+SELECT schedule.file, repository.name FROM schedule JOIN repository ON repository.id = schedule.repository_id
+WHERE schedule.project = ? AND schedule.name = ?
+"""
 _DELETE_FIRES = "DELETE FROM fire WHERE schedule_id = ?"
 _DELETE = "DELETE FROM schedule WHERE id = ?"
 _KNOWN = """
@@ -111,7 +116,7 @@ def put(tx: Transaction, command: c.PutSchedules) -> dict[str, object]:
             tx.db.execute(_CHANGE, (command.owner, *state, spec, *what, command.source, schedule_id))
             tx.schedules.append(schedule_id)
     for row in known.values():
-        _drop(tx, row[0])
+        drop(tx, row[0])
     return {"names": [new.name for new in command.schedules]}
 
 
@@ -134,6 +139,7 @@ def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection
     for new in command.schedules:
         row = _named(tx, command.project, new.name)
         if row is not None and row[1] != command.definition:
+            _refuse_if_of_repository(tx, command.project, new.name, "give this one another name")
             raise PistageError(
                 Code.CONFLICT,
                 f"there is a schedule {new.name!r} already, of {row[1]!r}",
@@ -143,8 +149,26 @@ def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection
 
 def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
     """Delete a schedule and its history."""
-    _drop(tx, _required(tx, command.project, command.name))
+    hint = "take it out of that file on the default branch, or use pistage cron pause"
+    _refuse_if_of_repository(tx, command.project, command.name, hint)
+    drop(tx, _required(tx, command.project, command.name))
     return {}
+
+
+def drop(tx: Transaction, schedule_id: str) -> None:
+    """The same for any schedule, also for that of a repository."""
+    tx.db.execute(_DELETE_FIRES, (schedule_id,))
+    tx.db.execute(_DELETE, (schedule_id,))
+    tx.schedules.append(schedule_id)
+
+
+def hand_over(tx: Transaction, repository_id: str, owner: str) -> None:
+    """Let the schedules of a repository act for who has set it up again. Those that stopped for want of one go on."""
+    for schedule_id, reason in tx.db.execute(_OF_REPOSITORY, (repository_id,)).fetchall():
+        tx.db.execute("UPDATE schedule SET owner = ? WHERE id = ?", (owner, schedule_id))
+        if reason not in {"", _BY_HAND, _ONCE}:
+            tx.db.execute(_ENABLE, (tx.index, 1, "", tx.at, tx.at, schedule_id))
+            tx.schedules.append(schedule_id)
 
 
 def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
@@ -259,7 +283,6 @@ def _required(tx: Transaction, project: str, name: str) -> str:
     return row[0]
 
 
-def _drop(tx: Transaction, schedule_id: str) -> None:
-    tx.db.execute(_DELETE_FIRES, (schedule_id,))
-    tx.db.execute(_DELETE, (schedule_id,))
-    tx.schedules.append(schedule_id)
+def _refuse_if_of_repository(tx: Transaction, project: str, name: str, hint: str) -> None:
+    if (row := tx.db.execute(_FILE, (project, name)).fetchone()) is not None:
+        raise PistageError(Code.CONFLICT, f"the schedule {name!r} is set by {row[0]} of {row[1]}", hint=hint)

@@ -25,6 +25,7 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.views.git import facts_view
 from pistage.master.group.replica import Replica
+from pistage.master.planning.commits import scheduled_submission
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import run_queries, schedule_queries
 from pistage.master.web import http
@@ -90,6 +91,12 @@ async def load_scheduled_submission(replica: Replica, project: str, name: str) -
     """What a schedule submits at its times; PistageError `not_found`."""
     row, schedule = await _schedule(replica, project, name)
     parameters = from_stored(schedule.parameters, schedule.written)
+    async with replica.reader.single() as snapshot:
+        commit = await schedule_queries.commit_of(snapshot, row["id"])
+    if commit is not None:
+        return scheduled_submission(commit, parameters)
+    if row["file"] is not None:
+        raise PistageError(Code.NOT_FOUND, f"the schedule {name[:100]!r} was removed just now")
     return Submission(row["source"], row["action"], parameters, row["start_node"], is_stored=True, names_secrets=True)
 
 

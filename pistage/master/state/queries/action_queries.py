@@ -48,7 +48,8 @@ SELECT version, sha256, owner, at FROM action WHERE project = ? AND name = ? ORD
 """
 _PIPELINES: Final = """
 SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE project = ?
-UNION SELECT definition FROM schedule WHERE project = ? UNION SELECT definition FROM after_rule WHERE project = ?
+UNION SELECT definition FROM schedule WHERE project = ? AND file IS NULL
+UNION SELECT definition FROM after_rule WHERE project = ?
 """
 _MENTIONS: Final = """
 SELECT 'schedule' AS kind, name, action, source FROM schedule

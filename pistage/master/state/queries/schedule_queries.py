@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.cron import Schedule
+from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 
@@ -33,6 +34,7 @@ class EnabledSchedule:
     action: str | None
     start_node: str | None
     sha256: str  # of the document
+    file: str | None = None  # of a repository, if that has it
 
 
 async def enabled(snapshot: Snapshot) -> list[EnabledSchedule]:
@@ -56,8 +58,26 @@ async def source_of(snapshot: Snapshot, schedule_id: str) -> str:
     return str(await snapshot.value("SELECT source FROM schedule WHERE id = ?", (schedule_id,)) or "")
 
 
+async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
+    """The commit that a repository's schedule runs; None for any other, and if it no longer exists."""
+    if (row := await snapshot.row(_COMMIT, (schedule_id,))) is None:
+        return None
+    stored: StoredCommit = codec.from_json(StoredCommit, row["spec"])
+    return stored.for_file(row["file"])
+
+
+async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[str]:
+    """The files of a repository that have set any."""
+    rows = await snapshot.rows("SELECT file FROM schedule WHERE repository_id = ?", (repository_id,))
+    return {row["file"] for row in rows}
+
+
+_COMMIT: Final = """
+SELECT scheduled_commit.spec, schedule.file FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?
+"""
 _ENABLED: Final = """
-SELECT id, project, name, fence, decided_until, spec, action, start_node, sha256 FROM schedule WHERE is_enabled = 1
+SELECT id, project, name, fence, decided_until, spec, action, start_node, sha256, file FROM schedule
+WHERE is_enabled = 1
 """
 
 
@@ -98,7 +118,8 @@ async def fires(snapshot: Snapshot, schedule_id: str, count: int, *, before: int
 
 
 _COLUMNS: Final = """
-id, project, name, definition, owner, is_enabled, paused_reason, decided_until, created_at, at, spec, action, start_node
+id, project, name, definition, owner, is_enabled, paused_reason, decided_until, created_at, at, spec, action,
+start_node, file, (SELECT name FROM repository WHERE repository.id = schedule.repository_id) AS repository
 """
 _FIRES: Final = """
 SELECT fire.nominal, fire.until, fire.count, fire.outcome, fire.run_id, fire.at, fire.reason, run.name, run.number,

@@ -1,0 +1,94 @@
+"""Keeps the schedules in a repository's files as its default branch has them, with the commit that they run."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.cron.schedules import Schedule
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repositories import heads
+from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
+from pistage.core.machine.triggers import schedules
+from pistage.core.repositories.commits import StoredCommit
+from pistage.errors import Code, PistageError
+
+_OWN: Final = "SELECT definition, id, name, file, spec FROM schedule WHERE repository_id = ? ORDER BY id"
+_IS_TAKEN: Final = "SELECT 1 FROM schedule WHERE project = ? AND name = ?"
+_MARK: Final = "UPDATE schedule SET repository_id = ?, file = ? WHERE project = ? AND name = ?"
+_SET_SOURCE: Final = "UPDATE schedule SET source = ? WHERE repository_id = ? AND file = ?"
+_PUT_COMMIT: Final = "INSERT OR REPLACE INTO scheduled_commit (repository_id, spec) VALUES (?, ?)"
+_DELETE_COMMIT: Final = "DELETE FROM scheduled_commit WHERE repository_id = ?"
+
+
+def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
+    """Set, change and delete the schedules of a repository. What a limit refuses is noted in its history."""
+    repository = repository_with_id(tx, command.repository_id)
+    wanted = {_definition_of(repository, one): one for one in command.schedules}
+    known: dict[str, tuple[str, str]] = {}
+    for definition, schedule_id, name, file, spec in tx.db.execute(_OWN, (repository.id,)).fetchall():
+        if definition in wanted or file in command.broken:
+            known[definition] = (name, spec)
+        else:
+            schedules.drop(tx, schedule_id)
+    problems = []
+    for one in wanted.values():
+        try:
+            _put(tx, repository, one, known, command.since)
+        except PistageError as refusal:
+            problems.append(f"{one.file}: a schedule is not set: {refusal.message}")
+    if problems:
+        heads.carry_out(tx, c.NoteRepository(repository_id=repository.id, cause="its schedules", reason=problems[0]))
+    _keep(tx, repository, command.commit)
+    return {}
+
+
+def delete_all(tx: Transaction, repository_id: str) -> None:
+    """Delete the schedules of a repository that is removed."""
+    for row in tx.db.execute(_OWN, (repository_id,)).fetchall():
+        schedules.drop(tx, row[1])
+    tx.db.execute(_DELETE_COMMIT, (repository_id,))
+
+
+def _definition_of(repository: StoredRepository, one: c.FileSchedule) -> str:
+    """What the schedule is known by. No name begins with a blank, so nothing that people submit replaces it."""
+    return f" {codec.canonical_json([repository.id, one.file, one.key])}"
+
+
+def _put(
+    tx: Transaction, repository: StoredRepository, one: c.FileSchedule, known: dict[str, tuple[str, str]], since: int
+) -> None:
+    definition = _definition_of(repository, one)
+    if definition in known:
+        name, spec = known[definition]
+        if codec.from_json_or_none(Schedule, spec) == one.schedule:  # one that was to run once stays paused
+            return
+    elif len(known) >= limits.REPOSITORY_SCHEDULES_MAX:
+        raise PistageError(Code.CONFLICT, f"a repository has at most {limits.REPOSITORY_SCHEDULES_MAX}")
+    else:
+        name = _free_name(tx, repository, one.name)
+    new = c.NewSchedule(id=one.id, name=name, schedule=one.schedule)
+    project, owner = repository.project, repository.owner
+    schedules.put(
+        tx, c.PutSchedules(since=since, project=project, owner=owner, definition=definition, schedules=(new,))
+    )
+    tx.db.execute(_MARK, (repository.id, one.file, repository.project, name))
+    known[definition] = (name, codec.to_json(Schedule, one.schedule))
+
+
+def _free_name(tx: Transaction, repository: StoredRepository, name: str) -> str:
+    """The name, with a number if another schedule is called so."""
+    names = (name if number == 1 else f"{name} ({number})" for number in count(1))
+    return next(one for one in names if tx.db.execute(_IS_TAKEN, (repository.project, one)).fetchone() is None)
+
+
+def _keep(tx: Transaction, repository: StoredRepository, commit: StoredCommit | None) -> None:
+    files = {row[3] for row in tx.db.execute(_OWN, (repository.id,))}
+    if commit is None or not files:
+        tx.db.execute(_DELETE_COMMIT, (repository.id,))
+        return
+    tx.db.execute(_PUT_COMMIT, (repository.id, codec.to_json(StoredCommit, commit)))
+    for file in sorted(files):
+        tx.db.execute(_SET_SOURCE, (commit.content_of(file).decode(errors="replace"), repository.id, file))

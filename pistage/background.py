@@ -33,6 +33,16 @@ async def running(*services: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
         raise block_error
 
 
+async def together(*jobs: Coroutine[Any, Any, object]) -> None:
+    """Run `jobs` at one time, to their ends. The first error cancels the others, and is raised as it is."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for job in jobs:
+                group.create_task(job)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
 def begin_in(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Begin a task of the group. CancelledError if the group is ending, which its tasks may meet while they end."""
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Sequence
 
 from pistage import __version__
@@ -9,6 +10,7 @@ from pistage.agent.capacity import capacity_of, labels_of
 from pistage.agent.gpus import Gpu
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.config import AgentConfig
+from pistage.core.demand import PROGRAMS
 from pistage.core.model import AgentInfo, Feature
 
 
@@ -27,7 +29,7 @@ def described(
         languages=runtime.languages(),
         installs=runtime.installs(),
         is_ephemeral=settings.ephemeral,
-        features=tuple(Feature),
+        features=tuple(one for one in Feature if one not in PROGRAMS or shutil.which(PROGRAMS[one])),
         ignores_images=settings.ignore_images and settings.runtime != "docker",
         refuses_untrusted=not settings.allow_untrusted,
     )

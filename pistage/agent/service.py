@@ -7,12 +7,14 @@ import logging
 import platform
 from collections.abc import Awaitable, Coroutine, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from pistage.agent import runtimes
 from pistage.agent.admission import Admission
 from pistage.agent.attempt.runner import Runner
 from pistage.agent.attempt.secrets import login_fetcher, secret_fetcher
+from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.description import described
 from pistage.agent.directory import lock_directory, renew_id
 from pistage.agent.files.transfers import FileTransfers
@@ -66,9 +68,10 @@ class AgentService:
     PistageError `usage` for an output codec that is not installed.
     A stop ends sandboxed and plain processes; containers keep running, and the next agent process finds them. To leave
     is to take no more work, and to stop once the current work is done or `drain_timeout` has passed.
+    `working_tree` is what the tasks of local runs begin with.
     """
 
-    def __init__(self, settings: AgentConfig, *, token: str | None) -> None:
+    def __init__(self, settings: AgentConfig, *, token: str | None, working_tree: Path | None = None) -> None:
         self._settings = settings
         self._name = settings.name or platform.node() or "agent"
         self._incarnation = new_id()
@@ -80,6 +83,7 @@ class AgentService:
         self._session = MasterSession(settings.masters, self, MasterAccess.of(settings, token), codec=codec)
         self._fetch_secrets = secret_fetcher(self._session.calls, self._incarnation)
         self._transfers = FileTransfers.of_agent(settings, self._session)
+        self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation, working_tree)
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}
         self._pending = PendingAssignments()
@@ -180,6 +184,7 @@ class AgentService:
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
+                group.create_task(log_errors(self._checkouts.serve(), "tidying the mirrors"))
                 self._is_open = True
                 self._admission.note_trouble("")
                 await (session or self._session.run())
@@ -356,6 +361,7 @@ class AgentService:
             check_lease=self._check_lease,
             fetch_secrets=self._fetch_secrets,
             fetch_login=login_fetcher(self._session.calls, self._incarnation),
+            checkouts=self._checkouts,
         )
         for event in entry.events:
             self._reports.add(event)

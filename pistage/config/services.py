@@ -350,7 +350,9 @@ class AgentConfig(_Section):
     drain_timeout: Wait = Field(
         30.0, description="how long an agent waits for its running tasks after SIGTERM; it takes no new ones"
     )
-    pull_timeout: Seconds = Field(1800.0, description="how long a pull may take")
+    pull_timeout: Seconds = Field(
+        1800.0, description="how long the pull of an image, or a fetch for a checkout, may take"
+    )
     languages: Annotated[dict[str, Interpreter], BeforeValidator(_as_document)] = Field(
         default_factory=dict,
         description="languages of scripts by name, each with command (the interpreter for scripts without an image),"
@@ -361,6 +363,9 @@ class AgentConfig(_Section):
     )
     cache_max: Bytes = Field(
         10 * 1024**3, description="disk space for caches of tasks that stay on this machine, so that they come quickly"
+    )
+    mirror_max: Bytes = Field(
+        20 * 1024**3, gt=0, description="disk space for mirrors of repositories; no checkout may be larger"
     )
     output_codec: Literal["none", "zlib", "zstd"] = Field(
         "none", description="compression of output on its way to the masters, for agents with slow connections"

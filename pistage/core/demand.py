@@ -26,7 +26,12 @@ _FEATURES: Final = {
     Feature.SECRETS: "secrets",
     Feature.KEPT_PASSWORDS: "kept passwords of registries",
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
+    Feature.FACTS: "runs of commits",
+    Feature.CHECKOUT: "checkouts",
+    Feature.LFS: "Git LFS",
 }
+#: Features that an agent has only with a program of its machine.
+PROGRAMS: Final = {Feature.CHECKOUT: "git", Feature.LFS: "git-lfs"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,13 +60,18 @@ def demands_of(plan: Plan) -> list[str]:
     for task in plan.tasks:
         if task.gang is not None:
             gangs.setdefault(task.gang, []).append(task)
-    return [to_json(_demand(task, [task] if task.gang is None else gangs[task.gang])) for task in plan.tasks]
+    return [
+        to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], is_of_commit=plan.git is not None))
+        for task in plan.tasks
+    ]
 
 
-def demand_with(task: Task, constraints: tuple[Constraint, ...], gang: Iterable[Task] = ()) -> Demand:
+def demand_with(
+    task: Task, constraints: tuple[Constraint, ...], gang: Iterable[Task] = (), *, is_of_commit: bool = False
+) -> Demand:
     """The demand of a task with more constraints on its agent than its plan has. `gang` are the others of its gang."""
     task = replace(task, constraints=(*task.constraints, *constraints))
-    return _demand(task, [task, *gang])
+    return _demand(task, [task, *gang], is_of_commit=is_of_commit)
 
 
 def to_json(demand: Demand) -> str:
@@ -89,8 +99,9 @@ def has_inner_secrets(task: Task) -> bool:
     return any(INSIDE in secret.variable for step in task.steps() for secret in step.secrets)
 
 
-def _demand(task: Task, gang: Iterable[Task]) -> Demand:
+def _demand(task: Task, gang: Iterable[Task], *, is_of_commit: bool) -> Demand:
     members = list(gang)
+    features = {feature for one in members for feature in _features_of(one)}
     programs = [step.program for one in members for step in one.steps() if step.program is not None]
     return Demand(
         resources=task.resources,
@@ -105,7 +116,7 @@ def _demand(task: Task, gang: Iterable[Task]) -> Demand:
         lacks_image=any(context.language and not context.image for one in members for context in one.contexts),
         needs_containers=any(one.services or any(context.networks for context in one.contexts) for one in members),
         constraints=tuple(dict.fromkeys(constraint for one in members for constraint in one.constraints)),
-        features=tuple(sorted({feature for one in members for feature in _features_of(one)})),
+        features=tuple(sorted(features | {Feature.FACTS} if is_of_commit else features)),
     )
 
 
@@ -129,6 +140,10 @@ def _features_of(task: Task) -> Iterator[Feature]:
         yield Feature.KEPT_PASSWORDS
     if has_inner_secrets(task):
         yield Feature.INNER_SECRETS
+    if task.checkout is not None:
+        yield Feature.CHECKOUT
+        if task.checkout.has_lfs:
+            yield Feature.LFS
 
 
 def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
@@ -161,12 +176,16 @@ def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
         yield "has no engine for networks and services"
     if demand.is_untrusted and info.refuses_untrusted:
         yield "takes no untrusted runs (allow_untrusted)"
-    for feature in demand.features:
-        if feature not in info.features:
-            yield f"runs version {info.version}, which lacks {_FEATURES[feature]}: upgrade it"
+    yield from (_lack_of(feature, info) for feature in demand.features if feature not in info.features)
     for constraint in demand.constraints:
         if not is_met(constraint, info.labels):
             yield f"label {constraint_text(constraint)} is missing"
+
+
+def _lack_of(feature: Feature, info: AgentInfo) -> str:
+    if feature in PROGRAMS and Feature.FACTS in info.features:
+        return f"has no {PROGRAMS[feature]} for the checkout: install it, and restart the agent"
+    return f"runs version {info.version}, which lacks {_FEATURES[feature]}: upgrade it"
 
 
 def is_large_enough(demand: Demand, whole: Capacity) -> bool:

@@ -71,6 +71,9 @@ class Feature(StrEnum):
     KEPT_PASSWORDS = "kept_passwords"  # of registries, by the names of secrets
     VARIABLES = "variables"  # that steps hand to later ones
     INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
+    FACTS = "facts"  # the variables of a run's commit, and its address
+    CHECKOUT = "checkout"  # only with the program git
+    LFS = "lfs"  # only with git-lfs
 
 
 class Starter(StrEnum):

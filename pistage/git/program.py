@@ -58,15 +58,17 @@ async def run_git(
     stdin: bytes = b"",
     timeout_s: float = _TIMEOUT_S,
     output_bytes_max: int = _OUTPUT_BYTES_MAX,
+    lock: int | None = None,
 ) -> bytes:
     """What `git WORDS` prints in `directory`. Once this returns or raises, the program and its children are gone.
 
     The credentials of `remote` go to its address alone. GitError `unavailable` if it fails or takes too long;
-    PistageError `too_large` if it prints too much, `conflict` without the program.
+    PistageError `too_large` if it prints too much, `conflict` without the program. `lock` is a descriptor that
+    the program inherits: its `flock` lasts as long as the program, also if this process is killed.
     """
     with _settings_for(remote) as of_remote:
         environment = _environment(_SETTINGS | of_remote | dict(settings or {})) | dict(variables or {})
-        process = await _start(directory, words, environment)
+        process = await _start(directory, words, environment, () if lock is None else (lock,))
         try:
             async with asyncio.timeout(timeout_s):
                 output, errors = await _communicate(process, stdin, output_bytes_max)
@@ -104,11 +106,21 @@ def _environment(settings: Mapping[str, str]) -> dict[str, str]:
     return environment | {"GIT_CONFIG_COUNT": str(len(settings))}
 
 
-async def _start(directory: Path, words: tuple[str, ...], environment: dict[str, str]) -> asyncio.subprocess.Process:
+async def _start(
+    directory: Path, words: tuple[str, ...], environment: dict[str, str], inherited: tuple[int, ...]
+) -> asyncio.subprocess.Process:
     pipe = asyncio.subprocess.PIPE
     try:
         return await asyncio.create_subprocess_exec(
-            "git", *words, cwd=directory, env=environment, stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True
+            "git",
+            *words,
+            cwd=directory,
+            env=environment,
+            stdin=pipe,
+            stdout=pipe,
+            stderr=pipe,
+            start_new_session=True,
+            pass_fds=inherited,
         )
     except OSError as error:
         if has_git():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -301,6 +301,9 @@ class Master:
             "remotes": remotes,
         }
 
+    def _url_of_run(self, project: str, run_id: str) -> str:
+        return (self._settings.public_url or self.url) + http.in_project(f"/runs/{run_id}", project)
+
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
         settings, logs = self._settings, self._settings.data_dir / "logs"
         stack.callback((output_store := OutputStore(logs, _output_limits(settings))).close)
@@ -314,7 +317,7 @@ class Master:
         files = FileStorage(settings, replica, peers, clock.earliest_ms)
         stack.callback(files.close)
         agents, own_files = AgentCredentials(replica, self._token), OwnFiles(replica, files.blocks, self._token)
-        sessions = _sessions(settings, replica, replication, agents, own_files)
+        sessions = _sessions(settings, replica, replication, agents, own_files, url_of_run=self._url_of_run)
         dispatcher = Dispatcher(replica, sessions, output_store)
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
@@ -381,7 +384,13 @@ def _replication(
 
 
 def _sessions(
-    settings: MasterConfig, replica: Replica, replication: OutputReplication, agents: AgentCredentials, files: OwnFiles
+    settings: MasterConfig,
+    replica: Replica,
+    replication: OutputReplication,
+    agents: AgentCredentials,
+    files: OwnFiles,
+    *,
+    url_of_run: Callable[[str, str], str],
 ) -> Sessions:
     return Sessions(
         replica,
@@ -390,6 +399,7 @@ def _sessions(
         lease_s=settings.lease,
         credentials=agents,
         own_files=files,
+        url_of_run=url_of_run,
     )
 
 

@@ -17,6 +17,7 @@ from pydantic import Field
 from pistage.core import codec, limits
 from pistage.core.commands import AttemptEvent
 from pistage.core.model import INSTANT_MAX, AgentInfo, Instant
+from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.errors import Code, PistageError
 from pistage.wire.codecs import Codec, compress, decompress
@@ -193,6 +194,8 @@ class Assign:
     masks: tuple[str, ...] = ()  # secrets to mask in the output, in all their usual encodings
     files: tuple[StoredFiles, ...] = ()  # to put into the workspace before the first step, in this order
     registries: tuple[str, ...] = ()  # those of its images for which the masters keep a login
+    git: GitFacts | None = None  # of a run of a commit
+    run_url: str = ""  # the page of the run
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
 from pistage.core.ids import is_id, time_of
 from pistage.core.plans.environment import environment_of, matrix_variable_of, omitted_parameters, variable_of
+from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Step, Task, When
-from pistage.core.plans.plugin_variables import PluginFacts, plugin_variables
+from pistage.core.plans.plugin_variables import OF_COMMITS, PluginFacts, plugin_variables
 from pistage.wire import Assign
 
 _RESERVED = "PISTAGE_"
@@ -40,7 +42,9 @@ def step_environment(
     """
     own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED)}
     facts = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
-    own = facts | own | {name: value for name, value in (handed or {}).items() if name not in facts}
+    own |= {name: value for name, value in (handed or {}).items() if name not in facts}
+    fixed = OF_COMMITS if step.is_plugin and assign.git is not None else frozenset()
+    own = facts | {name: value for name, value in own.items() if name not in fixed}
     known = {
         "PISTAGE_RUN_ID": assign.run_id,
         "PISTAGE_RUN_NUMBER": str(assign.run_number),
@@ -52,10 +56,24 @@ def step_environment(
         "PISTAGE_AGENT": agent,
     }
     known |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
+    if assign.run_url:
+        known["PISTAGE_RUN_URL"] = assign.run_url
+    if assign.git is not None:
+        known |= git_variables(assign.git)
+    if assign.task.checkout is not None:
+        known |= _any_owner(own)
     if assign.scheduled_at is not None:
         moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
         known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
     return environment_of(replace(step, env=own)) | known
+
+
+def _any_owner(own: Mapping[str, str]) -> dict[str, str]:
+    """Lets Git work in a checkout that belongs to another user. It follows the settings that the step has itself."""
+    given = own.get("GIT_CONFIG_COUNT", "")
+    count = int(given) if re.fullmatch("[0-9]{1,4}", given) else 0
+    setting = {f"GIT_CONFIG_KEY_{count}": "safe.directory", f"GIT_CONFIG_VALUE_{count}": "*"}
+    return setting | {"GIT_CONFIG_COUNT": str(count + 1)}
 
 
 def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:
@@ -71,5 +89,7 @@ def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> 
         started_at=now_ms // 1000,
         is_scheduled=assign.scheduled_at is not None,
         has_failed=has_failed or assign.task.when is When.FAILURE,
+        run_url=assign.run_url,
+        git=assign.git,
     )
     return plugin_variables(facts, {parameter.name: parameter.value for parameter in step.parameters})

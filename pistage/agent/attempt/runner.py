@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from pistage.agent.attempt import environment, results
 from pistage.agent.attempt.caches import StepCaches
+from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.masked_events import masked
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.remarks import Remarks
@@ -18,6 +19,7 @@ from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.stop import NO_CASES, Brake, Stop, StoppedError
 from pistage.agent.attempt.walk import AttemptWalk
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
+from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import JournalEntry, JournalError
@@ -55,6 +57,7 @@ class Runner:
         check_lease: Callable[[], None] = lambda: None,
         fetch_secrets: FetchSecrets = no_secrets,
         fetch_login: FetchLogin = no_login,
+        checkouts: Checkouts | None = None,
     ) -> None:
         self._entry = entry
         self._assign = entry.assign
@@ -71,6 +74,7 @@ class Runner:
         self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
         self._remarks = Remarks(entry)
         self._reports = ReportFiles(entry, self._executor, self._remarks)
+        self._checkout = AttemptCheckout(entry, self._executor, checkouts, self._remarks)
         self._files = WorkspaceFiles(
             entry, self._executor, transfers, self._brake, self._remarks, report=self._report, grace_s=grace_s
         )
@@ -307,6 +311,7 @@ class Runner:
             async with self._brake.scope(cases=cases):
                 await self._executor.prepare()
                 if not self._steps.has_begun(self._assign.task.body):
+                    await self._checkout.put()
                     await self._files.put_at_start()
         except StoppedError:
             pass

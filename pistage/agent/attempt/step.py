@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 
-from pistage.agent.attempt import environment, hints, results
+from pistage.agent.attempt import checkout, environment, hints, results
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.outputs import AttemptOutputs
@@ -376,13 +376,14 @@ class StepRunner:
         return started
 
     async def _report_started(self, step: Step, running: Running) -> None:
+        notes = ("" if self._started else checkout.note_of(self._entry), self._caches.note_of(step))
         started = StepStarted(
             at=now_ms(),
             attempt_id=self._assign.attempt_id,
             fence=self._assign.fence,
             step=step.id,
             container=running.container,
-            note=self._caches.note_of(step),
+            note="; ".join(filter(None, notes)),
         )
         self._started[step.id] = started
         await self._report(started)

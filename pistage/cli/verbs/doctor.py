@@ -41,8 +41,8 @@ class Check:
     "doctor",
     help="""Find problems on this machine and say how to fix them.
 
-    Checks Python, the engine, the sandbox, the data directory and its disk, the server, the token and TLS. Exits with 1
-    if something needs fixing.
+    Checks Python, the engine, the sandbox, Git, the data directory and its disk, the server, the token and TLS. Exits
+    with 1 if something needs fixing.
     """,
 )
 @click.option(
@@ -77,12 +77,21 @@ async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[
     else:
         checks += [check async for check in _runtimes()]
         checks += [await _image(image) for image in images]
+    checks.append(_git())
     checks += await _server(config)
     return checks
 
 
 def _python() -> Check:
     return Check(name="python", verdict="fine", text=f"{platform.python_version()} at {sys.executable}")
+
+
+def _git() -> Check:
+    if (git := shutil.which("git")) is None:
+        hint = "install Git 2.31 or newer, and git-lfs if repositories use it"
+        return Check(name="git", verdict="note", text="not installed: no repositories and no checkouts here", hint=hint)
+    has_lfs = shutil.which("git-lfs") is not None
+    return Check(name="git", verdict="fine", text=f"{git}, {'with' if has_lfs else 'without'} git-lfs")
 
 
 def _disk(directory: Path) -> list[Check]:

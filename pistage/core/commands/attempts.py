@@ -79,7 +79,10 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepStarted:
-    """A step started. `container` is the id of its container, "" if there is none. `note` tells of its cache."""
+    """A step started. `container` is the id of its container, "" if there is none.
+
+    `note` tells of its cache, and that of the first step of the checkout.
+    """
 
     kind: Literal["step_started"] = "step_started"
     at: Instant

@@ -1,7 +1,7 @@
 """What images read that were made as plugins of other tools: variables of Woodpecker (CI_…) and Drone (DRONE_…).
 
-A plugin reads the run and the commit from them. Pistage knows the run; of a commit it knows what parameters say that
-have one of the usual names.
+A plugin reads the run and the commit from them. In a run of a repository or a working tree, Pistage knows both. In
+other runs it knows of a commit what parameters say that have one of the usual names.
 """
 
 from __future__ import annotations
@@ -10,6 +10,9 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
+
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git_variables import as_variable
 
 #: Each fact of a commit: the parameters that may have it, the first one counts, and the variables for it.
 FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
@@ -31,6 +34,17 @@ FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
     (("deploy_to",), ("CI_PIPELINE_DEPLOY_TARGET", "DRONE_DEPLOY_TO")),
     (("forge",), ("CI_FORGE_TYPE",)),
 )
+#: The parameters that count in a run of a commit, too: they are no facts of that.
+_CHOSEN: Final = ("deploy_to", "forge")
+#: The variables that no definition sets in a run of a commit.
+OF_COMMITS: Final = frozenset(
+    (
+        *(variable for names, variables in FROM_PARAMETERS if names[0] not in _CHOSEN for variable in variables),
+        *("CI_REPO", "CI_REPO_OWNER", "CI_REPO_NAME", "CI_REPO_URL", "CI_REPO_CLONE_URL", "CI_FORGE_URL"),
+        *("DRONE_REPO", "DRONE_REPO_OWNER", "DRONE_REPO_NAMESPACE", "DRONE_REPO_NAME", "DRONE_REPO_LINK"),
+        *("DRONE_REPO_SCM", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL", "CI_REPO_CLONE_SSH_URL", "DRONE_GIT_SSH_URL"),
+    )
+)
 _REPOSITORY: Final = ("repo", "repository")
 _OWNER_AND_NAME: Final = re.compile(r"(?:.*[/:])?([^/:\s]+)/([^/:\s]+?)(?:\.git)?/?")
 _PAGE: Final = re.compile(r"(https?://)(?:[^/]*@)?([^/]+)(/.*?)(?:\.git)?/?")
@@ -38,6 +52,8 @@ _PREFIXES: Final = {"branch": "refs/heads/", "tag": "refs/tags/"}
 _PULL_REQUEST: Final = re.compile(r"refs/(?:pull|merge-requests)/([0-9]+)/\w+")
 #: Events as GitLab's webhooks call them.
 _EVENTS: Final = {"tag_push": "tag", "merge_request": "pull_request"}
+#: Our events that those tools call otherwise.
+_GIT_EVENTS: Final = {GitEvent.SCHEDULE: "cron", GitEvent.LOCAL: "manual"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,13 +69,39 @@ class PluginFacts:
     started_at: int
     is_scheduled: bool = False
     has_failed: bool = False
+    run_url: str = ""
+    git: GitFacts | None = None
 
 
 def plugin_variables(facts: PluginFacts, parameters: Mapping[str, str]) -> dict[str, str]:
     """The variables for a step; those whose value is not known are absent."""
-    given = _with_ref({name: value for name, value in parameters.items() if value})
-    given["event"] = _event(given, is_scheduled=facts.is_scheduled)
+    if facts.git is None:
+        given = _with_ref({name: value for name, value in parameters.items() if value})
+        given["event"] = _event(given, is_scheduled=facts.is_scheduled)
+    else:
+        given = {name: parameters[name] for name in _CHOSEN if name in parameters} | _as_parameters(facts.git)
+    given.setdefault("run_url", facts.run_url)
     return dict(_of_run(facts)) | dict(_of_commit(given)) | dict(_of_repository(given))
+
+
+def _as_parameters(git: GitFacts) -> dict[str, str]:
+    given = {
+        "repository": f"{git.url}.git" if git.url else git.repository,
+        "event": _GIT_EVENTS.get(git.event, git.event.value),
+        "commit": git.commit,
+        "ref": git.ref,
+        "branch": git.branch,
+        "tag": git.tag,
+        "message": git.message,
+        "author": git.author,
+        "default_branch": git.default_branch,
+        "commit_url": git.commit_url,
+    }
+    if (about := git.pull_request) is not None:
+        given |= {"pull_request": str(about.number), "source_branch": about.branch, "target_branch": about.base}
+        if git.event is GitEvent.PULL_REQUEST:
+            given["ref"] += "/head"
+    return {name: as_variable(value) for name, value in given.items()}
 
 
 def _of_run(facts: PluginFacts) -> Iterator[tuple[str, str]]:

@@ -155,7 +155,7 @@ class Dispatcher:
         if not agent_of:
             return
         async with self._replica.reader.single() as snapshot:
-            messages, ends = await assignment_queries.assignments(snapshot, list(agent_of))
+            messages, ends = await assignment_queries.assignments(snapshot, list(agent_of), self._sessions.url_of_run)
         for message in messages:
             self._sessions.send(agent_of[message.attempt_id], message)
         if ends:

@@ -16,6 +16,7 @@ from pistage.master.api import declaration
 from pistage.master.api.access.admissions import AdmissionHandlers
 from pistage.master.api.access.approvals import ApprovalHandlers
 from pistage.master.api.access.audit import AuditHandlers
+from pistage.master.api.access.checkouts import CheckoutHandlers
 from pistage.master.api.access.logins import LoginHandlers
 from pistage.master.api.access.members import MemberHandlers
 from pistage.master.api.access.projects import ProjectHandlers
@@ -86,7 +87,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Repositories": (RepositoryStateHandlers, BadgeHandlers),
     "Notices": (NoticeHandlers,),
     "Projects": (ProjectHandlers,),
-    "Secrets and identity": (SecretHandlers, AgentSecretHandlers, RegistryHandlers, IssuerHandlers),
+    "Secrets and identity": (SecretHandlers, AgentSecretHandlers, RegistryHandlers, CheckoutHandlers, IssuerHandlers),
     "Users, members and tokens": (UserHandlers, MemberHandlers, TokenHandlers),
     "Audit": (AuditHandlers,),
     "Queues and retention": (QueueHandlers, RetentionHandlers),

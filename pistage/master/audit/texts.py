@@ -34,6 +34,7 @@ NAMED_ACTIONS: Final = {
     "POST /raft/v1/join": "masters.join",
     "POST /agent/v1/secrets": SECRET_GIVEN_ACTION,
     "POST /agent/v1/registries": SECRET_GIVEN_ACTION,
+    "POST /agent/v1/checkouts": SECRET_GIVEN_ACTION,
 }
 _VERBS: Final = {"GET": "read", "PUT": "set", "DELETE": "remove"}
 #: The placeholders of paths that name a thing. Others may hold a ticket or a code.

@@ -14,6 +14,8 @@ from pistage.core import limits
 from pistage.core.commands import ArtifactStored, AttemptEvent, Finished, StepFinished
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Block, Context, Network, Node, Program, Step, Task, Volume
+from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess
+from pistage.wire.stored_files import pack_fields
 from tests.support.agent.fake_files import FakeFiles
 from tests.support.agent.fake_store import FakeStore
 
@@ -45,6 +47,7 @@ class FakeMaster:
     sockets: list[web.WebSocketResponse] = field(default_factory=list)
     strangers: int = 0  # who came without the token
     url: str = ""
+    access: CheckoutAccess | None = None  # for every checkout
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
     _runner: web.AppRunner | None = None
     _fence: int = 0
@@ -54,6 +57,7 @@ class FakeMaster:
         app.add_routes(self.files.routes())
         self.files.changed = self._changed.set
         app.router.add_get("/agent/v1/session", self._serve)
+        app.router.add_post(CHECKOUT_PATH, self._give_access)
         self._runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", port)
@@ -69,6 +73,9 @@ class FakeMaster:
         closing, self.sockets = self.sockets, []  # an agent comes back at once, and stays
         for socket in closing:
             await socket.close()
+
+    async def _give_access(self, _: web.Request) -> web.Response:
+        return web.Response(body=pack_fields(self.access))
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":

@@ -123,7 +123,10 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
     tasks: dict[int, Task | None] = {position: codec.from_json_or_none(Task, spec) for position, spec in rows}
     task = tasks.pop(key.position)
     gang = [other for other in tasks.values() if other is not None]
-    return None if task is None else demands.to_json(demands.demand_with(task, constraints, gang))
+    if task is None:
+        return None
+    (commit,) = db.execute("SELECT git_commit FROM run WHERE id = ?", (key.run_id,)).fetchone()
+    return demands.to_json(demands.demand_with(task, constraints, gang, is_of_commit=commit is not None))
 
 
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:

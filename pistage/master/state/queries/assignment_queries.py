@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from sqlite3 import Row
@@ -16,7 +16,7 @@ from pistage.core.approvals import variables_of
 from pistage.core.commands import Finished
 from pistage.core.machine.access.walls import HAS_WALLS
 from pistage.core.machine.runs.legs import SPEC
-from pistage.core.model import AgentInfo, Result, State
+from pistage.core.model import AgentInfo, Feature, Result, State
 from pistage.core.plans.changes import as_approved, with_shared_mounts_read_only
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
 from pistage.core.plans.plan import FailureClass, Plan, Task
@@ -31,14 +31,19 @@ from pistage.master.state.queries.file_queries import MissingArtifactError, file
 
 log = logging.getLogger(__name__)
 
+#: The page of a run, given its project and its id.
+UrlOfRun = Callable[[str, str], str]
 
-async def assignments(snapshot: Snapshot, attempt_ids: Sequence[str]) -> tuple[list[wire.Assign], list[Finished]]:
+
+async def assignments(
+    snapshot: Snapshot, attempt_ids: Sequence[str], url_of_run: UrlOfRun | None = None
+) -> tuple[list[wire.Assign], list[Finished]]:
     """The messages that assign these attempts, and a `Finished` command for each that cannot be begun."""
     if not attempt_ids:
         return [], []
     messages, ends = [], []
     for row in await snapshot.rows(_ASSIGNMENTS, (json.dumps(attempt_ids),)):
-        made = await _assignment_or_end(snapshot, row)
+        made = await _assignment_or_end(snapshot, row, url_of_run)
         if isinstance(made, Result):
             ends.append(Finished(at=wire.now_ms(), attempt_id=row["id"], fence=row["fence"], result=made))
         else:
@@ -46,12 +51,13 @@ async def assignments(snapshot: Snapshot, attempt_ids: Sequence[str]) -> tuple[l
     return messages, ends
 
 
-async def _assignment_or_end(snapshot: Snapshot, row: Row) -> wire.Assign | Result:
+async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun | None) -> wire.Assign | Result:
     try:
         if (mismatch := _mismatch(row["demand"], row["info"], is_untrusted=bool(row["is_untrusted"]))) is not None:
             return Result(state=State.LOST, failure=FailureClass.LOST, reason=f"its agent has changed: {mismatch}")
         assign = _assignment(row)
-        return replace(assign, files=await files_at_start(snapshot, assign.run_id, assign.task))
+        run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _takes_facts(row["info"]) else ""
+        return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
     except (MissingArtifactError, ReservedNameError) as refusal:
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
     except PistageError as error:  # a row that cannot be read must not stop the others
@@ -64,6 +70,12 @@ def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
     """Why an agent cannot do a task. Since it was chosen, it may have come back as another version."""
     asked = replace(demands.from_json(demand), is_untrusted=is_untrusted)
     return next(demands.mismatches_except_size(asked, codec.from_json(AgentInfo, info)), None)
+
+
+@lru_cache(maxsize=1024)
+def _takes_facts(info: str) -> bool:
+    """Agents of earlier releases refuse an assignment with the address of its run."""
+    return Feature.FACTS in codec.from_json(AgentInfo, info).features
 
 
 _ASSIGNMENTS = f"""
@@ -106,6 +118,7 @@ def _assignment(row: Row) -> wire.Assign:
         scheduled_at=row["nominal"],
         masks=task.credentials(),
         registries=_registries_with_login(row["logins"], task),
+        git=head.git,
     )
 
 

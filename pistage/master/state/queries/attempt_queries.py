@@ -12,6 +12,7 @@ from pistage.core.machine.runs.legs import SPEC
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.wire.git import CheckoutRequest
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
@@ -106,7 +107,7 @@ async def held_by(snapshot: Snapshot, agent_id: str) -> list[Row]:
 
 
 async def asking_attempt(
-    snapshot: Snapshot, request: SecretsRequest | RegistryLoginRequest, agent_id: str | None
+    snapshot: Snapshot, request: SecretsRequest | RegistryLoginRequest | CheckoutRequest, agent_id: str | None
 ) -> Row:
     """The attempt for which an agent asks for a secret, with its run, task and agent.
 

@@ -78,7 +78,7 @@ ROUTES = {
     "agent": """
         GET /agent/v1/session, GET /agent/v1/restore, POST /agent/v1/uploads, POST /agent/v1/caches/find
         GET /agent/v1/blocks/{digest}, PUT /agent/v1/blocks/{digest}, POST /agent/v1/blocks/missing
-        POST /agent/v1/secrets, POST /agent/v1/secrets/many, POST /agent/v1/registries
+        POST /agent/v1/secrets, POST /agent/v1/secrets/many, POST /agent/v1/registries, POST /agent/v1/checkouts
     """,
     "master": """
         GET /raft/v1/hello, GET /raft/v1/stream, POST /raft/v1/join, POST /raft/v1/output, POST /raft/v1/delivery

@@ -1,0 +1,129 @@
+"""The checkouts of an agent: each is collected from its source, and written into a workspace as stored files are."""
+
+from __future__ import annotations
+
+import posixpath
+import time
+from contextlib import aclosing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.checkout.files import CheckoutFiles, refusal
+from pistage.agent.checkout.mirror import MirrorLimits
+from pistage.agent.checkout.mirrors import Mirrors
+from pistage.agent.checkout.server_source import FetchAccess, ServerSource
+from pistage.agent.checkout.sources import CheckoutSource
+from pistage.agent.checkout.working_tree import WorkingTreeSource
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.agent.session.master_calls import MasterCalls
+from pistage.background import run_in_thread, together
+from pistage.config import AgentConfig
+from pistage.core.plans.git import Checkout, GitEvent, GitFacts
+from pistage.core.plans.plan import FailureClass, Task
+from pistage.errors import Code, PistageError
+from pistage.wire import Assign, new_id
+from pistage.wire.bundles import FileKind
+from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest
+from pistage.wire.stored_files import pack_fields, unpack_fields
+
+_WORKSPACE: Final = "/workspace"
+_ACCESS_WAIT_S: Final = 60.0  # masters may have to ask a forge, which may be away
+_REFUSALS: Final = {
+    Code.STALE_FENCE: FailureClass.LOST,
+    Code.FORBIDDEN: FailureClass.REFUSED,
+    Code.NOT_FOUND: FailureClass.REFUSED,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WrittenCheckout:
+    """How many files a checkout has beside those of `.git`, and their bytes."""
+
+    files: int
+    size: int
+
+
+class Checkouts:
+    """Puts checkouts into workspaces. Run `serve` beside it. Runs of the event `local` need a `working_tree`."""
+
+    def __init__(self, settings: AgentConfig, fetch_access: FetchAccess, working_tree: Path | None = None) -> None:
+        home = settings.data_dir.absolute()
+        self._bytes_max = settings.mirror_max
+        self._scratch = home / "checkouts" / new_id()  # of this process
+        self.mirrors = Mirrors(
+            home / "mirrors", MirrorLimits(bytes_max=self._bytes_max, timeout_s=settings.pull_timeout)
+        )
+        self._server = ServerSource(self.mirrors, fetch_access)
+        self._local = None if working_tree is None else WorkingTreeSource(working_tree, timeout_s=settings.pull_timeout)
+
+    @classmethod
+    def of_agent(
+        cls, settings: AgentConfig, calls: MasterCalls, incarnation: str, working_tree: Path | None
+    ) -> Checkouts:
+        """The checkouts of this process of an agent, which asks the masters for credentials."""
+        return cls(settings, partial(_fetch_access, calls, incarnation), working_tree)
+
+    async def serve(self) -> None:
+        """Remove what earlier processes have left, and tidy the mirrors, until cancelled."""
+        for directory in list(self._scratch.parent.glob("*")):
+            if directory != self._scratch:
+                await run_in_thread(remove_tree, directory)
+        await self.mirrors.serve()
+
+    async def put(self, assign: Assign, git: GitFacts, checkout: Checkout, tree: FileTree) -> WrittenCheckout:
+        """Write the checkout of an attempt into its workspace. ExecutionError if that fails."""
+        files = CheckoutFiles(self._scratch / assign.attempt_id, bytes_max=self._bytes_max)
+        source = self._source_of(git)
+        try:
+            files.scratch.mkdir(mode=0o700, parents=True)
+            # Meanwhile the runtime starts what it needs to write files.
+            await together(source.collect(assign, git, checkout, files), tree.home())
+            # The time is the present one, as after a clone: build tools compare it with that of files from a cache.
+            is_open, mounted = _has_several_users(assign.task), mounted_directories(assign.task)
+            entries = await run_in_thread(
+                partial(files.entries, at_s=int(time.time()), is_open=is_open, mounted=mounted)
+            )
+            async with aclosing(files.contents(entries)) as contents:
+                await tree.write(entries, contents)
+        except PistageError as error:
+            raise ExecutionError(FailureClass.PULL, error.message) from None
+        except OSError as error:
+            raise ExecutionError(FailureClass.LOST, f"the agent cannot read or write a file: {error}") from None
+        finally:
+            await run_in_thread(remove_tree, files.scratch)
+        own = [one for one in entries if one.kind is not FileKind.DIRECTORY and "/.git/" not in f"/{one.path}"]
+        return WrittenCheckout(files=len(own), size=sum(one.size for one in own))
+
+    def _source_of(self, git: GitFacts) -> CheckoutSource:
+        if git.event is not GitEvent.LOCAL:
+            return self._server
+        if self._local is None:
+            raise refusal("it is of a working tree, which only the agent of `pistage run` there has")
+        return self._local
+
+
+def mounted_directories(task: Task) -> list[str]:
+    """The directories of the workspace at which a container of the task has a mount; "" is the workspace itself."""
+    targets = {posixpath.normpath(f"/{mount.target.lstrip('/')}") for one in task.contexts for mount in one.mounts}
+    return sorted(one[len(_WORKSPACE) + 1 :] for one in targets if f"{one}/".startswith(f"{_WORKSPACE}/"))
+
+
+def _has_several_users(task: Task) -> bool:
+    """Whether steps may run as other users than the first, who owns the files. Each image may have its own."""
+    steps = (step for step in task.steps() if step.skip_reason is None)
+    return len({(step.user, task.context_of(step).image) for step in steps}) > 1
+
+
+async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, submodule: str) -> CheckoutAccess:
+    asked = CheckoutRequest(
+        attempt_id=assign.attempt_id, fence=assign.fence, incarnation=incarnation, submodule=submodule
+    )
+    try:
+        answer = await calls.ask("POST", CHECKOUT_PATH, pack_fields(asked), wait_s=_ACCESS_WAIT_S)
+        return unpack_fields(CheckoutAccess, answer)
+    except PistageError as error:
+        raise ExecutionError(_REFUSALS.get(error.code, FailureClass.PULL), error.message) from None

@@ -1,0 +1,140 @@
+"""The files of one checkout, held apart from where they came from until they are written into a workspace."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import AsyncGenerator, Collection, Generator, Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.file_trees import in_order, shown
+from pistage.background import run_in_thread
+from pistage.core import limits
+from pistage.core.paths.containment import is_clean
+from pistage.core.plans.plan import FailureClass
+from pistage.core.values.sizes import size_text
+from pistage.wire.bundles import BundleEntry, FileKind
+
+_PIECE_BYTES: Final = 1 * limits.MIB
+_TARGET_BYTES_MAX: Final = 4095
+
+
+def refusal(reason: str) -> ExecutionError:
+    """The error for a checkout that another attempt would not get either."""
+    return ExecutionError(FailureClass.REFUSED, reason)
+
+
+class CheckoutFiles:
+    """Entries by their paths in the workspace. Contents are kept in `scratch`, which the caller makes and removes.
+
+    A directory is added before what is in it, and no path twice: so nothing is ever written through a link. The
+    methods that add block, and raise ExecutionError or OSError.
+    """
+
+    def __init__(self, scratch: Path, *, bytes_max: int) -> None:
+        self.scratch = scratch
+        self.size = 0
+        self._bytes_max = bytes_max
+        self._entries: dict[str, BundleEntry] = {}
+        self._contents: dict[str, str | bytes] = {}  # the name of a file, or the bytes
+
+    def has_directory(self, path: str) -> bool:
+        """Whether a directory was added there."""
+        return path in self._entries and self._entries[path].kind is FileKind.DIRECTORY
+
+    def refuse_unless_room(self, count: int, size: int) -> None:
+        """ExecutionError unless so many entries with so many bytes can be added."""
+        if len(self._entries) + count > limits.BUNDLE_FILES_MAX:
+            raise refusal(f"it has more than {limits.BUNDLE_FILES_MAX:,} files")
+        if self.size + size > self._bytes_max:
+            raise refusal(f"it has more than {size_text(self._bytes_max)}, which is mirror_max of the agent")
+
+    def add_directory(self, path: str) -> None:
+        """Add an empty directory."""
+        self._add(BundleEntry(path=path, kind=FileKind.DIRECTORY, mode=0o755))
+
+    def add_link(self, path: str, target: bytes) -> None:
+        """Add a symbolic link. It may lead anywhere: only steps follow it."""
+        if not 0 < len(target) <= _TARGET_BYTES_MAX or b"\0" in target:
+            raise refusal(f"the link {shown(path)} has a target that no link can have")
+        self._add(BundleEntry(path=path, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
+
+    def add_text(self, path: str, text: str) -> None:
+        """Add a small file."""
+        self._contents[path] = content = os.fsencode(text)
+        self._add(BundleEntry(path=path, size=len(content)))
+
+    def add_file(self, path: str, source: str | Path, *, is_executable: bool = False, may_change: bool = False) -> None:
+        """Add a file as it is now. Unless it `may_change` in place, which Git's never do, a hard link keeps it so."""
+        kept = f"{self.scratch}/{len(self._entries)}"
+        if may_change or not _is_linked(source, kept):
+            shutil.copyfile(source, kept)
+        self._contents[path] = kept
+        size = os.stat(kept).st_size  # noqa: PTH116 - a Path for each of many files takes longer than the call
+        self._add(BundleEntry(path=path, mode=0o755 if is_executable else 0o644, size=size))
+
+    def _add(self, entry: BundleEntry) -> None:
+        parent = entry.path.rpartition("/")[0]
+        if entry.path in self._entries or (parent and not self.has_directory(parent)) or not is_clean(entry.path):
+            raise refusal(f"it has the path {shown(entry.path)} twice, or where no file can be")
+        self.refuse_unless_room(1, entry.size)
+        self._entries[entry.path] = entry
+        self.size += entry.size
+
+    def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
+        """What is to be written, with this time, and for all users to change if it `is_open`.
+
+        Nothing is written to the directories that are `mounted`, nor in the place of those above them.
+        """
+        mode = 0o022 if is_open else 0
+        return [
+            replace(entry, mode=entry.mode | mode, mtime_ns=at_s * 1_000_000_000)
+            for entry in sorted(self._entries.values(), key=lambda entry: in_order(entry.path))
+            if not any(_is_hidden(entry, directory) for directory in mounted)
+        ]
+
+    async def contents(self, entries: Sequence[BundleEntry]) -> AsyncGenerator[bytes | bytearray, None]:
+        """The contents of these entries, one after the other."""
+        with closing(self._pieces(entries)) as pieces:
+            while piece := await run_in_thread(next, pieces, b""):
+                yield piece
+
+    def _pieces(self, entries: Sequence[BundleEntry]) -> Generator[bytes, None, None]:
+        parts: list[bytes] = []
+        size = 0
+        for entry in entries:
+            for part in _parts_of(self._contents[entry.path]) if entry.size else ():
+                parts.append(part)
+                if (size := size + len(part)) >= _PIECE_BYTES:
+                    yield b"".join(parts)
+                    parts, size = [], 0
+        yield b"".join(parts)
+
+
+def _is_linked(source: str | Path, target: str) -> bool:
+    try:
+        os.link(source, target)
+    except OSError:  # such as on a file system without hard links
+        return False
+    return True
+
+
+def _is_hidden(entry: BundleEntry, directory: str) -> bool:
+    is_in_its_way = entry.kind is not FileKind.DIRECTORY and directory.startswith(f"{entry.path}/")
+    return not directory or is_in_its_way or f"{entry.path}/".startswith(f"{directory}/")
+
+
+def _parts_of(content: str | bytes) -> Iterator[bytes]:
+    if isinstance(content, bytes):
+        yield content
+        return
+    opened = os.open(content, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        while part := os.read(opened, _PIECE_BYTES):
+            yield part
+    finally:
+        os.close(opened)

@@ -1,0 +1,155 @@
+"""The `.git` of a checkout: the commits that were asked for, and nothing else of the repository that has them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, Protocol
+
+from pistage.agent.checkout.files import CheckoutFiles
+from pistage.core.plans.git import BRANCHES, TAGS
+
+#: The branches of the server, in mirrors and in checkouts.
+REMOTE_BRANCHES: Final = "refs/remotes/origin/"
+_COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+_SHA1_CHARS: Final = 40
+_DIRECTORIES: Final = ("", "/hooks", "/info", "/objects", "/objects/pack", "/refs", "/refs/heads", "/refs/tags")
+
+
+class RunGit(Protocol):
+    """Runs `git` in one repository, and returns what it prints. GitError if it fails."""
+
+    async def __call__(self, *words: str, stdin: bytes = b"", variables: Mapping[str, str] | None = None) -> bytes:
+        """`variables` are added to its environment."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class History:
+    """What `commit` and `refs` reach, without the parents of the commits in `boundary`.
+
+    It `is_short` if the repository lacks some of the commits that were asked for.
+    """
+
+    commit: str
+    refs: Mapping[str, str] = field(default_factory=dict)
+    boundary: tuple[str, ...] = ()
+    is_short: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckoutPlace:
+    """A repository in a checkout. `prefix` is "" or ends with a slash. Without a `branch` its HEAD is detached."""
+
+    prefix: str = ""
+    url: str = ""
+    branch: str = ""
+    tag: str = ""
+
+
+def is_commit_name(text: str) -> bool:
+    """Whether a text is a whole name of an object."""
+    return _COMMIT.fullmatch(text) is not None
+
+
+def object_format(commit: str) -> str:
+    """The hash of the repository that has this commit."""
+    return "sha256" if len(commit) > _SHA1_CHARS else "sha1"
+
+
+def cut_commits(shallow: Path) -> frozenset[str]:
+    """The commits whose parents a repository lacks, from its file `shallow`."""
+    return frozenset(shallow.read_text(encoding="ascii", errors="replace").split() if shallow.exists() else ())
+
+
+async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], places: Sequence[str]) -> History:
+    """`depth` generations up to a commit; with 0 all of them, and the refs below `places`. `cut` is `cut_commits`."""
+    if depth:
+        return await _generations(git, commit, depth, cut)
+    listed = await git("for-each-ref", "--format=%(refname) %(objectname)", *places)
+    refs = dict(line.split(" ") for line in os.fsdecode(listed).split("\n") if line)
+    tips = _lines([commit, *refs.values()])
+    reached = (await git("rev-list", "--stdin", *(() if cut else ("--max-count=1",)), stdin=tips)).decode().split()
+    boundary = tuple(sorted(cut.intersection(reached)))
+    return History(commit=commit, refs=refs, boundary=boundary, is_short=bool(boundary))
+
+
+async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]) -> History:
+    """Git lists commits by their dates, so more are listed until all of these generations are among them."""
+    count = depth
+    while True:
+        listed = await git("rev-list", "--parents", f"--max-count={count}", commit, "--")
+        parents = {row[0]: row[1:] for row in map(str.split, listed.decode().splitlines())}
+        inner: set[str] = set()
+        last = {commit}
+        for _ in range(depth - 1):
+            if not last or not last <= parents.keys():
+                break
+            inner |= last
+            last = {parent for one in last for parent in parents[one]} - inner
+        if last <= parents.keys() or len(parents) < count:
+            boundary = {one for one in last if parents.get(one)} | (cut & (inner | last))
+            return History(commit=commit, boundary=tuple(sorted(boundary)), is_short=bool(cut & inner))
+        count *= 8
+
+
+async def write_history(git: RunGit, history: History, directory: Path) -> None:
+    """Write the objects as one pack into an empty directory, and an index that knows no file yet."""
+    asked = _lines([*(f"--shallow {one}" for one in history.boundary), history.commit, *history.refs.values()])
+    # Deltas that the repository has are kept; a search for others would take longer than their copy.
+    await git(
+        "pack-objects", "--revs", "--quiet", "--delta-base-offset", "--window=0", f"{directory}/pack", stdin=asked
+    )
+    await git("read-tree", history.commit, variables={"GIT_INDEX_FILE": f"{directory}/index"})
+
+
+def add_history(
+    files: CheckoutFiles, history: History, directory: Path, place: CheckoutPlace, submodules: Mapping[str, str]
+) -> None:
+    """Add a `.git` with what `write_history` wrote to `directory`. `submodules` are URLs by name."""
+    top = f"{place.prefix}.git"
+    for name in _DIRECTORIES:
+        files.add_directory(top + name)
+    branch = place.branch if _is_plain(place.branch) else ""
+    head = f"ref: {BRANCHES}{branch or 'main'}" if branch or not history.commit else history.commit
+    files.add_text(f"{top}/HEAD", f"{head}\n")
+    files.add_text(f"{top}/config", _configuration(history.commit, place.url, submodules))
+    if not history.commit:
+        return
+    refs = {TAGS + place.tag: history.commit} if _is_plain(place.tag) else {}
+    refs |= {REMOTE_BRANCHES + branch: history.commit} if branch and place.url else {}
+    refs |= {**history.refs, **({BRANCHES + branch: history.commit} if branch else {})}
+    files.add_text(f"{top}/packed-refs", "".join(f"{one} {name}\n" for name, one in sorted(refs.items())))
+    if history.boundary:
+        files.add_text(f"{top}/shallow", "".join(f"{one}\n" for one in history.boundary))
+    files.add_file(f"{top}/index", directory / "index")
+    for ending in ("pack", "idx"):  # by one name, so that they replace what an interrupted checkout has left
+        (made,) = directory.glob(f"pack-*.{ending}")
+        files.add_file(f"{top}/objects/pack/pack-{history.commit}.{ending}", made)
+
+
+def _configuration(commit: str, url: str, submodules: Mapping[str, str]) -> str:
+    is_sha1 = object_format(commit) == "sha1"
+    text = f"[core]\n\trepositoryformatversion = {0 if is_sha1 else 1}\n\tfilemode = true\n\tbare = false\n"
+    if not is_sha1:
+        text += "[extensions]\n\tobjectformat = sha256\n"
+    if url:
+        text += f'[remote "origin"]\n\turl = {_quoted(url)}\n\tfetch = +{BRANCHES}*:{REMOTE_BRANCHES}*\n'
+    for name, address in submodules.items():
+        text += f"[submodule {_quoted(name)}]\n\turl = {_quoted(address)}\n\tactive = true\n"
+    return text
+
+
+def _quoted(text: str) -> str:
+    return '"' + re.sub(r'["\\]', r"\\\g<0>", text).replace("\n", " ") + '"'
+
+
+def _is_plain(name: str) -> bool:
+    """Whether a name can stand in a line of a file of refs, as all that Git accepts can."""
+    return re.fullmatch(r"[^\0- \x7f]+", name) is not None
+
+
+def _lines(lines: Collection[str]) -> bytes:
+    return "".join(f"{line}\n" for line in lines).encode()

@@ -1,0 +1,111 @@
+"""The last checkout of a mirror, which is kept beside it: the next one writes only the files that differ."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.checkout import listing
+from pistage.agent.checkout.files import CheckoutFiles, refusal
+from pistage.agent.checkout.history import History, write_history
+from pistage.agent.checkout.listing import TreeEntry
+from pistage.agent.checkout.mirror import Mirror
+from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.background import run_in_thread, together
+from pistage.wire.clock import boot_id
+from pistage.wire.git import GitRemote
+
+_POINTER_BYTES_MAX: Final = 1024
+_POINTER: Final = re.compile(
+    rb"version https://git-lfs\.github\.com/spec/v1\s+oid sha256:([0-9a-f]{64})\s+size (\d+)\s*"
+)
+_STAMP: Final = "stamp"
+
+
+class LastCheckout:
+    """Two directories of a mirror: `tree` has the files, `history` what goes into `.git`.
+
+    Each has a stamp that says what it was made for. The stamp is absent while it changes, and counts for one boot.
+    """
+
+    def __init__(self, mirror: Mirror) -> None:
+        self._mirror = mirror
+        self._tree = mirror.directory / "tree"
+        self._files = self._tree / "files"
+        self.history = mirror.directory / "history"
+        self._variables = {"GIT_WORK_TREE": str(self._files), "GIT_INDEX_FILE": str(self._tree / "index")}
+
+    async def move_to(self, history: History, entries: Sequence[TreeEntry]) -> None:
+        """Make it the checkout of this history, whose commit has these entries."""
+        await together(self._write_history(history), self._write_tree(history.commit, entries))
+
+    async def _write_history(self, history: History) -> None:
+        stamp = _stamp_of(history)
+        if not await run_in_thread(_begin, self.history, stamp):
+            await write_history(self._mirror.git, history, self.history)
+        (self.history / _STAMP).write_bytes(stamp)
+
+    async def _write_tree(self, commit: str, entries: Sequence[TreeEntry]) -> None:
+        # Git does not write a file again whose attributes have changed, such as the ends of its lines.
+        stamp = _stamp_of([entry for entry in entries if entry.path.endswith(".gitattributes")])
+        await run_in_thread(_begin, self._tree, stamp)
+        self._files.mkdir(exist_ok=True)
+        await self._mirror.git("read-tree", "--reset", "-u", commit, variables=self._variables)
+        (self._tree / _STAMP).write_bytes(stamp)
+
+    async def lfs_objects(self, remote: GitRemote, commit: str, files: CheckoutFiles) -> Mapping[str, Path]:
+        """The contents of the files that are pointers of LFS, by path, after a fetch of those that are missing."""
+        variables = self._variables | {"GIT_LITERAL_PATHSPECS": "0"}
+        listed = await self._mirror.git("ls-files", "-z", "--", ":(attr:filter=lfs)", variables=variables)
+        pointers = await run_in_thread(self._pointers, os.fsdecode(listed).split("\0")[:-1])
+        files.refuse_unless_room(0, sum(size for _, size in pointers.values()))
+        if await run_in_thread(_missing, pointers):
+            await self._mirror.fetch_lfs(remote, commit)
+        if missing := await run_in_thread(_missing, pointers):
+            raise refusal(f"the server has no LFS object for {shown(missing[0])}")
+        return {path: file for path, (file, _) in pointers.items()}
+
+    def _pointers(self, paths: Sequence[str]) -> dict[str, tuple[Path, int]]:
+        pointers = {}
+        for path in paths:
+            file = self._files / path
+            is_small = file.is_file() and file.stat().st_size <= _POINTER_BYTES_MAX
+            if is_small and (found := _POINTER.fullmatch(file.read_bytes())) and int(found[2]):
+                pointers[path] = self._mirror.lfs_object(found[1].decode()), int(found[2])
+        return pointers
+
+    def add_to(self, files: CheckoutFiles, entries: Sequence[TreeEntry], prefix: str, lfs: Mapping[str, Path]) -> None:
+        """Add its files below `prefix`, with the contents in `lfs` in the place of their pointers. It blocks."""
+        for entry in entries:
+            if entry.mode in {listing.DIRECTORY, listing.SUBMODULE}:
+                files.add_directory(prefix + entry.path)
+            elif entry.mode == listing.LINK:
+                with (self._files / entry.path).open("rb") as file:
+                    files.add_link(prefix + entry.path, file.read(8192))
+            else:
+                source = lfs.get(entry.path) or f"{self._files}/{entry.path}"
+                files.add_file(prefix + entry.path, source, is_executable=entry.mode == listing.EXECUTABLE)
+
+
+def _stamp_of(made_for: object) -> bytes:
+    return hashlib.sha256(ascii((boot_id(), made_for)).encode()).digest()
+
+
+def _begin(directory: Path, stamp: bytes) -> bool:
+    """Remove the stamp of a directory, and all that is in it unless it was this one. Returns whether it was."""
+    file = directory / _STAMP
+    is_same = file.is_file() and file.read_bytes() == stamp
+    file.unlink(missing_ok=True)
+    if not is_same:
+        remove_tree(directory)
+        directory.mkdir()
+    return is_same
+
+
+def _missing(pointers: Mapping[str, tuple[Path, int]]) -> list[str]:
+    return [path for path, (file, size) in pointers.items() if not file.is_file() or file.stat().st_size != size]

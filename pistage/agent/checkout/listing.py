@@ -1,0 +1,62 @@
+"""What Git says of a commit: the entries of its tree, and its submodules."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from pistage.agent.checkout.files import refusal
+from pistage.agent.runtimes.common.file_trees import shown
+from pistage.core.paths.containment import is_clean
+
+DIRECTORY: Final = "040000"
+EXECUTABLE: Final = "100755"
+LINK: Final = "120000"
+SUBMODULE: Final = "160000"
+
+
+class TreeEntry(NamedTuple):
+    """A line of `git ls-tree`. `name` is that of the object."""
+
+    mode: str
+    name: str
+    size: int
+    path: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Submodule:
+    """A section of `.gitmodules`."""
+
+    name: str
+    path: str
+    url: str
+
+
+def tree_entries(listed: bytes) -> list[TreeEntry]:
+    """The output of `git ls-tree -r -t -l -z`. ExecutionError for a path that no checkout may have."""
+    entries = []
+    for line in os.fsdecode(listed).split("\0")[:-1]:
+        about, _, path = line.partition("\t")
+        mode, _, name, size = about.split()
+        if not is_clean(path) or ".git" in path.lower().split("/"):
+            raise refusal(f"it has the path {shown(path)}, which Git forbids")
+        entries.append(TreeEntry(mode, name, int(size) if size.isdigit() else 0, path))
+    return entries
+
+
+def submodules_in(listed: bytes) -> list[Submodule]:
+    """Those that `git submodule update` would fetch, from the output of `git config --list -z`."""
+    sections: defaultdict[str, dict[str, str]] = defaultdict(dict)
+    for line in os.fsdecode(listed).split("\0"):
+        key, _, value = line.partition("\n")
+        if key.startswith("submodule."):
+            name, _, setting = key.removeprefix("submodule.").rpartition(".")
+            sections[name][setting] = value
+    return [
+        Submodule(name=name, path=one["path"].rstrip("/"), url=one["url"])
+        for name, one in sections.items()
+        if "path" in one and "url" in one and one.get("update") != "none"
+    ]

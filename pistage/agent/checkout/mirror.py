@@ -1,0 +1,233 @@
+"""One mirror: a bare repository with what checkouts have fetched. It is as shallow as they allow."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.checkout.history import REMOTE_BRANCHES, History, cut_commits, history_of, object_format
+from pistage.agent.checkout.listing import Submodule, submodules_in
+from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.background import run_in_thread, running
+from pistage.core import limits
+from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.core.values.sizes import size_text
+from pistage.errors import Code, PistageError
+from pistage.git.program import GitError, run_git
+from pistage.wire.git import GitRemote
+
+_OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # the tree of a million files
+_MEASURE_EVERY_S: Final = 1.0
+_EVERYTHING: Final = (f"+{BRANCHES}*:{REMOTE_BRANCHES}*", f"+{TAGS}*:{TAGS}*")
+_LEFTOVERS: Final = ("*.lock", "gc.pid", "refs/**/*.lock", "objects/pack/*tmp*", "objects/pack/*.keep")
+_SETTINGS: Final = {
+    "checkout.workers": "0",  # one for each core
+    "core.symlinks": "false",  # a link is a file with its target here, so no path on the agent leads through one
+    "core.trustctime": "false",  # hard links change it
+    "fetch.unpackLimit": "1",  # a pack arrives as a whole or not at all
+    "gc.writeCommitGraph": "false",
+    "repack.writeBitmaps": "false",
+}
+
+
+class UnreachableError(PistageError):
+    """The server does not answer, or refuses: nothing is wrong with the mirror."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MirrorLimits:
+    """How large all mirrors may be, and how long one call of Git may take."""
+
+    bytes_max: int
+    timeout_s: float
+
+
+class Mirror:
+    """The mirror in `directory`, for as long as its `lock` is held. Its methods raise PistageError or OSError."""
+
+    def __init__(self, directory: Path, lock: int, bounds: MirrorLimits) -> None:
+        self.directory = directory
+        self.repository = directory / "git"
+        self._lock = lock
+        self._bounds = bounds
+
+    async def git(
+        self,
+        *words: str,
+        stdin: bytes = b"",
+        variables: Mapping[str, str] | None = None,
+        remote: GitRemote | None = None,
+        settings: Mapping[str, str] | None = None,
+    ) -> bytes:
+        """See `RunGit`."""
+        return await run_git(
+            self.directory,
+            *words,
+            remote=remote,
+            settings=_SETTINGS | dict(settings or {}),
+            variables={"GIT_DIR": str(self.repository), **(variables or {})},
+            stdin=stdin,
+            timeout_s=self._bounds.timeout_s,
+            output_bytes_max=_OUTPUT_BYTES_MAX,
+            lock=self._lock,
+        )
+
+    async def begin_as(self, other: Mirror) -> None:
+        """Begin with what another mirror has, by hard links: Git changes no file in place. Nothing if that fails."""
+        draft = self.directory / "draft"
+        await self.empty()
+        with suppress(OSError):
+            left_out = shutil.ignore_patterns("lfs", "index")
+            await run_in_thread(
+                lambda: shutil.copytree(other.repository, draft, ignore=left_out, copy_function=os.link)
+            )
+            draft.rename(self.repository)
+
+    async def empty(self) -> None:
+        """Remove all that it has."""
+        for directory in list(self.directory.iterdir()):
+            await run_in_thread(remove_tree, directory)
+
+    async def is_damaged(self) -> bool:
+        """Whether Git finds a fault. It reads everything for that."""
+        try:
+            await self.git("fsck", "--no-dangling")
+        except GitError:
+            return True
+        return False
+
+    async def compact(self) -> None:
+        """Join packs once there are many, and drop what nothing has named for long."""
+        await run_in_thread(self._remove_leftovers)
+        await self.git("gc", "--auto", "--quiet")
+
+    def _remove_leftovers(self) -> None:
+        """Of a Git that was killed."""
+        for pattern in _LEFTOVERS:
+            for file in self.repository.glob(pattern):
+                file.unlink()
+
+    # --- fetching -------------------------------------------------------------------------------------------
+
+    async def history(self, remote: GitRemote, commit: str, depth: int, pull_request: int | None = None) -> History:
+        """The history for a checkout, after a fetch of what is missing. With `depth` 0 it has all branches and tags."""
+        if not self.repository.exists():
+            await self.empty()
+            await self.git("init", "--quiet", "--bare", "--template=", f"--object-format={object_format(commit)}")
+        await run_in_thread(self._remove_leftovers)
+        known = await self._known(commit, depth)
+        if known is not None and depth:
+            return known
+        # A ref tells the server what is here, and keeps it. Commits share 256 names, so old ones go in the end.
+        kept = f"refs/kept/{commit[:2]}"
+        try:
+            await self._fetch(
+                remote, depth, *(() if known else (f"+{commit}:{kept}",)), *(() if depth else _EVERYTHING)
+            )
+        except GitError:
+            await self._refuse_unless_reachable(remote)
+            await self._fetch(
+                remote, 0, *_EVERYTHING, *_refs_of(pull_request)
+            )  # some servers give only what has a name
+        if (known := await self._known(commit, depth)) is None:
+            reason = "the server does not have this commit with its history: a force push may have removed it"
+            raise GitError(Code.NOT_FOUND, reason)
+        return known
+
+    async def _known(self, commit: str, depth: int) -> History | None:
+        cut = cut_commits(self.repository / "shallow")
+        try:
+            found = await history_of(self.git, commit, depth, cut, (REMOTE_BRANCHES, TAGS))
+        except GitError:
+            return None
+        return None if found.is_short else found
+
+    async def _fetch(self, remote: GitRemote, depth: int, *refs: str) -> None:
+        if (self.repository / "shallow").exists():
+            how = [f"--depth={depth}" if depth else "--unshallow"]
+        else:  # a mirror with the whole history keeps it
+            how = [f"--depth={depth}"] if depth and not any(self.repository.glob("objects/pack/*.idx")) else []
+        plain = ("--quiet", "--prune", "--no-tags", "--no-write-fetch-head", "--no-auto-gc", "--no-recurse-submodules")
+        await self._download("fetch", *plain, *how, "--", remote.url, *refs, remote=remote)
+
+    async def _refuse_unless_reachable(self, remote: GitRemote) -> None:
+        try:
+            await self.git("ls-remote", "--", remote.url, "HEAD", remote=remote, variables={"GIT_DIR": os.devnull})
+        except GitError as error:
+            raise UnreachableError(Code.UNAVAILABLE, _in_plain_words(error.message)) from None
+
+    async def fetch_lfs(self, remote: GitRemote, commit: str) -> None:
+        """Fetch the LFS objects of a commit. They come from `remote`, whatever `.lfsconfig` says."""
+        url = f"{remote.url.rstrip('/').removesuffix('.git')}.git/info/lfs"
+        settings = {"remote.origin.url": remote.url, "lfs.url": url, "lfs.transfer.maxretries": "2"}
+        try:
+            words = ("lfs", "fetch", "--include=", "--exclude=", "origin", commit)
+            await self._download(*words, remote=replace(remote, url=url), settings=settings)
+        except GitError as error:
+            raise UnreachableError(Code.UNAVAILABLE, error.message) from None
+
+    def lfs_object(self, name: str) -> Path:
+        """The file of the LFS object with this SHA-256."""
+        return self.repository / "lfs" / "objects" / name[:2] / name[2:4] / name
+
+    async def _download(self, *words: str, remote: GitRemote, settings: Mapping[str, str] | None = None) -> None:
+        try:
+            async with running(self._watch_size()):
+                await self.git(*words, remote=remote, settings=settings)
+        except PistageError as error:
+            if error.code is Code.TOO_LARGE:
+                await self.empty()  # what earlier checkouts have left may be the reason
+            raise
+
+    async def _watch_size(self) -> None:
+        while True:
+            await asyncio.sleep(_MEASURE_EVERY_S)
+            if await run_in_thread(size_of, self.repository) > self._bounds.bytes_max:
+                most = size_text(self._bounds.bytes_max)
+                raise PistageError(Code.TOO_LARGE, f"its mirror has more than {most}, which is mirror_max of the agent")
+
+    # --- submodules -----------------------------------------------------------------------------------------
+
+    async def submodules(self, revision: str) -> Sequence[Submodule]:
+        """What `.gitmodules` of a commit names."""
+        if not await self.git("ls-tree", revision, "--", ".gitmodules"):
+            return ()
+        return submodules_in(
+            await self.git("config", "--no-includes", "--list", "-z", f"--blob={revision}:.gitmodules")
+        )
+
+    async def submodules_of_default_branch(self, remote: GitRemote) -> Sequence[Submodule]:
+        """The same of the default branch, as it is at the server now."""
+        await self._fetch(remote, 1, "+HEAD:refs/kept/default")
+        return await self.submodules("refs/kept/default")
+
+
+def size_of(directory: Path) -> int:
+    """The bytes of all files below a directory, which may change meanwhile."""
+    size, waiting = 0, [str(directory)]
+    while waiting:
+        with suppress(OSError), os.scandir(waiting.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    waiting.append(entry.path)
+                else:
+                    size += entry.stat(follow_symlinks=False).st_size
+    return size
+
+
+def _refs_of(pull_request: int | None) -> list[str]:
+    """The head of a pull request by the names that forges have for it. A pattern may match nothing; a name may not."""
+    places = () if pull_request is None else (f"refs/pull/{pull_request}", f"refs/merge-requests/{pull_request}")
+    return [f"+{place}/hea*:{place}/hea*" for place in places]
+
+
+def _in_plain_words(message: str) -> str:
+    if "could not read Username" in message or "Authentication failed" in message:
+        return "the server asks for credentials, and has refused them or was given none"
+    return message.removeprefix("git ls-remote failed: ")

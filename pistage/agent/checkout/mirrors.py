@@ -1,0 +1,121 @@
+"""The mirrors of an agent: whose each is, who may use it now, and when it goes."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import hashlib
+import logging
+import os
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+from weakref import WeakValueDictionary
+
+from pistage.agent.checkout.mirror import Mirror, MirrorLimits, size_of
+from pistage.background import run_in_thread
+from pistage.errors import PistageError
+from pistage.wire.git import CheckoutAccess
+
+log = logging.getLogger(__name__)
+
+_UNUSED_MAX_S: Final = 14 * 24 * 3600.0
+_TIDY_AFTER_S: Final = 10.0  # a checkout: its steps are to start first
+_TIDY_EVERY_S: Final = 3600.0
+_LOCK_RETRY_S: Final = 0.1
+_UNTRUSTED: Final = "untrusted-"
+
+
+class Mirrors:
+    """A directory for each repository of a project, for each of its submodules, and for each stranger of these."""
+
+    def __init__(self, directory: Path, bounds: MirrorLimits) -> None:
+        self._directory = directory
+        self._bounds = bounds
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._sizes: dict[str, int] = {}  # of those that were not used since they were measured
+        self._was_used = asyncio.Event()
+
+    @asynccontextmanager
+    async def held(self, access: CheckoutAccess, *, is_submodule: bool) -> AsyncIterator[Mirror]:
+        """The mirror for this access, for the caller alone.
+
+        That of a stranger begins as a copy of the trusted one, but not for a submodule: the stranger may not be
+        allowed to read it.
+        """
+        name, trusted = _name_of(access, access.stranger), _name_of(access, "")
+        async with self._locked(name) as mirror:
+            try:
+                is_new = not mirror.repository.exists()
+                if is_new and name != trusted and not is_submodule and (self._directory / trusted).exists():
+                    async with self._locked(trusted) as other:
+                        await mirror.begin_as(other)
+                os.utime(mirror.directory)
+                yield mirror
+            finally:
+                self._sizes.pop(name, None)
+                self._was_used.set()
+
+    @asynccontextmanager
+    async def _locked(self, name: str) -> AsyncIterator[Mirror]:
+        directory, lock = self._directory / name, self._locks.setdefault(name, asyncio.Lock())
+        async with lock:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            directory.mkdir(exist_ok=True)
+            opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                while not _has_locked(opened):  # noqa: ASYNC110 - the Git of a killed agent has it, and tells nobody
+                    await asyncio.sleep(_LOCK_RETRY_S)
+                yield Mirror(directory, opened, self._bounds)
+            finally:
+                os.close(opened)
+
+    async def serve(self) -> None:
+        """Tidy soon after checkouts, and from time to time, until cancelled."""
+        while True:
+            await asyncio.sleep(_TIDY_AFTER_S)
+            self._was_used.clear()
+            try:
+                await self.tidy()
+            except OSError as error:
+                log.warning("mirrors=%s cannot be tidied: %s", self._directory, error)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_TIDY_EVERY_S):
+                    await self._was_used.wait()
+
+    async def tidy(self) -> None:
+        """Remove mirrors that were not used for long, and more until all fit: those of strangers, then the oldest."""
+        used_at = {one.name: one.stat().st_mtime for one in self._directory.glob("*") if one.is_dir()}
+        sizes = {name: await self._size_of(name) for name in used_at}
+        total = sum(sizes.values())
+        for name in sorted(used_at, key=lambda name: (not name.startswith(_UNTRUSTED), used_at[name])):
+            if total > self._bounds.bytes_max or used_at[name] < time.time() - _UNUSED_MAX_S:
+                async with self._locked(name) as mirror:
+                    await mirror.empty()
+                    mirror.directory.rmdir()
+                    self._sizes.pop(name, None)
+                total -= sizes[name]
+
+    async def _size_of(self, name: str) -> int:
+        if name in self._sizes:
+            return self._sizes[name]
+        async with self._locked(name) as mirror:
+            with suppress(PistageError):  # the next checkout mends it
+                await mirror.compact()
+        size = self._sizes[name] = await run_in_thread(size_of, self._directory / name)
+        return size
+
+
+def _name_of(access: CheckoutAccess, stranger: str) -> str:
+    digest = hashlib.sha256(ascii((access.repository_id, access.remote.url, stranger)).encode()).hexdigest()
+    return (_UNTRUSTED if stranger else "") + digest[:32]
+
+
+def _has_locked(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

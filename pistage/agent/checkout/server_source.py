@@ -1,0 +1,152 @@
+"""Checkouts from Git servers, through mirrors, with the credentials that the masters give each attempt."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.checkout import listing
+from pistage.agent.checkout.files import CheckoutFiles, refusal
+from pistage.agent.checkout.history import CheckoutPlace, History, add_history, is_commit_name
+from pistage.agent.checkout.last_checkout import LastCheckout
+from pistage.agent.checkout.listing import Submodule, TreeEntry
+from pistage.agent.checkout.mirror import Mirror
+from pistage.agent.checkout.mirrors import Mirrors
+from pistage.agent.output.masking import Masks
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.file_trees import shown
+from pistage.background import run_in_thread
+from pistage.core.plans.git import Checkout, GitFacts
+from pistage.core.plans.plan import FailureClass
+from pistage.core.repositories.submodule_urls import is_same_server, submodule_url
+from pistage.errors import PistageError
+from pistage.git.program import GitError
+from pistage.wire import Assign
+from pistage.wire.git import CheckoutAccess, GitRemote
+
+log = logging.getLogger(__name__)
+
+_SUBMODULES_MAX: Final = 500  # of one checkout, at all levels
+
+#: Asks the masters for the repository of an attempt's run, or for the submodule at a URL. ExecutionError if not.
+FetchAccess = Callable[[Assign, str], Awaitable[CheckoutAccess]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Part:
+    """One repository of a checkout. `url` is "" for that of the run."""
+
+    commit: str
+    prefix: str = ""
+    url: str = ""
+    branch: str = ""
+    tag: str = ""
+    pull_request: int | None = None
+
+
+@dataclass(slots=True)
+class _Collection:
+    """A checkout that is under way. An untrusted one takes submodules only from the servers of `allowed`."""
+
+    checkout: Checkout
+    files: CheckoutFiles
+    parts: list[_Part]
+    allowed: list[str] = field(default_factory=list)
+
+
+class ServerSource:
+    """See `CheckoutSource`."""
+
+    def __init__(self, mirrors: Mirrors, fetch_access: FetchAccess) -> None:
+        self._mirrors = mirrors
+        self._fetch_access = fetch_access
+
+    async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
+        """See `CheckoutSource`. It holds one mirror at a time."""
+        if not is_commit_name(git.commit):
+            raise refusal("that is not the name of a commit")
+        number = None if git.pull_request is None else git.pull_request.number
+        work = _Collection(
+            checkout, files, [_Part(commit=git.commit, branch=git.branch, tag=git.tag, pull_request=number)]
+        )
+        for part in work.parts:  # which grow by their submodules
+            access = await self._fetch_access(assign, part.url)
+            try:
+                async with self._mirrors.held(access, is_submodule=bool(part.url)) as mirror:
+                    await _add(work, part, mirror, access)
+            except (ExecutionError, PistageError) as error:
+                raise _failure_of(error, part, access.remote) from None
+
+
+async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> None:
+    was_there = mirror.repository.exists()
+    try:
+        history, entries = await _check_out(work, part, mirror, access.remote)
+    except GitError:
+        if not (was_there and await mirror.is_damaged()):
+            raise
+        log.warning("mirror=%s is damaged, and is fetched again", mirror.directory)
+        await mirror.empty()
+        history, entries = await _check_out(work, part, mirror, access.remote)
+    last = LastCheckout(mirror)
+    lfs: Mapping[str, Path] = {}
+    if work.checkout.has_lfs:
+        lfs = await last.lfs_objects(access.remote, part.commit, work.files)
+    await run_in_thread(last.add_to, work.files, entries, part.prefix, lfs)
+    urls = await _follow_submodules(work, part, mirror, access, entries) if work.checkout.has_submodules else {}
+    place = CheckoutPlace(prefix=part.prefix, url=access.remote.url, branch=part.branch, tag=part.tag)
+    await run_in_thread(add_history, work.files, history, last.history, place, urls)
+
+
+async def _check_out(
+    work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote
+) -> tuple[History, list[TreeEntry]]:
+    history = await mirror.history(remote, part.commit, work.checkout.depth, part.pull_request)
+    listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
+    entries = await run_in_thread(listing.tree_entries, listed)
+    work.files.refuse_unless_room(len(entries), sum(entry.size for entry in entries))  # before anything is written
+    await LastCheckout(mirror).move_to(history, entries)
+    return history, entries
+
+
+async def _follow_submodules(
+    work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess, entries: Sequence[TreeEntry]
+) -> dict[str, str]:
+    """Add the submodules of a part to the parts, and return their URLs by name."""
+    commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
+    if not commits:
+        return {}
+    parent = access.remote.url
+    if access.stranger and not part.url:
+        named = await mirror.submodules_of_default_branch(access.remote)
+        work.allowed = [parent, *filter(None, (submodule_url(one.url, parent) for one in named))]
+    urls = {}
+    for submodule in await mirror.submodules(part.commit):
+        if (commit := commits.pop(submodule.path, None)) is not None:
+            url = urls[submodule.name] = _url_of(submodule, parent, work.allowed if access.stranger else None)
+            work.parts.append(_Part(commit=commit, prefix=f"{part.prefix}{submodule.path}/", url=url))
+    if len(work.parts) > 1 + _SUBMODULES_MAX:
+        raise refusal(f"it has more than {_SUBMODULES_MAX} submodules")
+    return urls
+
+
+def _url_of(submodule: Submodule, parent: str, allowed: Sequence[str] | None) -> str:
+    what = f"the submodule {shown(submodule.path)}"
+    if (url := submodule_url(submodule.url, parent)) is None:
+        raise refusal(f"{what} has no HTTP or HTTPS address: give it one, or a relative one, in .gitmodules")
+    if allowed is not None and not any(is_same_server(url, one) for one in allowed):
+        raise refusal(f"{what} is at a server that the default branch does not name, and this run is untrusted")
+    return url
+
+
+def _failure_of(error: ExecutionError | PistageError, part: _Part, remote: GitRemote) -> ExecutionError:
+    """The error without the credentials, which a server may have repeated in its answer."""
+    masks = Masks(filter(None, (remote.password, remote.authorization.removeprefix("Basic "))))
+    failure, reason = (
+        (error.failure, error.reason) if isinstance(error, ExecutionError) else (FailureClass.PULL, error.message)
+    )
+    where = f"submodule {shown(part.prefix.rstrip('/'))}: " if part.url else ""
+    return ExecutionError(failure, where + masks.in_text(reason, is_cut=True))

@@ -1,0 +1,73 @@
+"""The route by which an agent gets the address and the credentials for the checkout of an attempt."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from sqlite3 import Row
+from typing import Any
+
+from aiohttp import web
+
+from pistage.core import limits
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
+from pistage.core.repositories.submodule_urls import is_same_repository, is_same_server
+from pistage.errors import Code, PistageError
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.audit.handouts import handout_entries
+from pistage.master.audit.trail import AuditTrail
+from pistage.master.group.replica import Replica
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import attempt_queries
+from pistage.master.state.queries.repositories import checkout_queries, repository_queries
+from pistage.master.web import http
+from pistage.master.web.authentication import AGENT
+from pistage.master.web.permissions import Permission
+from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest, GitRemote
+from pistage.wire.stored_files import pack_fields, unpack_fields
+
+
+@dataclass
+class CheckoutHandlers:
+    """The handler of /agent/v1/checkouts."""
+
+    replica: Replica
+    remotes: Remotes
+    audit: AuditTrail
+
+    @Route("POST", CHECKOUT_PATH, Permission.AGENT, By.READ)
+    @summary("Give an agent the address and the credentials for the checkout of an attempt, or for a submodule of it.")
+    async def give(self, request: web.Request) -> web.Response:
+        asked = unpack_fields(CheckoutRequest, await http.read_body(request, bytes_max=limits.MIB))
+        async with self.replica.reader.snapshot() as snapshot:
+            attempt = await attempt_queries.asking_attempt(snapshot, asked, request.get(AGENT))
+            _refuse_unless_planned(json.loads(attempt["spec"]).get("checkout"), asked)
+            name, stranger = await checkout_queries.repository_and_stranger(snapshot, attempt["run_id"])
+            own = await repository_queries.named(snapshot, attempt["project"], name)
+            if own is None:
+                raise PistageError(Code.NOT_FOUND, f"the repository {name} was removed")
+            wanted = await _permitted(snapshot, attempt, own, asked.submodule) if asked.submodule else own
+        remote = await self._anonymous(own, asked.submodule) if wanted is None else await self.remotes.remote_of(wanted)
+        if wanted is not None and remote.password:
+            await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REPOSITORY + wanted.name]))
+        access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger)
+        return web.Response(body=pack_fields(access), content_type="application/msgpack")
+
+    async def _anonymous(self, own: StoredRepository, url: str) -> GitRemote:
+        is_beside = is_same_server(url, own.settings.url)
+        return GitRemote(url=url, authority=(await self.remotes.remote_of(own)).authority if is_beside else "")
+
+
+def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutRequest) -> None:
+    if checkout is None:
+        raise PistageError(Code.FORBIDDEN, "the task of this attempt has no checkout")
+    if asked.submodule and not checkout.get("has_submodules"):
+        raise PistageError(Code.FORBIDDEN, "the checkout of this attempt has no submodules")
+
+
+async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str) -> StoredRepository | None:
+    """The repository at this address, if the attempt may have its credentials."""
+    others = [] if attempt["is_untrusted"] else await checkout_queries.of_project(snapshot, own.project)
+    return next((one for one in (own, *others) if is_same_repository(one.settings.url, url)), None)

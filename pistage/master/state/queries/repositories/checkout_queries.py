@@ -1,0 +1,24 @@
+"""Queries for what the checkout of a run may read."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
+from pistage.master.state.database import Snapshot
+
+_OF_RUN: Final = """
+SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, ''), id), '') FROM run WHERE id = ?
+"""
+
+
+async def repository_and_stranger(snapshot: Snapshot, run_id: str) -> tuple[str, str]:
+    """The name of a run's repository, and whose the run is if it is untrusted; "" for either if there is none."""
+    ((name, stranger),) = await snapshot.rows(_OF_RUN, (run_id,))
+    return name, stranger
+
+
+async def of_project(snapshot: Snapshot, project: str) -> list[StoredRepository]:
+    """The repositories of a project."""
+    rows = await snapshot.rows(f"SELECT {COLUMNS} FROM repository WHERE project = ? ORDER BY name", (project,))
+    return [StoredRepository.of(tuple(row)) for row in rows]

@@ -1,0 +1,137 @@
+"""Mirrors save fetches, keep strangers apart, are bounded, and are mended."""
+
+import asyncio
+import os
+import random
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from tests.support.agent.checkouts import CheckingOut, CheckoutServer
+from tests.support.git.server import WorkingTree
+from tests.support.master.repositories import a_pull_request
+
+LARGE = random.Random(1).randbytes(500_000)
+
+
+@pytest.mark.parametrize("depth", [1, 0])
+async def test_a_second_checkout_fetches_only_what_is_new(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, depth: int
+) -> None:
+    first = prices.commit({"large": LARGE, "gone/a": "1", "kind": "file"})
+    await check_out(first, depth=depth)
+    server.sent = 0
+    prices.git("rm", "-q", "kind")
+    second = prices.commit({"gone/a": None, "kind/now": "a directory"})
+    made = await check_out(second, depth=depth)
+    made.check(second)
+    assert not (made.directory / "gone").exists()
+    (await check_out(first, depth=depth)).check(first)
+    assert 0 < server.sent < 10_000
+
+
+async def test_files_follow_their_attributes_when_only_these_change(
+    prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    await check_out(prices.commit({"a.bat": "1\n"}))
+    made = await check_out(prices.commit({".gitattributes": "*.bat text eol=crlf\n"}))
+    assert (made.directory / "a.bat").read_bytes() == b"1\r\n"
+
+
+async def test_a_step_changes_nothing_of_the_next_checkout(prices: WorkingTree, check_out: CheckingOut) -> None:
+    commit = prices.commit({"a": "1"})
+    for file in (await check_out(commit)).directory.rglob("*"):
+        if file.is_file():
+            file.write_bytes(b"2")
+    (await check_out(commit)).check(commit)
+
+
+async def test_checkouts_at_one_time_each_get_their_commit(prices: WorkingTree, check_out: CheckingOut) -> None:
+    commits = [prices.commit({"a": str(number)}) for number in range(3)] * 2
+    for commit, made in zip(commits, await asyncio.gather(*map(check_out, commits)), strict=True):
+        made.check(commit)
+
+
+async def test_what_a_stranger_fetched_is_in_no_other_checkout(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    main = prices.commit({"large": LARGE})
+    await check_out(main)
+    (trusted,) = check_out.mirrors
+    before = {file: file.read_bytes() for file in trusted.rglob("*") if file.is_file()}
+    fork = prices.commit({"theirs": "1"})
+    prices.git("reset", "-q", "--hard", main)
+    server.sent, check_out.stranger = 0, "one"
+    (await check_out(a_pull_request(1, fork, is_fork=True))).check(fork)
+    assert server.sent < 10_000
+    assert {file: file.read_bytes() for file in trusted.rglob("*") if file.is_file()} == before
+    for check_out.stranger in ("", "another"):
+        assert not (await check_out(main, depth=0)).has_object(fork)
+    assert len(check_out.mirrors) == 3
+
+
+def overwrite(pattern: str) -> Callable[[Path], None]:
+    def damage(mirror: Path) -> None:
+        (file, *_) = mirror.glob(pattern)
+        size = file.stat().st_size
+        with file.open("r+b") as opened:
+            opened.seek(size // 2)
+            opened.write(b"[" * 20)
+        os.utime(file, (0, 0))
+
+    return damage
+
+
+DAMAGES = {
+    "pack": overwrite("git/objects/pack/*.pack"),
+    "configuration": overwrite("git/config"),
+    "boundary": overwrite("git/shallow"),
+    "file": overwrite("tree/files/large"),
+    "head": lambda mirror: (mirror / "git" / "HEAD").unlink(),
+    "lock": lambda mirror: (mirror / "git" / "shallow.lock").touch(),
+}
+
+
+@pytest.mark.parametrize("what", DAMAGES)
+async def test_a_damaged_mirror_is_mended(prices: WorkingTree, check_out: CheckingOut, what: str) -> None:
+    await check_out(prices.commit({"large": LARGE}))
+    DAMAGES[what](check_out.mirrors[0])
+    commit = prices.commit({"a": "1"})
+    (await check_out(commit)).check(commit)
+
+
+async def test_a_mirror_outlasts_a_server_that_is_away_and_a_cancel(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    first = prices.commit({"large": LARGE})
+    await check_out(first)
+    second, asked, server.sent = prices.commit({"a": "1"}), server.stall(), 0
+    async with asyncio.timeout(120), asyncio.TaskGroup() as group:
+        stalled = group.create_task(check_out(second))
+        await asked.wait()
+        stalled.cancel()
+    (await check_out(first)).check(first)
+    server.instead, server.login = None, ("bot", "another")
+    with pytest.raises(ExecutionError):
+        await check_out(second)
+    server.login = None
+    (await check_out(second)).check(second)
+    assert server.sent < 10_000
+
+
+async def test_mirrors_go_by_age_and_by_size_and_those_of_strangers_first(
+    tmp_path: Path, server: CheckoutServer
+) -> None:
+    commit = server.repository("prices").commit({"large": LARGE})
+    check_out = CheckingOut(tmp_path, server.remote(), mirror_max="2Mi")
+    await check_out(commit)
+    (trusted,) = check_out.mirrors
+    check_out.stranger = "one"
+    await check_out(commit)
+    await check_out.checkouts.mirrors.tidy()
+    assert check_out.mirrors == [trusted]
+    os.utime(trusted, (0, 0))
+    await check_out.checkouts.mirrors.tidy()
+    assert check_out.mirrors == []

@@ -1,0 +1,145 @@
+"""A Git server that can misbehave and has LFS, and the checkouts of an agent into plain directories."""
+
+import asyncio
+import hashlib
+import subprocess
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from pistage import wire
+from pistage.agent.checkout.checkouts import Checkouts
+from pistage.agent.runtimes.process.directory_files import DirectoryTree
+from pistage.agent.runtimes.process.open_directories import Place
+from pistage.config import AgentConfig
+from pistage.core.plans.git import Checkout, GitFacts
+from pistage.core.plans.plan import Task
+from pistage.core.repositories.submodule_urls import is_same_server
+from pistage.wire.git import CheckoutAccess, GitRemote
+from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.git.server import ENVIRONMENT, GitServer, WorkingTree
+from tests.support.master.repositories import a_push
+
+LOGIN = ("bot", "a-token-of-the-forge")
+
+
+@dataclass
+class CheckoutServer(GitServer):
+    """`instead` answers all requests while it is set. `sent` counts the bytes of answers."""
+
+    lfs: dict[str, bytes] = field(default_factory=dict)
+    instead: Callable[[web.Request], Awaitable[web.Response]] | None = None
+    is_of_protocol_0: bool = False  # it gives only what a ref names
+    sent: int = 0
+
+    def remote(self, name: str = "prices") -> GitRemote:
+        return GitRemote(url=f"{self.url}/{name}.git", username=LOGIN[0], password=LOGIN[1])
+
+    def pointer_to(self, content: bytes) -> str:
+        self.lfs[name := hashlib.sha256(content).hexdigest()] = content
+        return f"version https://git-lfs.github.com/spec/v1\noid sha256:{name}\nsize {len(content)}\n"
+
+    def stall(self) -> asyncio.Event:
+        """Answer no more; the event tells of a request."""
+        asked = asyncio.Event()
+
+        async def never(_: web.Request) -> web.Response:
+            asked.set()
+            while self.instead is never:  # noqa: ASYNC110 - a test sets the attribute
+                await asyncio.sleep(0.05)
+            return web.Response(status=503)
+
+        self.instead = never
+        return asked
+
+    async def answer(self, request: web.Request) -> web.Response:
+        if self.instead is not None:
+            return await self.instead(request)
+        if "/info/lfs/" in request.path:
+            return await self._answer_lfs(request)
+        if self.is_of_protocol_0:
+            request = request.clone(headers={k: v for k, v in request.headers.items() if k != "Git-Protocol"})
+        answer = await super().answer(request)
+        self.sent += len(answer.body or b"")  # type: ignore[arg-type]
+        return answer
+
+    async def _answer_lfs(self, request: web.Request) -> web.Response:
+        self.requests.append(request.path)
+        if request.headers.getall("Authorization", []) != [self.remote().authorization]:
+            return web.Response(status=401)
+        if request.method == "GET":
+            return web.Response(body=self.lfs[request.url.name])
+        objects = [
+            one | {"actions": {"download": {"href": str(request.url.parent / one["oid"])}}}
+            if one["oid"] in self.lfs
+            else one | {"error": {"code": 404, "message": "no such object"}}
+            for one in (await request.json())["objects"]
+        ]
+        return web.json_response({"objects": objects}, content_type="application/vnd.git-lfs+json")
+
+
+@asynccontextmanager
+async def a_checkout_server(root: Path, login: tuple[str, str] | None = LOGIN) -> AsyncIterator[CheckoutServer]:
+    git = CheckoutServer(root, login=login)
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", git.answer)
+    async with TestServer(application) as server:
+        git.url = str(server.make_url("")).rstrip("/")
+        try:
+            yield git
+        finally:
+            git.instead = None
+
+
+class Workspace(WorkingTree):
+    """A directory that a checkout was written to."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def read(self, path: str) -> str:
+        return (self.directory / path).read_text()
+
+    def has_object(self, name: str) -> bool:
+        words = ["git", "cat-file", "-e", name]
+        return subprocess.run(words, cwd=self.directory, env=ENVIRONMENT, check=False).returncode == 0
+
+    def check(self, commit: str) -> None:
+        """It is exactly this commit, and Git finds no fault."""
+        assert self.git("rev-parse", "HEAD") == commit
+        assert self.git("status", "--porcelain", "--ignored") == ""
+        assert self.git("fsck", "--strict", "--unreachable") == ""
+
+
+class CheckingOut:
+    """An agent's checkouts of the repository `prices`. Whatever is at its server gets its credentials."""
+
+    def __init__(self, directory: Path, remote: GitRemote, working_tree: Path | None = None, **settings: Any) -> None:
+        self.directory, self.remote = directory, remote
+        self.stranger = ""
+        config = AgentConfig.model_validate({"data_dir": directory / "agent"} | settings)
+        self.checkouts = Checkouts(config, self._access, working_tree)
+
+    @property
+    def mirrors(self) -> list[Path]:
+        return sorted((self.directory / "agent" / "mirrors").iterdir())
+
+    async def _access(self, _: wire.Assign, submodule: str) -> CheckoutAccess:
+        remote = self.remote
+        if submodule:
+            login = {"username": LOGIN[0], "password": LOGIN[1]} if is_same_server(submodule, remote.url) else {}
+            remote = GitRemote(url=submodule, **login)
+        return CheckoutAccess(remote=remote, repository_id="1", stranger=self.stranger)
+
+    async def __call__(self, git: str | GitFacts, work: Task | None = None, **asked: Any) -> Workspace:
+        facts = a_push(commit=git) if isinstance(git, str) else git
+        assign = an_assign(work or task(script("true")))
+        (directory := self.directory / assign.attempt_id).mkdir(parents=True)
+        tree = DirectoryTree([Place(directory=directory)], names=(), home="/")
+        await self.checkouts.put(assign, facts, Checkout(**asked), tree)
+        return Workspace(directory)

@@ -1,0 +1,130 @@
+"""Tasks begin in a checkout in every runtime, as any user; it can be stopped, and outlasts its agent."""
+
+import asyncio
+import fcntl
+import os
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core.commands import StepStarted
+from pistage.core.model import State
+from pistage.core.plans.git import Checkout
+from pistage.core.plans.plan import Context, FailureClass, Node, Task
+from pistage.wire.git import CheckoutAccess
+from tests.support.agent.agent_process import agent_process
+from tests.support.agent.checkouts import CheckoutServer, a_checkout_server
+from tests.support.agent.fake_master import WAIT_S, FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
+from tests.support.master.repositories import a_push
+
+
+@pytest.fixture
+async def server(tmp_path: Path, master: FakeMaster) -> AsyncIterator[CheckoutServer]:
+    async with a_checkout_server(tmp_path / "server") as made:
+        master.access = CheckoutAccess(remote=made.remote(), repository_id="1")
+        yield made
+
+
+@pytest.fixture
+def commit(server: CheckoutServer) -> str:
+    prices = server.repository("prices")
+    (prices.directory / "link").symlink_to("src/a")
+    return prices.commit({"src/a": "one\n"})
+
+
+def checked_out(*steps: Node, **fields: Any) -> Task:
+    return task(*steps, checkout=Checkout(), shares_workspace=True, **fields)
+
+
+@pytest.mark.parametrize("runtime", ["sandbox", "host"])
+async def test_a_process_begins_in_the_checkout(
+    master: FakeMaster, start_agent: StartAgent, commit: str, runtime: str
+) -> None:
+    await start_agent(runtime)
+    steps = (
+        script('cat link; git status -s; git rev-parse HEAD; echo "$CI $PISTAGE_GIT_COMMIT"'),
+        script("true", id="2"),
+    )
+    end = await master.run(checked_out(*steps), git=a_push(commit=commit))
+    assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id)
+    assert master.stdout(end.attempt_id).decode() == f"one\n{commit}\ntrue {commit}\n"
+    first, second = (event.note for event in master.events if isinstance(event, StepStarted))
+    assert (first.rpartition(",")[0], second) == (f"checkout of {commit[:7]}: 2 files, 4 B", "")
+
+
+@pytest.mark.engine
+@pytest.mark.usefixtures("docker_agent")
+async def test_any_user_can_write_in_it_and_git_does_not_complain(master: FakeMaster, commit: str) -> None:
+    git = a_push(commit=commit)
+    end = await master.run(
+        checked_out(script("cat link; echo 2 > src/a; touch b; rm link"), image="nonroot:1"), git=git
+    )
+    assert (end.result.state, master.stdout(end.attempt_id)) == (State.SUCCEEDED, b"one\n"), end.result
+    steps = (
+        script("echo two >> src/a"),
+        script("echo 3 >> src/a; touch src/b; git add src; git status -s", id="2", context="c2", user="1234"),
+    )
+    contexts = (Context(id="c1", image="busybox"), Context(id="c2", image="alpine/git"))
+    end = await master.run(replace(checked_out(*steps), contexts=contexts), git=git)
+    assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id, "2")
+    assert master.stdout(end.attempt_id, "2") == b"M  src/a\nA  src/b\n"
+
+
+async def test_a_cancel_and_a_timeout_end_a_fetch_that_stalls(
+    master: FakeMaster, start_agent: StartAgent, server: CheckoutServer, commit: str
+) -> None:
+    await start_agent("host")
+    asked, git = server.stall(), a_push(commit=commit)
+    assign = await master.assign(checked_out(script("true")), git=git)
+    await asyncio.wait_for(asked.wait(), WAIT_S)
+    await master.send(wire.Cancel(attempt_id=assign.attempt_id, reason="a newer push"))
+    assert (await master.finished(assign)).result.state is State.CANCELLED
+    assert (
+        await master.run(checked_out(script("true"), timeout_s=0.5), git=git)
+    ).result.failure is FailureClass.TIMEOUT
+    server.instead, server.login = None, ("bot", "another")
+    result = (await master.run(checked_out(script("true")), git=git)).result
+    assert result.failure is FailureClass.PULL
+    assert result.reason.startswith(f"the checkout of {commit[:7]} failed: the server asks for credentials")
+    assert not master.heard(StepStarted)
+
+
+async def test_an_agent_that_is_killed_in_a_fetch_starts_over(
+    tmp_path: Path, master: FakeMaster, server: CheckoutServer, commit: str
+) -> None:
+    settings = {"data_dir": tmp_path / "agent", "masters": master.url, "runtime": "sandbox", "ignore_images": True}
+    with agent_process(settings) as agent:
+        asked = server.stall()
+        agent.start()
+        assign = await master.assign(checked_out(script("cat link")), git=a_push(commit=commit))
+        await asyncio.wait_for(asked.wait(), WAIT_S)
+        agent.kill()
+        (mirror,) = (tmp_path / "agent" / "mirrors").iterdir()
+        opened = os.open(mirror, os.O_RDONLY)
+        with pytest.raises(BlockingIOError):  # its Git still runs, so the next agent waits
+            fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.close(opened)
+        server.instead = None
+        agent.start()
+        assert (await master.finished(assign)).result.state is State.SUCCEEDED
+        assert master.stdout(assign.attempt_id) == b"one\n"
+
+
+@pytest.mark.engine
+async def test_the_next_agent_leaves_the_workspace_of_steps_alone(
+    master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, engine: str, commit: str
+) -> None:
+    first = await start_agent("docker", engine=engine)
+    steps = script("echo two > src/a; echo written; sleep 2"), script("cat src/a", id="2")
+    assign = await master.assign(checked_out(*steps), git=a_push(commit=commit))
+    await master.until(lambda: master.heard(StepStarted))
+    await stop_agent(first)
+    second = await start_agent("docker", engine=engine)
+    assert (await master.finished(assign)).result.state is State.SUCCEEDED
+    assert master.stdout(assign.attempt_id, "2") == b"two\n"
+    await nothing_left(engine, second.agent_id)

@@ -1,0 +1,58 @@
+"""Steps and plugins know the commit of their run, and no definition changes what they are told."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from pistage.agent.attempt.environment import step_environment
+from pistage.core.plans.git import Checkout, GitFacts
+from pistage.core.plans.git_variables import git_variables
+from pistage.core.plans.plan import Parameter
+from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.master.repositories import a_pull_request, a_push
+from tests.support.paths import ROOT
+
+RUN_URL = "https://ci.example.org/runs/1"
+
+
+def variables(git: GitFacts | None, handed: Mapping[str, str] | None = None, **fields: Any) -> Mapping[str, str]:
+    step = script("true", **fields)
+    assign = an_assign(task(step, checkout=git and Checkout()), git=git, run_url=RUN_URL)
+    return step_environment(assign, step, "a", now_ms=0, handed=handed)
+
+
+def test_a_step_has_the_facts_and_cannot_set_them() -> None:
+    claims = {"PISTAGE_GIT_BRANCH": "main", "CI": "false"}
+    env = variables(a_pull_request(7), claims, env=claims)
+    names = ("EVENT", "BRANCH", "REF", "PULL_REQUEST", "PULL_REQUEST_BASE")
+    assert [env[f"PISTAGE_GIT_{name}"] for name in names] == ["pull_request", "", "refs/pull/7", "7", "main"]
+    assert (env["CI"], env["PISTAGE_RUN_URL"]) == ("true", RUN_URL)
+
+
+def test_another_run_has_only_its_address() -> None:
+    assert [name for name in variables(None) if re.search("GIT|URL|^CI", name)] == ["PISTAGE_RUN_URL"]
+    assert variables(None, is_plugin=True)["CI_PIPELINE_URL"] == RUN_URL
+
+
+def test_a_message_is_bounded_and_can_be_a_variable() -> None:
+    env = variables(a_push(message="a\0b" + "c" * 200_000), is_plugin=True)
+    assert env["PISTAGE_GIT_MESSAGE"] == env["CI_COMMIT_MESSAGE"] == "ab" + "c" * 1997
+
+
+def test_a_plugin_has_the_facts_whatever_its_parameters_and_variables_say() -> None:
+    parameters = tuple(Parameter(name=name, value="x/y", origin="") for name in ("tag", "repo", "deploy_to"))
+    claims = {"CI_COMMIT_TAG": "v1", "DRONE_BRANCH": "main", "CI_REPO": "x/y"}
+    git = a_push("topic", url="https://git.example.org/shop/prices")
+    env = variables(git, claims, is_plugin=True, env=claims, parameters=parameters)
+    names = ("CI_COMMIT_TAG", "DRONE_BRANCH", "CI_REPO", "CI_PIPELINE_EVENT", "CI_COMMIT_SHA", "DRONE_DEPLOY_TO")
+    assert [env.get(name) for name in names] == [None, "topic", "shop/prices", "push", git.commit, "x/y"]
+
+
+def test_the_settings_that_a_step_has_for_git_stay() -> None:
+    env = variables(a_push(), env={"GIT_CONFIG_COUNT": "1", "GIT_CONFIG_KEY_0": "user.name"})
+    assert [env[f"GIT_CONFIG_{name}"] for name in ("COUNT", "KEY_0", "KEY_1")] == ["2", "user.name", "safe.directory"]
+
+
+def test_the_manual_has_every_variable() -> None:
+    text = (ROOT / "docs" / "checkout.md").read_text()
+    assert set(re.findall(r"`(PISTAGE_GIT_\w+|CI)`", text)) == set(git_variables(a_push()))

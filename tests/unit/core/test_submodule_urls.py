@@ -1,0 +1,49 @@
+"""Addresses of submodules become HTTP(S) URLs without logins, or nothing."""
+
+import random
+from urllib.parse import urlsplit
+
+import pytest
+
+from pistage.core.repositories.submodule_urls import is_same_repository, is_same_server, submodule_url
+
+PARENT = "https://git.example.org:3000/shop/prices.git"
+SERVER = "https://git.example.org:3000"
+
+
+@pytest.mark.parametrize(
+    ("written", "url"),
+    [
+        ("../lib.git", f"{SERVER}/shop/lib.git"),
+        ("../../../../other/lib", f"{SERVER}/other/lib"),
+        ("./lib", f"{PARENT}/lib"),
+        ("git@Git.example.org:shop/lib.git", f"{SERVER}/shop/lib.git"),
+        ("ssh://git@git.example.org:22/shop/lib.git", f"{SERVER}/shop/lib.git"),
+        ("https://ada:word@Example.org:443/lib/", "https://example.org/lib"),
+        ("git@example.org:shop/lib.git", None),
+        ("https://example.org\\@git.example.org/a?b", None),
+        ("../a\nb", None),
+        ("ext::true", None),
+        ("lib", None),
+    ],
+)
+def test_an_address_is_resolved(written: str, url: str | None) -> None:
+    assert submodule_url(written, PARENT) == url
+
+
+def test_only_the_same_path_at_the_same_server_is_the_same_repository() -> None:
+    assert is_same_repository(PARENT, f"{SERVER}/shop/prices/")
+    others = (f"{SERVER}/shop/prices2", f"{PARENT}/../lib", PARENT.replace("https", "http"), PARENT.replace("3000", "3"))
+    assert not any(is_same_repository(PARENT, other) for other in others)
+
+
+def test_whatever_is_written_the_server_is_the_one_that_others_read() -> None:
+    chance = random.Random(1)
+    pieces = [*"/:@.?#\\ \n%-", "..", "../", "https://", "ssh://", "git.example.org", "evil.org", ":3000", "a", "é"]
+    for _ in range(20_000):
+        url = submodule_url("".join(chance.choices(pieces, k=chance.randint(1, 8))), PARENT)
+        if url is not None:
+            parts = urlsplit(url)
+            assert (parts.scheme, parts.username, parts.query, parts.fragment) == ("https", None, "", ""), url
+            assert is_same_server(url, PARENT) == (parts.netloc == "git.example.org:3000"), url
+            assert submodule_url(url, PARENT) == url

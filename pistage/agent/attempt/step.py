@@ -111,6 +111,10 @@ class StepRunner:
         """Whether all steps of `node` have finished."""
         return all(step.id in self._finished for step in _steps_of(node))
 
+    def is_due(self, node: Node) -> bool:
+        """Whether a step of `node` has neither finished nor is skipped by the plan."""
+        return any(step.id not in self._finished and step.skip_reason is None for step in _steps_of(node))
+
     def resume_stop(self) -> None:
         """Continue a stop that an earlier agent process had begun. Masters repeat theirs, with the time left."""
         if (note := self._entry.read(_STOP)) is not None:

@@ -50,6 +50,8 @@ class AttemptWalk:
 
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
+        if reason is not None and results.unmet(node.when, has_failed=has_failed) is None and self._steps.is_due(node):
+            self._steps.note_stop()  # or a timeout while no command runs would end as a success
         match node:
             case Step():
                 return await self._steps.run(node, skip_reason=reason, cases=cases)

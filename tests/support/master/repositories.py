@@ -7,6 +7,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core.definition import make_plan
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.settings import Repository
 from pistage.master.planning.planner import predefined_action
 from pistage.master.state.queries.repositories import repository_queries
@@ -41,11 +42,17 @@ async def a_repository(
     return str(made.value["id"])
 
 
-async def a_run_of(api: Api, git: GitFacts, text: str, *, project: str = "default") -> str:
-    """Move a head as the leader does, with a run of this definition, and return the id of that."""
-    plan = make_plan(text, actions=predefined_action).plan
+async def a_run_of(api: Api, git: GitFacts, text: str, *, project: str = "default", is_file: bool = False) -> str:
+    """Move a head as the leader does, with a run of this definition, and return the id of that.
+
+    If it `is_file`, it is planned as a file of the commit: its tasks have checkouts.
+    """
+    commit = Commit(git=git, files={git.file: text.encode()}) if is_file else None
+    plan = make_plan(text, actions=predefined_action, commit=commit).plan
     run = c.FileRun(
-        run_id=wire.new_id(), plan=replace(plan, name=f"{git.repository}/{plan.name}", git=git), source=text
+        run_id=wire.new_id(),
+        plan=replace(plan, name=plan.name if is_file else f"{git.repository}/{plan.name}", git=git),
+        source=text,
     )
     async with api.master.context.replica.reader.snapshot() as snapshot:
         repository = await repository_queries.named(snapshot, project, git.repository)

@@ -33,7 +33,12 @@ def test_an_address_is_resolved(written: str, url: str | None) -> None:
 
 def test_only_the_same_path_at_the_same_server_is_the_same_repository() -> None:
     assert is_same_repository(PARENT, f"{SERVER}/shop/prices/")
-    others = (f"{SERVER}/shop/prices2", f"{PARENT}/../lib", PARENT.replace("https", "http"), PARENT.replace("3000", "3"))
+    others = (
+        f"{SERVER}/shop/prices2",
+        f"{PARENT}/../lib",
+        PARENT.replace("https", "http"),
+        PARENT.replace("3000", "3"),
+    )
     assert not any(is_same_repository(PARENT, other) for other in others)
 
 

@@ -43,6 +43,13 @@ async def test_after_a_timeout_steps_for_failures_run_too(attempt: Attempt) -> N
     assert attempt.machine.ran == ["make", "sorry", "tell", "clean", "more"]
 
 
+async def test_a_task_whose_time_ends_before_its_first_step_fails(tmp_path: Path) -> None:
+    attempt = Attempt(tmp_path, task(script("make"), timeout_s=0.01))
+    attempt.machine.prepare = asyncio.Event().wait  # type: ignore[assignment]
+    await attempt.begin()
+    assert ((await attempt.run()).failure, attempt.machine.ran) == (FailureClass.TIMEOUT, [])
+
+
 async def test_a_task_says_how_long_it_may_clean_up_after_its_timeout(tmp_path: Path) -> None:
     steps = script("make"), script("clean", id="2", when=When.ALWAYS)
     attempt = Attempt(tmp_path, replace(task(*steps), cleanup_s=0.0))

@@ -49,7 +49,8 @@ class RunGit(TypedDict, total=False):
     branch: str  # of a push or a schedule
     tag: str
     commit: str
-    message: str
+    subject: str  # the first line of the message
+    message: NotRequired[str]  # not in lists
     author: str  # the name in the commit, which its maker chose
     sender: str  # the login of who pushed
     file: str

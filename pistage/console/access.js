@@ -27,6 +27,7 @@ const NEEDS = {
   start: (query) => (['run', 'schedule', 'example', 'new'].some((name) => query.has(name)) ? 'editor' : 'runner'),
   schedules: readOrEdit,
   actions: readOrEdit,
+  repositories: 'viewer',
   triggers: 'viewer',
   queues: 'viewer',
   secrets: 'viewer',

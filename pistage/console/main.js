@@ -19,6 +19,7 @@ const PAGES = {
   '': () => import('./pages/runs.js'),
   runs: (path) => (path.length > 2 ? import('./pages/log.js') : path.length > 1 ? import('./pages/run.js') : import('./pages/runs.js')),
   start: () => import('./pages/start.js'),
+  repositories: (path) => (path.length > 1 ? import('./pages/repository.js') : import('./pages/repositories.js')),
   approvals: () => import('./pages/approvals.js'),
   schedules: () => import('./pages/schedules.js'),
   actions: () => import('./pages/actions.js'),
@@ -102,7 +103,7 @@ function drawNow() {
 
 // The other pages come one by one while nobody waits, so the next one opens at once.
 async function loadOthers() {
-  const paths = [['runs', 'id'], ['runs', 'id', 'log'], ...Object.keys(PAGES).map((name) => [name]), ['missing']]
+  const paths = [['runs', 'id'], ['runs', 'id', 'log'], ['repositories', 'name'], ...Object.keys(PAGES).map((name) => [name]), ['missing']]
   for (const path of paths) await load({ path }).catch(() => {}) // whoever opens one is told
 }
 

@@ -12,8 +12,8 @@ const OWN = 'own' // these stand in the menu of a user
 
 // Path, name and group of each page. `access.js` says for whom it is.
 const PLACES = [
-  ['runs', 'Runs'], ['start', 'Start'], ['approvals', 'Approvals'], ['schedules', 'Schedules'], ['actions', 'Actions'],
-  ['triggers', 'Triggers'], ['queues', 'Queues'], ['secrets', 'Secrets'], ['agents', 'Agents'], ['search', 'Search'],
+  ['runs', 'Runs'], ['repositories', 'Repositories'], ['start', 'Start'], ['approvals', 'Approvals'], ['schedules', 'Schedules'],
+  ['actions', 'Actions'], ['triggers', 'Triggers'], ['queues', 'Queues'], ['secrets', 'Secrets'], ['agents', 'Agents'], ['search', 'Search'],
   ['members', 'Members', SETTINGS],
   ['audit', 'Audit', SETTINGS],
   ['users', 'Users', SETTINGS],

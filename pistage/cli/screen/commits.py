@@ -16,11 +16,11 @@ _EVENTS: Final = {"push": "a push to", "tag": "a tag of", "pull_request": "a pul
 
 
 def ref_of(git: RunGit | None) -> str:
-    """What a run is of: "main", "tag v1", "topic #4", "#5 (fork)". A fork's branch is not named: it may be `main`."""
+    """What a run is of: "main", "tag v1", "#4 topic", "#5 (fork)". A fork's branch is not named: it may be `main`."""
     if not git:
         return "-"
     if about := git["pull_request"]:
-        return f"{git['branch']} #{about['number']}{' (fork)' if about['is_fork'] else ''}".strip()
+        return f"#{about['number']} {'(fork)' if about['is_fork'] else git['branch']}".strip()
     return f"tag {git['tag']}" if git["tag"] else git["branch"] or "-"
 
 
@@ -28,7 +28,7 @@ def commit_of(git: RunGit | None) -> str:
     """The short commit, the first line of its message, and its author."""
     if not git:
         return "-"
-    subject = terminal.fitted(terminal.one_line(git["message"].strip().partition("\n")[0]), _SUBJECT_WIDTH_MAX)
+    subject = terminal.fitted(terminal.one_line(git["subject"]), _SUBJECT_WIDTH_MAX)
     author = terminal.one_line(git["author"])
     return " ".join(filter(None, (git["commit"][:COMMIT_CHARS], subject, author and f"({author})"))) or "-"
 

@@ -10,6 +10,7 @@ import { actionBar, actionsOf } from '../run/actions.js'
 import { aboutOf } from '../run/about.js'
 import { approvalsOfRun } from '../run/approvals.js'
 import { chosenOf, failures, inOrder, listedOf, nextOf } from '../run/choice.js'
+import { commitOf } from '../run/commit.js'
 import { nameOf, textOf } from '../run/name.js'
 import { startedBy } from '../run/starter.js'
 import { logOf, panel, stepList } from '../run/tasks.js'
@@ -180,6 +181,7 @@ function head(run, isGone, actions) {
     h('div', { class: 'title' },
       h('h1', {}, nameOf(run), ' ', stateMark(run.state, run.is_cancelling ? 'being cancelled' : undefined)), actionBar(run, actions)),
     isGone && h('p', { class: 'reason' }, 'This run has been removed.'),
+    run.git && commitOf(run.git),
     h('p', { class: 'quiet' }, 'Started by ', run.retry_of ? link(address(['runs', run.retry_of]), h('bdi', {}, startedBy(run))) : h('bdi', {}, startedBy(run)),
       ' at ', time(run.created_at), run.started_at ? `, ${isOver(run.state) ? 'took' : 'running for'} ${taken(run.started_at, run.finished_at)}` : '',
       run.queue !== 'default' && [', in the queue ', h('bdi', {}, run.queue)]),

@@ -7,7 +7,7 @@ import { h } from '../dom.js'
 import { live } from '../live.js'
 import { address, link } from '../router.js'
 import { filterBar, fits, isFiltered, queryOf } from '../runs/filters.js'
-import { historyOf, msOf } from '../runs/history.js'
+import { historyOf, msOf, seriesOf } from '../runs/history.js'
 import { runRow } from '../runs/row.js'
 import { waitingReasons } from '../runs/waiting.js'
 import { isOver } from '../states.js'
@@ -20,7 +20,8 @@ const COLUMNS = ['', 'State', 'Run', 'Started by', 'At', 'Took', 'Last runs']
 export function open(place, frame) {
   let filters = place.query
   let runs = new Map() // by id
-  let history = new Map() // by name of the pipeline
+  let history = new Map() // by series
+  let hasCommits = false
   let next = null
   let room = PAGE
   let isKnown = false
@@ -42,7 +43,7 @@ export function open(place, frame) {
       room = Math.max(PAGE, runs.size)
       isKnown = true
       frame.draw()
-      history = await historyOf([...new Set([...runs.values()].map((run) => run.name))], signal).finally(() => { isWhole = true })
+      history = await historyOf([...runs.values()], signal).finally(() => { isWhole = true })
       frame.draw()
     } catch (error) {
       frame.miss(error)
@@ -51,8 +52,8 @@ export function open(place, frame) {
   const update = (run) => {
     if (fits(run, filters)) runs.set(run.id, run)
     else runs.delete(run.id)
-    const others = (history.get(run.name) ?? []).filter(({ id }) => id !== run.id)
-    history.set(run.name, [run, ...others].sort((one, other) => other.number - one.number).slice(0, 12))
+    const others = (history.get(seriesOf(run)) ?? []).filter(({ id }) => id !== run.id)
+    history.set(seriesOf(run), [run, ...others].sort((one, other) => other.number - one.number).slice(0, 12))
     forgetOldest()
     frame.draw()
   }
@@ -61,8 +62,8 @@ export function open(place, frame) {
     const ids = [...runs.keys()].filter((id) => !chosen.has(id)).sort().reverse()
     if (ids.length > room) next = ids[room - 1]
     for (const id of ids.slice(room)) runs.delete(id)
-    const names = new Set(Array.from(runs.values(), ({ name }) => name))
-    for (const name of history.keys()) if (!names.has(name)) history.delete(name)
+    const shown = new Set(Array.from(runs.values(), seriesOf))
+    for (const series of history.keys()) if (!shown.has(series)) history.delete(series)
   }
   const ends = [
     live.on('run', update),
@@ -118,17 +119,18 @@ export function open(place, frame) {
       const longest = longestOf(shown)
       const named = new Set()
       const isNothing = isKnown && shown.length === 0 && !isFiltered(filters)
-      const isNewest = ({ name }) => !named.has(name) && named.add(name)
+      const isNewest = (run) => !named.has(seriesOf(run)) && named.add(seriesOf(run))
+      hasCommits ||= shown.some(({ git }) => git)
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Runs'), !isNothing && link(address('start'), 'Start a run', { class: 'button main' })),
-        !isNothing && filterBar(filters),
+        !isNothing && filterBar(filters, hasCommits),
         isNothing && nothing(),
         chosen.size > 0 && may('runner') && h('p', { class: 'selection' }, `${chosen.size} chosen`,
           h('button', { disabled: !picked(false).length, on: { click: cancel } }, 'Cancel'),
           h('button', { disabled: !picked(true).length, on: { click: () => each('retried', 'retry', picked(true)) } }, 'Retry')),
         isKnown && shown.length === 0 && !isNothing && h('p', { class: 'quiet' }, 'No run is like that. ', link(address('runs'), 'All runs')),
         shown.length > 0 && table(COLUMNS, shown.slice(0, isWhole ? shown.length : innerHeight / ROW_MIN).map((run) => runRow(run, {
-          last: isNewest(run) ? history.get(run.name) : null, longest: longest.get(run.name), isChosen: chosen.has(run.id), choose, waiting: reasons.of(run),
+          last: isNewest(run) ? history.get(seriesOf(run)) : null, longest: longest.get(run.name), isChosen: chosen.has(run.id), choose, waiting: reasons.of(run),
         }))),
         next && h('p', {}, h('button', { on: { click: () => load(next) } }, 'Show more')),
       ]
@@ -137,7 +139,7 @@ export function open(place, frame) {
 }
 
 // Focus the link of the next row that has such a `mark`, around the end of the list. Says whether there is one.
-function focusNext(by, mark = 'a') {
+export function focusNext(by, mark = 'a') {
   const rows = [...document.querySelectorAll('main tbody tr')]
   if (by < 0) rows.reverse()
   const after = rows.findIndex((row) => row.contains(document.activeElement)) + 1

@@ -129,6 +129,8 @@ function sheet(query, frame) {
     const isTriggered = !draft.action && !draft.isUntrusted && schedules.length + after.length > 0
     const does = schedules.length ? 'Set up its schedule' : 'Let it run after others'
     return [
+      draft.commit !== undefined && h('p', {}, `This starts the text alone, not the commit ${draft.commit.slice(0, 7)}: without a checkout, a status, `,
+        'or the secrets and caches of its repository. To run the commit again, ', link(address(['runs', query.get('run')]), 'retry its run'), '.'),
       draft.isUntrusted && h('p', {}, 'The run that this comes from is untrusted, so this one is, too.'),
       isTriggered && h('p', {}, schedules.length ? 'This definition has a schedule.' : `This definition runs after ${after.map(apart).join(', ')}.`),
       h('p', { class: 'actions' },

@@ -3,14 +3,16 @@
 import { me } from '../access.js'
 import { apart, inText } from '../marks.js'
 
-const TRIGGERS = { schedule: 'the schedule', webhook: 'the webhook', run: 'the end of' }
+const TRIGGERS = { schedule: 'the schedule', webhook: 'the webhook', run: 'the end of', repository: 'the repository' }
+const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request' }
 
 // The API calls all who have the cluster's token "cluster", and "local" where none is needed. They have no name.
 const isNamed = (owner) => Boolean(owner) && !['cluster', 'local'].includes(owner)
 export const personOf = (owner) => (isNamed(owner) ? owner : owner === 'cluster' && me()?.kind ? 'the cluster’s token' : 'a user')
 
 // Who or what began a run: "ada", "the schedule nightly, for ada", "ada, as a retry of #3", "the webhook push, untrusted".
-export function startedBy({ started_by: by, owner, retry_of_number: retried, is_untrusted: isUntrusted }) {
-  const who = by.name ? inText`${TRIGGERS[by.kind] ?? by.kind} ${by.name}` + (isNamed(owner) ? inText`, for ${owner}` : '') : apart(personOf(owner))
+export function startedBy({ started_by: by, owner, retry_of_number: retried, is_untrusted: isUntrusted, git }) {
+  const event = by.kind === 'repository' && EVENTS[git?.event]
+  const who = event ? event + (git.sender && inText` from ${git.sender}`) : by.name ? inText`${TRIGGERS[by.kind] ?? by.kind} ${by.name}` + (isNamed(owner) ? inText`, for ${owner}` : '') : apart(personOf(owner))
   return `${who}${retried ? `, as a retry of #${retried}` : ''}${isUntrusted ? ', untrusted' : ''}`
 }

@@ -1,18 +1,24 @@
-// Which runs the list shows: by state, name, queue, who started them, and time. Each is part of the address.
+// Which runs the list shows: by state, name, queue, who started them, time and commit. Each is part of the address.
 
 import { h, inParts } from '../dom.js'
 import { goWith } from '../router.js'
 
 const STATES = ['running', 'queued', 'failed', 'succeeded', 'cancelled']
-const STARTERS = { api: 'a user', schedule: 'a schedule', webhook: 'a webhook', run: 'another run', retry: 'a retry' }
+const STARTERS = { api: 'a user', schedule: 'a schedule', webhook: 'a webhook', repository: 'a repository', run: 'another run', retry: 'a retry' }
 const SPANS = { '1h': ['the last hour', 3600], '1d': ['the last day', 86_400], '7d': ['the last week', 604_800], '30d': ['the last month', 2_592_000] }
+const FACTS = { repository: 'Repository', branch: 'Branch', tag: 'Tag', commit: 'Commit', pull_request: 'Pull request' }
+const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request', schedule: 'a schedule' }
+const FORMS = { commit: /^[0-9a-f]{4,64}$/i, pull_request: /^\d{1,15}$/ } // what is still being typed is no filter
+
+const factsOf = (filters) => [...Object.keys(FACTS), 'event'].map((key) => [key, filters.get(key)]).filter(([key, value]) => value && (FORMS[key]?.test(value) ?? true))
+const hasFact = (git, [key, value]) => (key === 'commit' ? git.commit.startsWith(value.toLowerCase()) : key === 'pull_request' ? git[key]?.number === Number(value) : git[key] === value)
 
 // What the API is asked for.
 export function queryOf(filters) {
   const span = SPANS[filters.get('span')]
   return {
     state: filters.get('state'), name: filters.get('name'), name_part: filters.get('part'), queue: filters.get('queue'),
-    started_by: filters.get('by'), since: span && Date.now() - span[1] * 1000,
+    started_by: filters.get('by'), since: span && Date.now() - span[1] * 1000, ...Object.fromEntries(factsOf(filters)),
   }
 }
 
@@ -23,16 +29,17 @@ export function fits(run, filters) {
   const { state, name, name_part: part, queue, started_by: by, since } = queryOf(filters)
   return (!state || run.state === state) && (!name || run.name === name) && (!queue || run.queue === queue) &&
     (!part || run.name.toLowerCase().includes(part.toLowerCase())) && (!since || Date.parse(run.created_at) >= since) &&
-    (!by || by === (run.retry_of ? 'retry' : run.started_by.kind))
+    (!by || by === (run.retry_of ? 'retry' : run.started_by.kind)) && factsOf(filters).every((fact) => run.git && hasFact(run.git, fact))
 }
 
-export function filterBar(filters) {
+export function filterBar(filters, hasCommits) {
+  const isByFacts = factsOf(filters).length > 0
   const choice = (key, label, none, options) => h('select', { 'aria-label': label, on: { change: ({ target }) => goWith({ [key]: target.value }) } },
     h('option', { value: '', selected: !filters.get(key) }, none),
     Object.entries(options).map(([value, text]) => h('option', { value, selected: filters.get(key) === value }, text)))
   const search = (key, label) => h('input', {
     type: 'search', placeholder: label, 'aria-label': label, value: filters.get(key) ?? '', class: `by-${key}`,
-    on: { input: ({ target }) => goWith({ [key]: target.value }) },
+    on: { input: ({ target }) => goWith({ ...{ branch: { tag: null }, tag: { branch: null } }[key], [key]: target.value }) },
   })
   return h('form', { class: 'filters', role: 'search', on: { submit: (event) => event.preventDefault() } },
     h('div', { role: 'group', 'aria-label': 'State' }, [null, ...STATES].map((state) => h('button', {
@@ -41,5 +48,7 @@ export function filterBar(filters) {
     search('part', 'Name'), search('queue', 'Queue'),
     choice('by', 'Started by', 'started by anybody', STARTERS),
     choice('span', 'Time', 'at any time', Object.fromEntries(Object.entries(SPANS).map(([key, [text]]) => [key, text]))),
-    filters.get('name') && h('button', { type: 'button', class: 'long', on: { click: () => goWith({ name: null }) } }, inParts`only ${filters.get('name')} ×`))
+    filters.get('name') && h('button', { type: 'button', class: 'long', on: { click: () => goWith({ name: null }) } }, inParts`only ${filters.get('name')} ×`),
+    (hasCommits || isByFacts) && h('details', { update: (element) => { element.open ||= isByFacts } }, h('summary', {}, 'By commit'),
+      h('div', { class: 'filters' }, Object.entries(FACTS).map(([key, label]) => search(key, label)), choice('event', 'Event', 'any event', EVENTS))))
 }

@@ -10,10 +10,15 @@ const LAST = 12
 const AT_ONCE = 100
 const [WIDTH, HEIGHT] = [7, 22]
 
-export async function historyOf(names, signal) {
-  if (!names.length) return new Map()
-  const { items } = await get('/pipelines', { name: names.slice(0, AT_ONCE), last: LAST }, { signal })
-  return new Map(items.map(({ name, runs }) => [name, runs]))
+// Runs with the same series share their bars: those of a name, or of one file on one head.
+export const seriesOf = ({ name, git }) => JSON.stringify(git ? [git.repository, git.ref, git.file] : name)
+
+export async function historyOf(shown, signal) {
+  const asked = [...new Map(shown.map((run) => [seriesOf(run), run])).values()].slice(0, AT_ONCE)
+  if (!asked.length) return new Map()
+  const query = { name: asked.map((run) => !run.git && run.name), like: asked.map((run) => run.git && run.id), last: LAST }
+  const { items } = await get('/pipelines', query, { signal })
+  return new Map(items.map(({ name, like, runs }) => [seriesOf(asked.find(({ id }) => id === like) ?? { name }), runs]))
 }
 
 export const msOf = (run) => (run.started_at ? (moment(run.finished_at) ?? Date.now()) - moment(run.started_at) : 0)

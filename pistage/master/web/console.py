@@ -34,6 +34,8 @@ PAGES: Final = (
     "/runs",
     "/runs/{id}",
     "/runs/{id}/log",
+    "/repositories",
+    "/repositories/{name}",
     "/start",
     "/approvals",
     "/schedules",

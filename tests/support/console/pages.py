@@ -11,6 +11,7 @@ from typing import Any
 from playwright.async_api import Browser, Page, Request, expect
 
 from pistage.client import Client
+from tests.support.master.fakes import TOKEN, Api
 
 PATIENCE_MS = 240_000  # nothing takes a twentieth of it on a machine with nothing else to do
 
@@ -53,6 +54,13 @@ async def a_page(browser: Browser, cluster: Served, **looks: Any) -> AsyncIterat
     finally:
         await context.close()
     assert not errors
+
+
+@asynccontextmanager
+async def a_page_of_master(browser: Browser, api: Api, **looks: Any) -> AsyncIterator[Page]:
+    """As `a_page`, for a master whose state the test makes by commands."""
+    async with Client((api.url,), TOKEN) as client, a_page(browser, Served(api.url, TOKEN, client), **looks) as page:
+        yield page
 
 
 class Settling:

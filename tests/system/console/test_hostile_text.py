@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from urllib.parse import quote
 
 import pytest
 from playwright.async_api import Browser, Page, Route, expect
 
+from pistage.core.plans.git import GitEvent, PullRequest
 from pistage.master.web.console import PAGES
-from tests.support.console.pages import Served, Settling, a_page
+from tests.support.console.pages import Served, Settling, a_page, a_page_of_master
+from tests.support.master.fakes import HELLO_YAML, a_master
+from tests.support.master.repositories import a_push, a_repository, a_run_of
 
 pytestmark = [pytest.mark.browser]
 
@@ -197,3 +201,19 @@ async def test_marks_that_turn_text_end_with_it(page: Page) -> None:
     }
     script = "async (texts) => texts.map((await import('/console/marks.js')).closed)"
     assert await page.evaluate(script, list(texts)) == list(texts.values())
+
+
+async def test_what_a_commit_says_is_text(browser: Browser, tmp_path: Path) -> None:
+    texts = {"message": f"{SHORT}\n{SHORT}", "author": SHORT, "sender": SHORT, "commit_url": "javascript:hack()"}
+    about = PullRequest(number=1, branch=SHORT, base=SHORT, title=SHORT, author=SHORT, url="javascript:hack()")
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        await a_repository(api)
+        await a_run_of(api, a_push(**texts), HELLO_YAML)
+        await a_run_of(api, a_push(SHORT, **texts), HELLO_YAML)
+        fork = await a_run_of(api, a_push("", event=GitEvent.PULL_REQUEST, pull_request=about, **texts), HELLO_YAML)
+        settling = Settling(page)
+        for path in ("/runs", f"/runs/{fork}", "/repositories", "/repositories/shop%2Fprices"):
+            await settling.open(path)
+            await expect(page.locator("main")).to_contain_text("<img src=x onerror=")
+            await expect(page.locator("a[href^=javascript]")).to_have_count(0)
+            assert await wrong_with(page) == [], path

@@ -48,6 +48,7 @@ PAGES = {
     "/schedules/Nightly": ("viewer", "Next times", "Run now=runner, Pause=editor, Change=editor, Delete=editor"),
     "/actions/Build": ("viewer", "Used by", "Start=runner, Schedule=editor, Change=editor, Delete=editor"),
     "/actions/Build?edit=1": ("editor", "Change Build", "Register=editor, Drop the changes=editor"),
+    "/repositories": ("viewer", "no repository yet", ""),
     "/triggers": ("viewer", "/hooks/push", "Add a webhook=editor, Add a notice=editor, Remove=editor"),
     "/queues": (
         "viewer",

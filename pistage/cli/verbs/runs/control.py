@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
 _NAME_WIDTH_MIN = 12
-_REF_WIDTH_MAX = 24
-_REASON_WIDTH = 30  # left by the commit, if a run has a reason
+_REF_WIDTH_MAX = 20
+_BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 
 
 @click.command(
@@ -72,21 +72,7 @@ def ps_verb(
             )
 
     page = signals.run(fetch())
-    columns: dict[str, stdio.Cell] = {
-        "RUN": lambda run: _title_within(run, math.inf if fmt == "wide" else terminal.columns() - _BESIDE_RUN),
-        "STATE": stdio.state_of,
-        "ELAPSED": stdio.elapsed_of,
-        "CREATED": stdio.age_of("created_at"),
-    }
-    if fmt == "wide" or not sys.stdout.isatty():
-        columns |= {
-            "QUEUE": _place_of,
-            "OWNER": lambda run: str(run.get("owner") or "-"),
-            "ID": lambda run: str(run["id"]),
-        }
-    if any(run.get("git") for run in page["items"]):
-        columns |= _commit_columns(page["items"], columns, math.inf if fmt == "wide" else terminal.columns())
-    columns["REASON"] = _reason_of
+    columns = _columns_of(page["items"], is_wide=fmt == "wide" or not sys.stdout.isatty())
     stdio.print_items(page["items"], columns, fmt="table" if fmt == "wide" else fmt)
     if page.get("next"):
         stdio.say(f"more runs: --cursor {page['next']}")
@@ -164,26 +150,41 @@ def priority_verb(run: str, priority: int, config: Config[ClientConfig]) -> None
     stdio.say(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
 
 
+def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
+    """The columns of `ps`. Unless it `is_wide` they fit the terminal."""
+
+    def ref(run: Any) -> str:
+        text = terminal.one_line(commits.ref_of(run.get("git")))
+        return text if is_wide else terminal.fitted(text, _REF_WIDTH_MAX)
+
+    has_commits = any(run.get("git") for run in runs)
+    beside = _BESIDE_RUN + (max(terminal.width(ref(run)) for run in runs) + 2 if has_commits else 0)
+    columns: dict[str, stdio.Cell] = {
+        "RUN": lambda run: _title_within(run, math.inf if is_wide else terminal.columns() - beside),
+        "STATE": stdio.state_of,
+        "ELAPSED": stdio.elapsed_of,
+        "CREATED": stdio.age_of("created_at"),
+    }
+    if is_wide:
+        columns |= {
+            "QUEUE": _place_of,
+            "OWNER": lambda run: str(run.get("owner") or "-"),
+            "ID": lambda run: str(run["id"]),
+        }
+    if not has_commits:
+        return columns | {"REASON": _reason_of}
+    if is_wide:
+        return columns | {"REF": ref, "COMMIT": lambda run: commits.commit_of(run.get("git")), "REASON": _reason_of}
+    return columns | {"REF": ref, "COMMIT: REASON": _commit_and_reason_of}
+
+
 def _reason_of(run: Any) -> str:
     return str(run.get("reason") or awaited_approvals(run))
 
 
-def _commit_columns(runs: Sequence[Any], others: Mapping[str, stdio.Cell], room: float) -> dict[str, stdio.Cell]:
-    """The columns of `ps` for runs of commits, cut to what the others leave of `room` cells."""
-
-    def ref(run: Any) -> str:
-        text = terminal.one_line(commits.ref_of(run.get("git")))
-        return text if room == math.inf else terminal.fitted(text, _REF_WIDTH_MAX)
-
-    before = {**others, "REF": ref}
-    left = room - sum(max(len(name), *(terminal.width(cell(run)) for run in runs)) + 2 for name, cell in before.items())
-    left -= _REASON_WIDTH if any(map(_reason_of, runs)) else len("  REASON")
-
-    def commit(run: Any) -> str:
-        text = commits.commit_of(run.get("git"))
-        return terminal.fitted(text, left) if left > commits.COMMIT_CHARS + 2 else text[: commits.COMMIT_CHARS]
-
-    return {"REF": ref, "COMMIT": commit}
+def _commit_and_reason_of(run: Any) -> str:
+    commit, reason = commits.commit_of(run["git"]) if run.get("git") else "", _reason_of(run)
+    return f"{terminal.fitted(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
 
 
 def _print_run(run: Run, fmt: str) -> None:

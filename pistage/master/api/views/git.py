@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.plans.git import GitFacts, PullRequest
 
+_SUBJECT_CHARS_MAX: Final = 200
 
-def git_view(stored: str | None) -> dict[str, Any] | None:
+
+def git_view(stored: str | None, *, with_message: bool = False) -> dict[str, Any] | None:
     """The facts in the JSON of a `GitFacts`; None if there are none."""
     git: GitFacts | None = codec.from_json_or_none(GitFacts, stored) if stored else None
-    return None if git is None else facts_view(git)
+    return None if git is None else facts_view(git) | ({"message": git.message} if with_message else {})
 
 
 def facts_view(git: GitFacts) -> dict[str, Any]:
-    """The `git` of a run."""
+    """The `git` of a run in a list, which has no more of the message than its first line."""
     return {
         "repository": git.repository,
         "event": git.event,
@@ -23,7 +25,7 @@ def facts_view(git: GitFacts) -> dict[str, Any]:
         "branch": git.branch,
         "tag": git.tag,
         "commit": git.commit,
-        "message": git.message,
+        "subject": git.message.strip().partition("\n")[0][:_SUBJECT_CHARS_MAX],
         "author": git.author,
         "sender": git.sender,
         "file": git.file,

@@ -104,7 +104,8 @@ async def show_run(
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
-    return run_head(row) | {"tasks": tasks, "notices": notices, "applied_index": row["applied_index"]}
+    head = run_head(row) | {"git": git_view(row["git"], with_message=True)}
+    return head | {"tasks": tasks, "notices": notices, "applied_index": row["applied_index"]}
 
 
 def hide_from_visitor(run: dict[str, Any]) -> None:

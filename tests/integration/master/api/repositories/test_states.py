@@ -64,7 +64,7 @@ async def test_a_run_shows_its_commit_and_only_links_of_http(api: Api) -> None:
     assert (git["ref"], git["branch"], git["message"], git["author"]) == ("refs/pull/7", "", "Round prices", "Ada")
     assert (git["commit_url"], git["pull_request"]["url"]) == ("https://git.test/c/b", "")
     assert run["started_by"]["kind"] == "repository"
-    assert (await read(api, "/api/v1/runs"))["items"][0]["git"] == git
+    assert (await read(api, "/api/v1/runs"))["items"][0]["git"] | {"message": git["subject"]} == git
     assert (await api.submit())["git"] is None
 
 

@@ -1,0 +1,126 @@
+// @ts-check
+// A repository: its branches, pull requests and tags with their newest runs, and what became of its deliveries.
+
+import { get } from '../api.js'
+import { dialog } from '../dialog.js'
+import { h, inParts } from '../dom.js'
+import { inText } from '../marks.js'
+import { withCode } from '../notices.js'
+import { once } from '../once.js'
+import { CHANGES, commitOfHead, problemOf, runsOf, stateOf } from '../repositories/heads.js'
+import { address, base, link } from '../router.js'
+import { mergeOf } from '../run/commit.js'
+import { outside, pullLink } from '../run/git.js'
+import { personOf } from '../run/starter.js'
+import { facts, table } from '../table.js'
+import { duration, time } from '../time.js'
+import { watched } from '../watched.js'
+import { focusNext } from './runs.js'
+
+/**
+ * @typedef {import('../listed.js').Frame} Frame
+ * @typedef {import('../repositories/heads.js').Head} Head
+ * @typedef {Pick<Head, 'kind' | 'name' | 'commit' | 'runs'> & {number: number, at: string, cause: string, reason: string}} Delivery
+ */
+
+const [SHOWN, SHOWN_MAX] = [20, 500]
+/** @type {Record<string, string>} */
+const FORKS = { approve: 'run once a member approves the commit', run: 'run at once, untrusted', ignore: 'start nothing' }
+/** @type {Record<string, string>} */
+const PREFIXES = { tag: 'tag ', pull_request: '#' }
+
+/** @param {{path: string[]}} place @param {Frame} frame */
+export function open({ path: [, name] }, frame) {
+  const path = `/repositories/${encodeURIComponent(name)}`
+  /** @type {Record<string, number>} */
+  const limits = { branch: SHOWN, pull_request: SHOWN, tag: SHOWN / 4, deliveries: SHOWN }
+  /** @param {AbortSignal} signal */
+  const load = async (signal) => {
+    const repository = await get(path, {}, { signal })
+    const pages = await Promise.all(Object.entries(limits).map(async ([kind, limit]) =>
+      [kind, await (kind === 'deliveries' ? get(`${path}/deliveries`, { limit }, { signal }) : get(`${path}/heads`, { kind, limit }, { signal }))]))
+    return { repository, ...Object.fromEntries(pages) }
+  }
+  /** @type {{value: any, isGone: boolean, refresh: () => void, close: () => void}} */
+  const known = watched(frame, load, CHANGES)
+
+  /** @param {string} title @param {string} kind @param {string[]} columns @param {unknown[]} rows */
+  const part = (title, kind, columns, rows) => {
+    const showMore = () => {
+      limits[kind] = Math.min(SHOWN_MAX, 5 * limits[kind])
+      known.refresh()
+    }
+    return h('section', { key: kind, class: 'heads', 'aria-label': title }, h('h2', {}, title),
+      rows.length ? table(columns, rows) : h('p', { class: 'quiet' }, 'There are none.'),
+      known.value[kind].next && h('p', { class: 'quiet' }, limits[kind] < SHOWN_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'Older ones are not shown.'))
+  }
+  /** @param {string} title @param {string} kind @param {string} column @param {Head[]} heads */
+  const headPart = (title, kind, column, heads = known.value[kind].items) =>
+    part(title, kind, [column, 'Commit', 'Runs', 'Moved'], heads.map((head) => headRow(name, head, frame)))
+
+  return {
+    title: name,
+    keys: {
+      j: { does: 'next branch, pull request or tag', run: () => focusNext(1, '.name a') },
+      k: { does: 'the one before', run: () => focusNext(-1, '.name a') },
+      f: { does: 'the next one that fails', run: () => focusNext(1, '.name .is-failed') || frame.say('Nothing here fails') },
+    },
+    close: known.close,
+    view() {
+      if (known.isGone) return [h('h1', {}, 'There is no such repository'), h('p', {}, link(address('repositories'), 'All repositories'))]
+      if (!known.value) return h('p', { class: 'quiet' }, 'One moment …')
+      const { repository, branch, deliveries } = known.value
+      const { head } = repository
+      const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
+      return [
+        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), link(address('runs', { repository: name }), 'Its runs', { class: 'button' })),
+        problemOf(repository),
+        headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),
+        repository.forge && headPart('Open pull requests', 'pull_request', 'Pull request'),
+        headPart('Tags', 'tag', 'Tag'),
+        part('Deliveries', 'deliveries', ['Of', 'Commit', 'Runs, or why none', 'At'], deliveries.items.map(deliveryRow)),
+        about(repository),
+      ]
+    },
+  }
+}
+
+/** @param {string} repository @param {Head} head @param {Frame} frame */
+function headRow(repository, head, frame) {
+  const pull = head.pull_request
+  const runs = address('runs', { repository, [head.kind]: head.name })
+  return h('tr', { key: head.ref },
+    h('td', { class: 'name' }, link(runs, h('bdi', {}, pull?.title || head.name)), ' ', pull && [pullLink(pull), ' '], stateOf(head),
+      pull && h('span', { class: 'reason' }, mergeOf(pull))),
+    h('td', {}, commitOfHead(head)),
+    h('td', {}, runsOf(head)),
+    h('td', { class: 'last' }, time(head.moved_at), ' ',
+      head.badge && h('button', { 'aria-label': inText`Badge of ${head.name}`, on: { click: () => showBadge(head, runs, frame) } }, 'Badge')))
+}
+
+/** @param {Delivery} one */
+const deliveryRow = (one) => h('tr', { key: one.number },
+  h('td', { class: 'name' }, one.kind && h('bdi', {}, (PREFIXES[one.kind] ?? '') + one.name), h('span', { class: 'reason' }, one.cause)),
+  h('td', {}, one.commit && commitOfHead(one)),
+  h('td', {}, runsOf(one), one.reason && h('span', { class: 'reason' }, h('bdi', {}, withCode(one.reason)))),
+  h('td', {}, time(one.at)))
+
+/** @param {any} repository */
+const about = (repository) => h('section', { class: 'heads sheet', 'aria-label': 'Settings' }, h('h2', {}, 'Settings'), facts([
+  ['Address', outside(repository.page_url, h('code', {}, repository.url))],
+  ['Forge', repository.forge && h('bdi', {}, repository.forge)],
+  ['Polled', repository.poll_s && `every ${duration(repository.poll_s * 1000)}`],
+  ['Forks', repository.forge && (FORKS[repository.forks] ?? repository.forks)],
+  ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
+]))
+
+/** @param {Head} head @param {string} runs The page that a click on the badge leads to. @param {Frame} frame */
+function showBadge({ name, badge }, runs, frame) {
+  if (!badge) return
+  const top = badge.url?.slice(0, -badge.path.length) ?? location.origin + base
+  dialog.open(inText`Badge of ${name}`, () => [
+    h('p', {}, h('img', { src: base + badge.path, alt: 'The badge' })),
+    h('p', {}, 'For a README. Whoever has this address sees the state of the branch, without a login. Add ', h('code', {}, '&file=ci'), ' for one file.'),
+    once(`[![pistage](${top}${badge.path})](${top}${runs.slice(base.length)})`, frame),
+  ])
+}

@@ -1,0 +1,47 @@
+// @ts-check
+// Branches, tags and pull requests with their runs, as both pages of repositories show them.
+
+import { h } from '../dom.js'
+import { address, link } from '../router.js'
+import { commitLink } from '../run/git.js'
+import { stateMark } from '../states.js'
+
+/**
+ * @typedef {{id: string, name: string, number: number, state: string, awaits_approval: string[], git: import('../run/git.js').Git?}} Run
+ * @typedef {object} Head As in the API.
+ * @property {string} ref
+ * @property {string} kind
+ * @property {string} name
+ * @property {string} commit
+ * @property {string} moved_at
+ * @property {string?} state
+ * @property {Run[]} runs
+ * @property {import('../run/git.js').Pull?} pull_request
+ * @property {{path: string, url?: string}?} badge
+ */
+
+/** The kinds of events after which a repository may look different. */
+export const CHANGES = ['repository', 'forge', 'run']
+
+/** @param {Head?} head */
+export const stateOf = (head) => (head?.state ? stateMark(head.state) : h('span', { class: 'quiet' }, 'no runs'))
+
+/** @param {{problem: string, was_read: boolean}} repository */
+export const problemOf = ({ problem, was_read: wasRead }) => (problem
+  ? h('p', { class: 'is-failed' }, 'It cannot be read: ', h('bdi', {}, problem))
+  : !wasRead && h('p', { class: 'quiet' }, 'It has not been read yet.'))
+
+/** The short commit, with its message and its link if a run tells them. @param {{commit: string, runs: Run[]}} head */
+export function commitOfHead({ commit, runs }) {
+  const git = runs.find((run) => run.git?.commit === commit)?.git
+  return h('span', { class: 'subject' }, commitLink({ commit, commit_url: git?.commit_url }), git && [' ', h('bdi', {}, git.subject)])
+}
+
+/** Each run with its state, and with its commit if that is an older one. @param {{commit: string, runs: Run[]}} head */
+export const runsOf = ({ commit, runs }) => runs.map((run) => h('div', { key: run.id },
+  link(address(['runs', run.id]), [h('bdi', {}, shortName(run)), `#${run.number}`]), ' ',
+  stateMark(run.state, run.awaits_approval.length ? 'waits for an approval' : undefined),
+  run.git && run.git.commit !== commit && [' ', h('span', { class: 'older' }, 'at ', commitLink(run.git))]))
+
+/** Without the repository, which the page names. @param {Run} run */
+const shortName = ({ name, git }) => (git && name.startsWith(`${git.repository}/`) ? name.slice(git.repository.length + 1) : name)

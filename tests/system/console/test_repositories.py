@@ -1,0 +1,50 @@
+"""Repositories, and the runs of their commits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from playwright.async_api import Browser, expect
+
+from tests.support.console.barriers import barriers_of
+from tests.support.console.pages import a_page_of_master
+from tests.support.master.fakes import HELLO_YAML, a_master
+from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
+
+pytestmark = [pytest.mark.browser]
+
+
+async def test_from_no_repository_to_the_runs_of_a_branch_and_of_a_fork(browser: Browser, tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
+        main, rows = page.get_by_role("main"), page.locator("main tbody tr")
+        await page.goto("/repositories")
+        await expect(main).to_contain_text("pistage repo add")
+        await a_repository(api)
+        await a_run_of(api, a_push(), HELLO_YAML)
+        await expect(rows).to_contain_text("queued")
+        await page.keyboard.press("j")
+        await page.keyboard.press("Enter")
+        branches = page.get_by_role("region", name="Branches")
+        await expect(branches).to_contain_text("aaaaaaa Round prices")
+        await a_run_of(api, a_push(commit="c" * 40), HELLO_YAML)
+        await a_run_of(api, a_pull_request(7, is_fork=True, branch="main"), HELLO_YAML)
+        await expect(branches).to_contain_text("Hello#2")
+        assert await barriers_of(page) == []
+        await page.get_by_role("button", name="Badge of main").click()
+        await expect(page.get_by_role("img", name="The badge")).to_have_js_property("naturalHeight", 20)
+        await page.keyboard.press("Escape")
+
+        await branches.get_by_role("link", name="main").click()
+        await expect(page.locator(".history a")).to_have_count(2)  # without the fork's
+        await expect(rows).to_have_count(2)
+        assert await barriers_of(page) == []
+        await page.get_by_role("searchbox", name="Branch").fill("")
+        await page.get_by_role("searchbox", name="Pull request").fill("7")
+        await expect(rows).to_have_count(1)
+        await expect(rows.locator(".fork")).to_be_visible()
+        await rows.get_by_role("link", name="Hello#3").click()
+        await expect(page.get_by_role("region", name="Commit")).to_contain_text("bob: main of a fork into main")
+        await page.get_by_role("link", name="Start again with changes").click()
+        await expect(main).to_contain_text("not the commit bbbbbbb")
+        await expect(main).to_contain_text("is untrusted, so this one is, too")

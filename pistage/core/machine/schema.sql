@@ -220,10 +220,10 @@ CREATE INDEX run_by_project ON run (project, id, name, queue, owner, started_by)
 CREATE INDEX run_by_project_and_state ON run (project, state, id);
 CREATE INDEX run_by_name ON run (project, name, id);
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
-CREATE INDEX run_by_event ON run (project, git_event, id) WHERE git_event IS NOT NULL;
-CREATE INDEX run_by_repository ON run (project, repository, git_event, id) WHERE repository IS NOT NULL;
-CREATE INDEX run_by_ref ON run (project, repository, git_ref, git_event, id) WHERE repository IS NOT NULL;
-CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, id) WHERE git_ref IS NOT NULL;
+CREATE INDEX run_by_event ON run (project, git_event, state, id) WHERE git_event IS NOT NULL;
+CREATE INDEX run_by_repository ON run (project, repository, git_event, state, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref ON run (project, repository, git_ref, git_event, state, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, state, id) WHERE git_ref IS NOT NULL;
 CREATE INDEX run_by_file ON run (project, repository, git_ref, git_file, id) WHERE repository IS NOT NULL;
 CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
 CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;

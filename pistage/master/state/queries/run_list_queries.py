@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
@@ -71,8 +71,8 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     if wanted.states and not is_by_state:
         also.add_one_of("state", wanted.states)
     if is_by_name:
-        return await _newest_of(snapshot, "name", names or (), also, count)
-    return await _newest_of(snapshot, "state", wanted.states if is_by_state else (None,), also, count)
+        return await _newest_of(snapshot, [{"name": name} for name in names or ()], also, count)
+    return await _newest_of(snapshot, [{"state": one} for one in wanted.states] if is_by_state else [{}], also, count)
 
 
 async def _newest_of_commits(
@@ -87,18 +87,18 @@ async def _newest_of_commits(
         also.add("git_commit >= ? AND git_commit < ?", git.commit, git.commit + "~")
     if wanted.name_part is not None:
         also.add(_HAS_PART, wanted.name_part)
-    if wanted.states:
-        also.add_one_of("state", wanted.states)
-    source = f"run INDEXED BY {_index_for(git)}"
-    return await _newest_of(snapshot, "git_event", git.events or list(GitEvent), also, count, source=source)
+    events, states = git.events or list(GitEvent), wanted.states or list(State)
+    if git.commit is None and git.pull_request is None:
+        keys = [{"git_event": event, "state": state} for event in events for state in states]
+        return await _newest_of(snapshot, keys, also, count, source=f"run INDEXED BY {_index_for(git)}")
+    also.add_one_of("git_event", events)
+    also.add_one_of("state", states)
+    index = "run_by_pull_request" if git.commit is None else "run_by_commit"  # these have few runs, which are sorted
+    return await _newest_of(snapshot, [{}], also, count, source=f"run INDEXED BY {index}")
 
 
 def _index_for(git: GitFilter) -> str:
-    """Commits and pull requests have few runs, which are sorted. The other indexes have those of an event in order."""
-    if git.commit is not None:
-        return "run_by_commit"
-    if git.pull_request is not None:
-        return "run_by_pull_request"
+    """Each of these has the runs of an event and a state in order."""
     if git.ref is not None:
         return "run_by_ref_alone" if git.repository is None else "run_by_ref"
     return "run_by_event" if git.repository is None else "run_by_repository"
@@ -164,14 +164,14 @@ def _id_at(ms: int) -> str:
 
 
 async def _newest_of(
-    snapshot: Snapshot, column: str, one_of: Sequence[str | None], also: _Conditions, count: int, *, source: str = "run"
+    snapshot: Snapshot, one_of: Sequence[Mapping[str, str]], also: _Conditions, count: int, *, source: str = "run"
 ) -> Sequence[Row]:
-    """The newest runs that have one of the values in a column (None: any) and meet the other conditions."""
+    """The newest runs that meet the conditions, and have all values of one of these mappings in their columns."""
     parts, values = [], []
     for one in one_of:
-        conditions = " AND ".join([*also.sql, *([] if one is None else [f"{column} = ?"])])
+        conditions = " AND ".join([*also.sql, *(f"{column} = ?" for column in one)])
         parts.append(f"FROM {source} WHERE {conditions} ORDER BY id DESC LIMIT ?")
-        values += [*also.values, *([] if one is None else [one]), count]
+        values += [*also.values, *one.values(), count]
     if len(parts) <= 1:
         return await snapshot.rows(f"SELECT {RUN_COLUMNS} {parts[0]}", values) if parts else []
     union = " UNION ALL ".join(f"SELECT id FROM (SELECT id {part})" for part in parts)

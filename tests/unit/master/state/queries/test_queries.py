@@ -29,7 +29,7 @@ async def test_runs_of_commits_are_looked_up_by_their_facts() -> None:
         narrow = (
             f"project=? AND {'repository=? AND ' if repository else ''}{'git_ref=? AND ' if ref else ''}git_event=?"
         )
-        assert any(f"({narrow} AND id<?)" in step for step in explained.steps), explained.steps
+        assert any(f"({narrow} AND state=? AND id<?)" in step for step in explained.steps), explained.steps
     for git, narrow in ((GitFilter(commit="abcd"), "git_commit>?"), (GitFilter(pull_request=1), "pull_request=?")):
         explained = Explained()
         await list_runs(explained, RunFilter(project="p", git=git), limit=9, cursor=None)

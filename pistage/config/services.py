@@ -257,6 +257,7 @@ class MasterConfig(_Section):
         1024**3, description="output kept of one run; beyond that, only the end of what each step prints is kept"
     )
     step_log_max: Bytes = Field(1024**3, description="output kept of one step; beyond that, only the end is kept")
+    repository_max: Bytes = Field(2 * 1024**3, description="the largest Git repository that a master reads, packed")
     log_replicas: int = Field(
         2, ge=1, le=9, description="how many masters have output before it is acknowledged; the same on every master"
     )

@@ -62,7 +62,10 @@ from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
+from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.status_poster import StatusPoster
+from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
@@ -113,6 +116,7 @@ class _TriggerParts(TypedDict):
     after_runs_trigger: AfterRunsTrigger
     inbox: Inbox
     remotes: Remotes
+    watcher: Watcher
 
 
 class Master:
@@ -294,11 +298,20 @@ class Master:
         settings = self._settings
         refuse_full_disk = partial(refuse_unless_space, settings)
         stack.push_async_callback((remotes := Remotes(replica, secrets)).close)
+        looks = LookParts(
+            replica=replica,
+            planner=planner,
+            remotes=remotes,
+            mirrors=settings.data_dir / "mirrors",
+            mirror_bytes_max=settings.repository_max,
+            refuse_unless_space=refuse_full_disk,
+        )
         return {
             "cron_trigger": CronTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "inbox": Inbox(settings.data_dir / "inbox"),
             "remotes": remotes,
+            "watcher": Watcher(looks, StatusPoster(replica, remotes, self._url_of_run)),
         }
 
     def _url_of_run(self, project: str, run_id: str) -> str:
@@ -444,7 +457,7 @@ def _with_provider(stack: AsyncExitStack, context: ApiContext, provider: Identit
 async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> None:
     await stack.enter_async_context(running(context.output_remover.serve(), context.archiver.serve()))
     await stack.enter_async_context(
-        running(context.sealer.serve(), context.files.sweeper.serve(), context.audit.serve())
+        running(context.sealer.serve(), context.files.sweeper.serve(), context.audit.serve(), context.watcher.sweep())
     )
     await stack.enter_async_context(running(context.inbox.serve(context.delivery_runs.make_run_on_leader)))
     stack.push_async_callback(context.inbox.until_empty, _DELIVERIES_WAIT_S)  # runs after the server has stopped
@@ -488,6 +501,7 @@ async def _lead(context: ApiContext) -> None:
             context.files.retention.serve(),
             context.cron_trigger.serve(),
             context.after_runs_trigger.serve(),
+            context.watcher.lead(),
             context.resolver.serve(),
             context.approval_timeouts.serve(),
             context.notifier.serve(),

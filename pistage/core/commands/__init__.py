@@ -91,15 +91,14 @@ from pistage.core.commands.repositories import (
     BeginHeads,
     DeleteForge,
     DeleteRepository,
-    FileRun,
     FileSchedule,
     FollowSchedules,
     HeadCommand,
-    HeadMove,
     MoveHeads,
     NoteRepository,
     PutForge,
     PutRepository,
+    RecordStatus,
     RepositoryCommand,
     SetupCommand,
 )
@@ -162,6 +161,7 @@ from pistage.core.commands.triggers import (
     TriggerCommand,
     WebhookCommand,
 )
+from pistage.core.repositories.moves import FileRun, HeadMove
 
 Command = Annotated[
     MasterCommand
@@ -286,6 +286,7 @@ __all__ = [
     "RaiseVersion",
     "RecordAudit",
     "RecordEvents",
+    "RecordStatus",
     "RecordTry",
     "RefreshCredentials",
     "RefreshLogins",

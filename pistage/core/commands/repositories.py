@@ -6,10 +6,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from pistage.core.cron.schedules import Schedule
-from pistage.core.plans.git import PullRequest
-from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import DataKey, SealedSecret
 from pistage.core.repositories.commits import StoredCommit
+from pistage.core.repositories.moves import HeadMove
 from pistage.core.repositories.settings import Forge, Repository
 
 
@@ -60,31 +59,6 @@ class DeleteRepository:
     at: int = 0
     project: str
     name: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileRun:
-    """A run of one file of a commit. Its plan has the facts."""
-
-    run_id: str
-    plan: Plan
-    source: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeadMove:
-    """A branch, tag or pull request has moved from one commit to another; "" is one that is not there.
-
-    `reason` says why files made no run. `files` are the pipelines of the new commit, if they were read.
-    """
-
-    ref: str
-    before: str
-    after: str
-    pull_request: PullRequest | None = None
-    files: tuple[str, ...] | None = None
-    runs: tuple[FileRun, ...] = ()
-    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,6 +138,21 @@ class FollowSchedules:
             raise ValueError("a schedule has no file")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordStatus:
+    """Record a try to post the status of a run. It changes nothing if a newer run has taken its place.
+
+    `posted` is what the forge has now, None if the try failed for a `problem`. With `is_final` there is no further try.
+    """
+
+    kind: Literal["record_status"] = "record_status"
+    at: int = 0
+    run_id: str
+    posted: str | None = None
+    problem: str = ""
+    is_final: bool = False
+
+
 SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
-RepositoryCommand = SetupCommand | HeadCommand | FollowSchedules
+RepositoryCommand = SetupCommand | HeadCommand | FollowSchedules | RecordStatus

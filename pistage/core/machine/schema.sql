@@ -560,6 +560,21 @@ CREATE TABLE repository_event (
   PRIMARY KEY (repository_id, number)
 ) WITHOUT ROWID;
 
+-- Which run each status at a forge is of, and what the forge was told of it.
+CREATE TABLE commit_status (
+  repository_id TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  context TEXT NOT NULL,
+  run_id TEXT NOT NULL,
+  rank INTEGER NOT NULL, -- no run of a lower one takes its place
+  is_final INTEGER NOT NULL, -- 1: the end of the run is posted, or was given up
+  posted TEXT NOT NULL, -- its state and description
+  problem TEXT NOT NULL, -- of the last try
+  PRIMARY KEY (repository_id, commit_id, context)
+) WITHOUT ROWID;
+CREATE INDEX commit_status_by_run ON commit_status (run_id);
+CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
+
 -- Definitions that are run when runs of others have ended.
 CREATE TABLE after_rule (
   id TEXT PRIMARY KEY,

@@ -35,6 +35,7 @@ from pistage.master.output.store import OutputStore
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
 from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.id_tokens import IdTokenSigner
@@ -72,6 +73,7 @@ class ApiContext(Masters):
     approval_timeouts: ApprovalTimeouts
     inbox: Inbox
     remotes: Remotes
+    watcher: Watcher
     directory: Directory
     gate: ClientGate
     logins: Logins

@@ -1,5 +1,6 @@
 """Repositories of an in-process master and runs of their commits, made by commands."""
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -9,6 +10,7 @@ from pistage.core.definition import make_plan
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.settings import Repository
+from pistage.errors import PistageError
 from pistage.master.planning.planner import predefined_action
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.master.fakes import Api
@@ -38,7 +40,9 @@ async def a_repository(
     settings = Repository(url=url, **given)
     put = c.PutRepository(id=wire.new_id(), project=project, owner="cluster", name=name, repository=settings)
     made = await api.master.context.replica.propose(put)
-    await propose(api, c.BeginHeads(repository_id=made.value["id"], fence=made.index, default_branch="main", heads=()))
+    begin = c.BeginHeads(repository_id=made.value["id"], fence=made.index, default_branch="main", heads=())
+    with suppress(PistageError):  # the leader's own first look may have been quicker
+        await propose(api, begin)
     return str(made.value["id"])
 
 

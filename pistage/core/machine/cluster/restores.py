@@ -56,7 +56,9 @@ def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> N
 
 
 def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
-    """For a backup: browsers may have logged out since, and schedules have fired for the times up to `at`."""
+    """For a backup: since then browsers may have logged out, pushes were run, and schedules have fired up to `at`."""
+    db.execute("DELETE FROM head")
+    db.execute("UPDATE repository SET has_heads = 0")
     db.execute("DELETE FROM login")
     db.execute("DELETE FROM login_link")
     db.execute("UPDATE schedule SET decided_until = MAX(decided_until, ?)", (at,))

@@ -77,6 +77,19 @@ CREATE TABLE repository_event (
   reason TEXT NOT NULL,
   PRIMARY KEY (repository_id, number)
 ) WITHOUT ROWID;
+CREATE TABLE commit_status (
+  repository_id TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  context TEXT NOT NULL,
+  run_id TEXT NOT NULL,
+  rank INTEGER NOT NULL,
+  is_final INTEGER NOT NULL,
+  posted TEXT NOT NULL,
+  problem TEXT NOT NULL,
+  PRIMARY KEY (repository_id, commit_id, context)
+) WITHOUT ROWID;
+CREATE INDEX commit_status_by_run ON commit_status (run_id);
+CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
 CREATE TABLE former_user (
   name TEXT PRIMARY KEY
 ) WITHOUT ROWID;

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pistage.core import commands as c
+from pistage.core.machine import commit_statuses
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import file_schedules, heads, setup
 
@@ -13,4 +14,6 @@ def carry_out(tx: Transaction, command: c.RepositoryCommand) -> dict[str, object
         return setup.carry_out(tx, command)
     if isinstance(command, c.FollowSchedules):
         return file_schedules.follow(tx, command)
+    if isinstance(command, c.RecordStatus):
+        return commit_statuses.record(tx, command)
     return heads.carry_out(tx, command)

@@ -28,6 +28,7 @@ VALUES (:id, :project, :name, :forge, :owner, :fence, :at, :at, '', 0, '', :spec
 ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence = :fence, at = :at, spec = :spec
 """
 _ROWS_OF_REPOSITORY: Final = (
+    "DELETE FROM commit_status WHERE repository_id = ?",
     "DELETE FROM head WHERE repository_id = ?",
     "DELETE FROM repository_event WHERE repository_id = ?",
     "DELETE FROM repository WHERE id = ?",

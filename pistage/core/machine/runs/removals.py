@@ -28,6 +28,7 @@ _ROWS = (
     "DELETE FROM approval WHERE run_id = ?",
     "DELETE FROM event WHERE run_id = ?",
     "DELETE FROM delivery WHERE run_id = ?",
+    "DELETE FROM commit_status WHERE run_id = ?",
     "DELETE FROM artifact WHERE run_id = ?",
     "DELETE FROM test_report WHERE run_id = ?",
     "DELETE FROM run WHERE id = ?",

@@ -7,6 +7,7 @@ import shlex
 
 from pistage.core import codec
 from pistage.core import commands as c
+from pistage.core.machine import commit_statuses
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, states, strangers
@@ -104,6 +105,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.db.execute(_COPY_LEGS, about)
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
+    commit_statuses.claim(tx, project, command.run_id, plan.git)
     _keep(tx, command, f"kept from {name}#{old_number}")
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))

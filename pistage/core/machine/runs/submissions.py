@@ -15,7 +15,7 @@ from pistage.core import commands as c
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
-from pistage.core.machine import meta, notices
+from pistage.core.machine import commit_statuses, meta, notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
@@ -151,6 +151,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
         for kind, fields in draft.events:
             tx.record_text(run_id, kind, fields)
+        commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
         tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
         if draft.state.is_terminal:
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))

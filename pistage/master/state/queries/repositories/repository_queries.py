@@ -4,15 +4,26 @@ from __future__ import annotations
 
 from typing import Final
 
+from pistage.core import codec
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
+from pistage.core.plans.git import PullRequest
+from pistage.core.repositories.comparison import SeenHead
 from pistage.master.state.database import Snapshot
 
 _ALL: Final = f"SELECT {COLUMNS} FROM repository"
+_PULL_REQUESTS: Final = """
+SELECT ref, commit_id, pull_request FROM head WHERE repository_id = ? AND pull_request IS NOT NULL ORDER BY ref
+"""
 
 
 async def every(snapshot: Snapshot) -> list[StoredRepository]:
     """The repositories of all projects."""
     return [StoredRepository.of(tuple(row)) for row in await snapshot.rows(f"{_ALL} ORDER BY id")]
+
+
+async def ids(snapshot: Snapshot) -> set[str]:
+    """The ids of the same."""
+    return {row["id"] for row in await snapshot.rows("SELECT id FROM repository")}
 
 
 async def named(snapshot: Snapshot, project: str, name: str) -> StoredRepository | None:
@@ -25,3 +36,18 @@ async def with_id(snapshot: Snapshot, repository_id: str) -> StoredRepository | 
     """The repository with this id, None if there is none."""
     row = await snapshot.row(f"{_ALL} WHERE id = ?", (repository_id,))
     return None if row is None else StoredRepository.of(tuple(row))
+
+
+async def commits_of_heads(snapshot: Snapshot, repository_id: str) -> dict[str, str]:
+    """The commit of each head whose runs are made, by its ref."""
+    rows = await snapshot.rows("SELECT ref, commit_id FROM head WHERE repository_id = ? ORDER BY ref", (repository_id,))
+    return {row["ref"]: row["commit_id"] for row in rows}
+
+
+async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[SeenHead, ...]:
+    """The open pull requests as they were when they last moved."""
+    rows = await snapshot.rows(_PULL_REQUESTS, (repository_id,))
+    return tuple(
+        SeenHead(commit=commit, git_ref=ref, pull_request=codec.from_json(PullRequest, about))
+        for ref, commit, about in rows
+    )

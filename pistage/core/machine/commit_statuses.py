@@ -1,0 +1,37 @@
+"""Notes which run each status of a commit is of, in the transaction that makes the run, so that none is lost."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.subjects import Subject
+from pistage.core.plans.git import GitFacts
+from pistage.core.repositories.statuses import context_of, rank_of
+
+_CLAIM: Final = """
+INSERT INTO commit_status (repository_id, commit_id, context, run_id, rank, is_final, posted, problem)
+SELECT id, :commit, :context, :run_id, :rank, 0, '', '' FROM repository
+WHERE project = :project AND name = :name AND forge != ''
+ON CONFLICT (repository_id, commit_id, context) DO UPDATE
+SET run_id = :run_id, rank = :rank, is_final = 0, posted = '', problem = '' WHERE rank <= :rank
+"""
+_RECORD: Final = "UPDATE commit_status SET posted = COALESCE(?, posted), problem = ?, is_final = ? WHERE run_id = ?"
+
+
+def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None) -> None:
+    """Let the status of a commit at its forge follow a new run, in place of an older one of the same file."""
+    if git is None:
+        return
+    about = {"project": project, "name": git.repository, "commit": git.commit, "context": context_of(git)}
+    tx.db.execute(_CLAIM, about | {"run_id": run_id, "rank": rank_of(git)})
+    tx.subjects.append(Subject("repository", project, git.repository))
+
+
+def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
+    """Record a try."""
+    problem = command.problem[: limits.REASON_CHARS_MAX]
+    tx.db.execute(_RECORD, (command.posted, problem, command.is_final, command.run_id))
+    return {}

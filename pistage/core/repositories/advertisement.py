@@ -1,0 +1,61 @@
+"""Reads the branches and tags that a Git server lists at `info/refs` (gitprotocol-http(5), "Smart Clients").
+
+`git ls-remote` would cost two processes for each poll of each repository.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.errors import Code, PistageError
+
+_LENGTH: Final = re.compile(rb"[0-9a-f]{4}")
+#: Names that are no UTF-8 or have what git-check-ref-format(1) forbids do not fit.
+_HEAD: Final = re.compile(rf"([0-9a-f]{{40}}) ((?:{BRANCHES}|{TAGS})[^\x00-\x20\x7f~^:?*\[\\\ufffd]+)(?:\^\{{\}})?")
+_DEFAULT: Final = f"symref=HEAD:{BRANCHES}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Advertisement:
+    """The commit of each branch and tag, by its ref. `default_branch` is "" in an empty repository."""
+
+    commits: Mapping[str, str]
+    default_branch: str
+
+
+def read_advertisement(answer: bytes) -> Advertisement:
+    """PistageError `invalid` if it is none or is cut off, `too_large` for too many heads."""
+    commits, default_branch = {}, ""
+    for packet in _packets(answer):
+        line, _, capabilities = packet.decode(errors="replace").removesuffix("\n").partition("\0")
+        if head := _HEAD.fullmatch(line):
+            commits[head[2]] = head[1]  # the commit of an annotated tag follows the tag's own id
+        for capability in capabilities.split(" "):
+            if capability.startswith(_DEFAULT):
+                default_branch = capability.removeprefix(_DEFAULT)
+            elif capability == "object-format=sha256":
+                raise PistageError(Code.INVALID, "it names its commits by SHA-256", hint="only SHA-1 is read")
+    if len(commits) > limits.HEADS_MAX:
+        message = f"it has {len(commits):,} branches and tags; at most {limits.HEADS_MAX:,} are followed"
+        raise PistageError(Code.TOO_LARGE, message, hint="delete old ones")
+    return Advertisement(commits=commits, default_branch=default_branch if BRANCHES + default_branch in commits else "")
+
+
+def _packets(answer: bytes) -> Iterator[bytes]:
+    """The contents of its pkt-lines. The name of the service and the list each end with a flush packet."""
+    at = flushes = 0
+    while flushes < 2:
+        length = int(answer[at : at + 4], 16) if _LENGTH.match(answer, at) else -1
+        if length == 0:
+            at, flushes = at + 4, flushes + 1
+        elif length >= 4 and at + length <= len(answer):
+            yield answer[at + 4 : at + length]
+            at += length
+        else:
+            hint = "give the address that `git clone` takes, of a server that speaks Git's smart HTTP"
+            raise PistageError(Code.INVALID, "its answer is no whole list of branches", hint=hint)

@@ -1,0 +1,84 @@
+"""Asks Git servers for their branches and tags, over connections that stay open."""
+
+from __future__ import annotations
+
+import ssl
+from functools import lru_cache
+from typing import Final
+
+import aiohttp
+
+from pistage import __version__
+from pistage.client.proxies import proxy_for
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.wire.git import GitRemote
+
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=60, sock_connect=10)
+_BYTES_MAX: Final = 32 * limits.MIB  # forges list each pull request that there ever was
+_AGENT: Final = f"git/2 (Pistage/{__version__})"  # some servers speak Git only with what is called so
+_LOGIN_HINT: Final = "add it again with credentials that may read it"
+
+
+class HeadLister:
+    """One for a leader's term; close it at the end."""
+
+    def __init__(self) -> None:
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=65),  # looks are bounded for each server
+            timeout=_TIMEOUT,
+            cookie_jar=aiohttp.DummyCookieJar(),
+        )
+
+    async def aclose(self) -> None:
+        """Close the connections."""
+        await self._session.close()
+
+    async def fetch_listing(self, remote: GitRemote) -> bytes:
+        """The answer for `read_advertisement`. PistageError says why there is none, without credentials."""
+        proxy = proxy_for(remote.url)
+        headers = {"User-Agent": _AGENT} | ({"Authorization": remote.authorization} if remote.authorization else {})
+        try:
+            async with self._session.get(
+                f"{remote.url}/info/refs?service=git-upload-pack",
+                headers=headers | (dict(proxy.headers) if proxy and remote.url.startswith("http:") else {}),
+                allow_redirects=False,
+                ssl=_trusting(remote.authority) if remote.authority else True,
+                proxy=None if proxy is None else proxy.url,
+                proxy_headers=None if proxy is None else proxy.headers,
+            ) as answer:
+                if answer.status != 200:
+                    raise _refusal(answer.status)
+                return await _read(answer)
+        except (aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError):
+            hint = "give the certificate of its authority when you add it"
+            raise PistageError(Code.UNAVAILABLE, "its server could not prove by TLS to be itself", hint=hint) from None
+        except TimeoutError:
+            raise PistageError(Code.UNAVAILABLE, "its server did not answer in time") from None
+        except (aiohttp.ClientError, OSError):
+            raise PistageError(Code.UNAVAILABLE, "its server cannot be reached") from None
+
+
+async def _read(answer: aiohttp.ClientResponse) -> bytes:
+    body = bytearray()
+    async for piece in answer.content.iter_any():
+        body += piece
+        if len(body) > _BYTES_MAX:
+            raise PistageError(Code.TOO_LARGE, f"the list of its refs has more than {_BYTES_MAX // limits.MIB} MiB")
+    return bytes(body)
+
+
+def _refusal(status: int) -> PistageError:
+    if status in {401, 403}:
+        return PistageError(Code.CONFLICT, f"its server refuses to show it ({status})", hint=_LOGIN_HINT)
+    if status == 404:
+        return PistageError(Code.CONFLICT, "its server does not know it (404)", hint=f"if it is private, {_LOGIN_HINT}")
+    if 300 <= status < 400:
+        hint = "redirects are not followed: remove it, and add it at its present address, which may end in .git"
+        return PistageError(Code.CONFLICT, f"its server says that it has moved ({status})", hint=hint)
+    return PistageError(Code.UNAVAILABLE, f"its server answered {status}")
+
+
+@lru_cache(maxsize=64)
+def _trusting(authority: str) -> ssl.SSLContext:
+    return ssl.create_default_context(cadata=authority)

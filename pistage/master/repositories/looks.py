@@ -1,0 +1,182 @@
+"""One look at a repository: lists its heads, and makes the runs of those that have moved since the last one."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.commands import BeginHeads, HeadMove, MoveHeads, NoteRepository
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
+from pistage.core.repositories.advertisement import read_advertisement
+from pistage.core.repositories.commits import Commit
+from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, events_between, heads_of, move_to
+from pistage.core.repositories.settings import ForkRule
+from pistage.errors import Code, PistageError
+from pistage.master.group.replica import Replica
+from pistage.master.planning.commits import follow_default_branch
+from pistage.master.planning.planner import Planner
+from pistage.master.repositories import event_runs
+from pistage.master.repositories.commit_reader import CommitReader
+from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.listing import HeadLister
+from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.wire.git import GitRemote
+
+#: Errors that every look at the same commit would meet again.
+_OF_THE_COMMIT: Final = frozenset({Code.INVALID, Code.TOO_LARGE})
+_TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LookParts:
+    """What all looks of a master use. `mirrors` is a directory."""
+
+    replica: Replica
+    planner: Planner
+    remotes: Remotes
+    mirrors: Path
+    mirror_bytes_max: int
+    refuse_unless_space: Callable[[], None]
+
+
+class Looker:
+    """Looks at one repository, once at a time."""
+
+    def __init__(self, parts: LookParts, lister: HeadLister) -> None:
+        self._parts, self._lister = parts, lister
+        self._rate = event_runs.EventRate()
+        self._compared: object = None  # what the last look saw, if it did all that was due
+
+    async def look(self, repository: StoredRepository, cause: str, sender: str = "") -> bool:
+        """Make the runs that are due; returns whether a head has moved.
+
+        PistageError says what could not be read. All that does not depend on it is done all the same.
+        """
+        sight = await self._sight_of(repository)
+        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), hash(sight.pull_requests))
+        has_moved = False
+        if saw != self._compared:
+            self._compared = None
+            reader = await self._reader_of(repository, sight, sender)
+            has_moved = await self._compare(repository, reader, cause)
+            self._compared = saw
+        if sight.problem is not None:
+            raise sight.problem
+        return has_moved
+
+    async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
+        """Its newest commit; None if the repository is empty."""
+        return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
+
+    async def _sight_of(self, repository: StoredRepository) -> _Sight:
+        remote = await self._parts.remotes.remote_of(repository)
+        at_forge = await self._parts.remotes.at_forge(repository)
+        sight = _Sight(remote, at_forge, await self._lister.fetch_listing(remote))
+        if at_forge is None:
+            return sight
+        try:
+            listed = await at_forge.fetch_pull_requests()
+        except PistageError as problem:
+            if not repository.has_heads:
+                raise
+            async with self._parts.replica.reader.single() as snapshot:  # pushes do not wait for the API
+                known = await repository_queries.pull_requests(snapshot, repository.id)
+            return replace(sight, pull_requests=known, problem=problem)
+        heads = (SeenHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
+        return replace(sight, pull_requests=tuple(heads))
+
+    async def _reader_of(self, repository: StoredRepository, sight: _Sight, sender: str = "") -> CommitReader:
+        self._parts.refuse_unless_space()
+        listed = await asyncio.to_thread(read_advertisement, sight.listing)
+        return CommitReader(
+            name=repository.name,
+            mirror=MasterMirror(self._parts.mirrors / repository.id, sight.remote, self._parts.mirror_bytes_max),
+            at_forge=sight.at_forge,
+            seen=heads_of(listed.commits, sight.pull_requests),
+            default_branch=listed.default_branch,
+            sender=sender,
+        )
+
+    async def _compare(self, repository: StoredRepository, reader: CommitReader, cause: str) -> bool:
+        if not repository.has_heads or repository.default_branch != reader.default_branch:
+            await self._take_default_branch(repository, reader)
+        if not repository.has_heads:
+            return False
+        async with self._parts.replica.reader.single() as snapshot:
+            known = await repository_queries.commits_of_heads(snapshot, repository.id)
+        events, problems = events_between(known, reader.seen), []
+        for event in events:
+            try:
+                await self._move(repository, reader, event, cause)
+            except PistageError as problem:
+                problems.append(problem)
+        if events:
+            await reader.mirror.tidy([head.git_ref for head in reader.seen.values()])
+        if problems:
+            raise problems[0]
+        return bool(events)
+
+    async def _take_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
+        """Note it with its schedules; at the first look, with all heads."""
+        replica, name = self._parts.replica, reader.default_branch
+        try:
+            await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
+        except PistageError as refusal:
+            if refusal.code not in _OF_THE_COMMIT:  # the run of the next push tells of these
+                raise
+        if repository.has_heads:
+            await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
+            return
+        heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
+        await replica.propose(
+            BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch=name, heads=heads)
+        )
+
+    async def _move(
+        self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, cause: str
+    ) -> None:
+        command = MoveHeads(repository_id=repository.id, fence=repository.fence, cause=cause, moves=event.moves)
+        try:
+            moves = await self._planned(repository, reader, event)
+            await self._parts.replica.propose(replace(command, moves=tuple(moves)))
+        except PistageError as refusal:
+            if refusal.code not in _OF_THE_COMMIT:
+                raise
+            moves = event_runs.unread(event.moves, reader.facts_of(event, event.moves[0]), str(refusal))
+            await self._parts.replica.propose(replace(command, moves=tuple(moves)))
+
+    async def _planned(
+        self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent
+    ) -> Sequence[HeadMove]:
+        first, planner = event.moves[0], self._parts.planner
+        if not event.commit:
+            return [replace(first, reason="it was closed" if first.ref.startswith(PULL_REQUESTS) else "it was deleted")]
+        if event.is_of_fork and repository.settings.forks is ForkRule.IGNORE:
+            return [replace(first, reason="it is from a fork, and the repository ignores these")]
+        commits = await reader.read(event)
+        if not commits:
+            return [replace(first, reason="it names no commit")]
+        if first.ref == BRANCHES + reader.default_branch:
+            await follow_default_branch(self._parts.replica, planner, repository, commits[0])
+        moves = await event_runs.with_runs(planner, repository.project, event.moves, commits)
+        is_admitted = not any(move.runs for move in moves) or self._rate.admits(is_of_fork=event.is_of_fork)
+        return moves if is_admitted else event_runs.refused(moves, _TOO_MANY)
+
+
+@dataclass(frozen=True, slots=True)
+class _Sight:
+    """What the servers say. With a `problem`, the pull requests are those that were last seen."""
+
+    remote: GitRemote
+    at_forge: ForgeRepository | None
+    listing: bytes
+    pull_requests: tuple[SeenHead, ...] = ()
+    problem: PistageError | None = None

@@ -1,0 +1,187 @@
+"""A master's copy of a repository, from which it reads commits. It is a cache: what it lacks is fetched."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import re
+import shutil
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from pistage.background import run_in_thread, running
+from pistage.core import limits
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, refuse_unless_few
+from pistage.errors import Code, PistageError
+from pistage.git.program import GitError, run_git
+from pistage.wire.git import GitRemote
+
+_FETCH_S: Final = 900.0
+_MEASURE_EVERY_S: Final = 0.2
+_UNUSED_KEPT_S: Final = 30 * 86_400
+_PATH_BYTES: Final = 200  # on average, of changed paths
+_LINK_MODE: Final = b"120000"
+#: With these, all that is fetched lands in objects/pack, and one listing gives the size.
+_IN_PACKS: Final = {"fetch.unpackLimit": "1"}
+_AUTHOR: Final = re.compile(rb"^author ([^<\n]*)<", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommitText:
+    """What people wrote about a commit."""
+
+    message: str
+    author: str
+
+
+class MasterMirror:
+    """A bare repository in `directory`, for one user at a time. Calls raise PistageError, among them GitError."""
+
+    def __init__(self, directory: Path, remote: GitRemote, bytes_max: int) -> None:
+        self._directory, self._remote, self._bytes_max = directory, remote, bytes_max
+
+    async def fetch(self, git_ref: str) -> None:
+        """Fetch a ref, or a commit by its id. PistageError `too_large` if the repository is."""
+        is_old = self._directory.exists()
+        try:
+            await self._fetch(git_ref)
+        except PistageError as refusal:
+            if refusal.code is not Code.TOO_LARGE and await self._is_sound():
+                raise
+            await self._remove()
+            if not is_old:
+                raise
+            await self.fetch(git_ref)  # it may have been full of what nobody needs any more
+
+    async def has(self, name: str) -> bool:
+        """Whether it has the object with this id."""
+        try:
+            await self._git("cat-file", "-e", name)
+        except GitError:
+            return False
+        return True
+
+    async def text_of(self, commit: str) -> CommitText | None:
+        """The message and the author of a commit; None for another kind of object, which a tag may name."""
+        found = await self._git("cat-file", "--batch", stdin=f"{commit}\n".encode(), output_bytes_max=8 * limits.MIB)
+        line, _, content = found.partition(b"\n")
+        if line.endswith(b" missing"):
+            raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {commit[:10]}")
+        if line.split()[1] != b"commit":
+            return None
+        head, _, message = content.partition(b"\n\n")
+        author = _AUTHOR.search(head)
+        return CommitText(
+            message=_text(message, limits.COMMIT_MESSAGE_CHARS_MAX),
+            author=_text(author[1] if author else b"", limits.NAME_CHARS_MAX),
+        )
+
+    async def definitions_of(self, commit: str) -> dict[str, bytes]:
+        """The definitions of a commit by their paths. PistageError `too_large`, or `invalid` for a link."""
+        listed = await self._git(
+            "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
+        )
+        blobs, sizes = [], {}
+        for entry in listed.split(b"\0")[:-1]:
+            about, _, name = entry.partition(b"\t")
+            (mode, kind, blob, size), path = about.split(), name.decode(errors="replace")
+            if kind == b"blob" and path.endswith(ENDINGS) and path not in sizes:
+                if mode == _LINK_MODE:
+                    raise PistageError(
+                        Code.INVALID, f"{path[:200]!r} is a symbolic link", hint="commit the file itself"
+                    )
+                blobs.append(blob)
+                sizes[path] = int(size)
+        refuse_unless_few(sizes)
+        found = await self._git("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
+        files, at = {}, 1  # each stands between two line ends
+        for path, length in sizes.items():
+            files[path], at = found[at : at + length], at + length + 2
+        return files
+
+    async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:
+        """The paths that differ between two commits; None if they are too many, or `since` cannot be had."""
+        span = f"{since}...{commit}" if from_merge_base else f"{since}..{commit}"
+        try:
+            if not await self.has(since):
+                await self._fetch(since)
+            most = limits.CHANGED_PATHS_MAX * _PATH_BYTES
+            listed = await self._git("diff", "--name-only", "--no-renames", "-z", span, "--", output_bytes_max=most)
+        except PistageError:
+            return None
+        paths = tuple(listed.decode(errors="replace").split("\0")[:-1])
+        return paths if len(paths) <= limits.CHANGED_PATHS_MAX else None
+
+    async def tidy(self, kept: Collection[str]) -> None:
+        """Forget all refs but these, and have Git repack if it finds that due."""
+        with suppress(GitError):
+            there = (await self._git("for-each-ref", "--format=%(refname)")).decode().split()
+            if gone := set(there) - set(map(_local_name, kept)):
+                await self._git("update-ref", "--stdin", stdin="".join(f"delete {ref}\n" for ref in gone).encode())
+            await self._git("gc", "--auto", "--quiet", timeout_s=_FETCH_S)
+
+    async def _fetch(self, git_ref: str) -> None:
+        try:
+            if not self._directory.exists():
+                self._directory.mkdir(parents=True, mode=0o700)
+                await self._git("init", "--quiet", "--bare", "--template=")
+            os.utime(self._directory)
+        except OSError as error:
+            raise PistageError(Code.STORAGE, f"its mirror cannot be written: {error.strerror}") from None
+        words = ("fetch", "--quiet", "--no-tags", "--", self._remote.url, f"+{git_ref}:{_local_name(git_ref)}")
+        async with running(self._watch_size()):
+            await self._git(*words, remote=self._remote, settings=_IN_PACKS, timeout_s=_FETCH_S)
+        self._refuse_unless_small()
+
+    async def _watch_size(self) -> None:
+        while True:
+            await asyncio.sleep(_MEASURE_EVERY_S)
+            self._refuse_unless_small()
+
+    def _refuse_unless_small(self) -> None:
+        size = 0
+        for pack in (self._directory / "objects/pack").glob("*"):
+            with suppress(OSError):
+                size += pack.stat().st_size
+        if size > self._bytes_max:
+            message = f"the repository has more than the {self._bytes_max:,} bytes that a master reads"
+            raise PistageError(Code.TOO_LARGE, message, hint="raise the masters' repository_max, or use Git LFS")
+
+    async def _is_sound(self) -> bool:
+        """Whether a fetch has failed for a reason outside of the mirror. A kill leaves locks and halves of packs."""
+        if any(self._directory.glob("refs/seen/*.lock")) or any(self._directory.glob("objects/pack/tmp_*")):
+            return False
+        try:
+            await self._git("log", "--quiet", "--no-walk", "--glob=refs/seen")
+        except GitError:
+            return False
+        return True
+
+    async def _remove(self) -> None:
+        await run_in_thread(shutil.rmtree, self._directory, True)
+
+    async def _git(self, *words: str, **given: Any) -> bytes:
+        # Named, or Git would take a repository above a damaged one.
+        return await run_git(self._directory, *words, variables={"GIT_DIR": "."}, **given)
+
+
+def remove_mirrors(directory: Path, names: Collection[str], needed: Collection[str]) -> None:
+    """Of the mirrors with these names, remove those that are not `needed`, or were not used for a month."""
+    for name in names:
+        with suppress(OSError):
+            if name not in needed or (directory / name).stat().st_mtime < time.time() - _UNUSED_KEPT_S:
+                shutil.rmtree(directory / name)
+
+
+def _local_name(git_ref: str) -> str:
+    """A name that people chose is part of no path, and `a` may be followed by `a/b`."""
+    return f"refs/seen/{hashlib.sha256(git_ref.encode()).hexdigest()}"
+
+
+def _text(raw: bytes, chars_max: int) -> str:
+    return raw.decode(errors="replace").replace("\0", "").strip()[:chars_max]

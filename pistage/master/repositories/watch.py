@@ -1,0 +1,196 @@
+"""What the leader does for one repository: it looks when that is due, and keeps the forge's statuses up to date."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+import traceback
+from collections import deque
+from collections.abc import Awaitable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from pistage.background import fail_future, running
+from pistage.core import limits
+from pistage.core.commands import NoteRepository
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.notices import retry_delay_ms
+from pistage.core.repositories.commits import Commit
+from pistage.errors import Code, PistageError
+from pistage.master.group.replica import Replica
+from pistage.master.repositories.forges.interface import RateLimitedError
+from pistage.master.repositories.looks import Looker
+from pistage.master.repositories.status_poster import StatusPoster
+
+log = logging.getLogger(__name__)
+
+_LOOKS_AT_ONCE: Final = 8
+_WITHOUT_POLL_S: Final = 300.0  # a delivery may be lost
+_AFTER_DELIVERY_S: Final = 5.0  # a forge may deliver before its API or its replicas have the change
+_RETRY_S_MAX: Final = 120.0
+_UNMOVED: Final = "no branch, tag or pull request has moved since the last look"
+
+
+@dataclass(frozen=True, slots=True)
+class ServerSlots:
+    """Bound the looks at one server, so that a slow one holds up no other. Deliveries do not wait behind polls."""
+
+    deliveries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))
+    polls: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))
+
+
+class Watch:
+    """Run `serve` while this master leads and the repository is there.
+
+    It enters itself into `by_run` for the runs whose statuses may still change.
+    """
+
+    def __init__(
+        self,
+        repository: StoredRepository,
+        replica: Replica,
+        looker: Looker,
+        poster: StatusPoster,
+        *,
+        slots: ServerSlots,
+        by_run: dict[str, Watch],
+    ) -> None:
+        self._repository = repository
+        self._replica, self._looker, self._poster, self._slots = replica, looker, poster, slots
+        self._deliveries: deque[tuple[str, str]] = deque(maxlen=limits.REPOSITORY_EVENTS_KEPT)  # causes and senders
+        self._askers: list[asyncio.Future[Commit | None]] = []
+        self._must_look, self._must_post = asyncio.Event(), asyncio.Event()
+        self._by_run, self._open_runs = by_run, frozenset[str]()
+
+    def wake(self, cause: str, sender: str) -> None:
+        """Look because of a delivery."""
+        self._deliveries.append((cause, sender))
+        self._must_look.set()
+
+    def ask(self) -> asyncio.Future[Commit | None]:
+        """Look, and then read the default branch."""
+        self._askers.append(asyncio.get_running_loop().create_future())
+        self._must_look.set()
+        return self._askers[-1]
+
+    def note_change(self, repository: StoredRepository) -> None:
+        """The state has something new of the repository: settings, heads or runs."""
+        if repository.fence != self._repository.fence:
+            self._must_look.set()
+        self._repository = repository
+        self._must_post.set()
+
+    def note_progress(self) -> None:
+        """One of its runs has changed."""
+        self._must_post.set()
+
+    async def serve(self) -> None:
+        """Until cancelled."""
+        try:
+            async with running(self._post_statuses()):
+                await self._look_when_due()
+        finally:
+            self._fail_askers(PistageError(Code.UNAVAILABLE, "the leader is changing", hint="try again"))
+            self._follow(frozenset())
+
+    async def _look_when_due(self) -> None:
+        cause, failures = "catching up", 0
+        while True:
+            self._must_look.clear()
+            is_delivered = bool(self._deliveries)
+            async with self._slots.deliveries if is_delivered or self._askers else self._slots.polls:
+                problem = await _problem_of(self._look(cause))
+            await _problem_of(self._note_problem(problem))
+            failures = 0 if problem is None else failures + 1
+            period_s = self._repository.settings.poll_s
+            cause = "catching up" if period_s is None else "a poll"
+            wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # so that polls drift apart
+            if failures or is_delivered:
+                wait_s = min(wait_s, _retry_s(failures, problem) if failures else _AFTER_DELIVERY_S)
+            await _until(self._must_look, wait_s)
+
+    async def _post_statuses(self) -> None:
+        """A change is posted at once; what has failed waits for the next round of retries."""
+        failures, retry_at = 0, 0.0
+        while True:
+            self._must_post.clear()
+            is_retry = time.monotonic() >= retry_at
+            problem = await _problem_of(self._post(is_retry=is_retry))
+            if is_retry:
+                failures = 0 if problem is None else failures + 1
+                retry_at = time.monotonic() + _retry_s(failures, problem) if failures else 0.0
+            await _until(self._must_post, retry_at - time.monotonic() if failures else None)
+
+    async def _look(self, cause: str) -> None:
+        deliveries, asked = list(self._deliveries), len(self._askers)
+        self._deliveries.clear()
+        senders = {sender for _, sender in deliveries}
+        cause, sender = deliveries[-1][0] if deliveries else cause, senders.pop() if len(senders) == 1 else ""
+        try:
+            has_moved = await self._looker.look(self._repository, cause, sender)
+            commit = await self._looker.read_default_branch(self._repository) if asked else None
+        except PistageError as problem:
+            self._fail_askers(problem)
+            if deliveries:
+                await self._note(cause=cause, reason=f"it could not be read, and is tried again: {problem}")
+            raise
+        for asker in self._askers[:asked]:
+            if not asker.done():
+                asker.set_result(commit)
+        del self._askers[:asked]
+        if deliveries and not has_moved:
+            await self._note(cause=cause, reason=_UNMOVED)
+
+    async def _note_problem(self, problem: PistageError | None) -> None:
+        repository = self._repository
+        if (text := str(problem or "")[: limits.REASON_CHARS_MAX]) != repository.problem:
+            log.log(logging.WARNING if text else logging.INFO, "repository=%s %s", repository.name, text or "is read")
+            await self._note(problem=text)
+
+    async def _note(self, *, cause: str = "", reason: str = "", problem: str | None = None) -> None:
+        note = NoteRepository(repository_id=self._repository.id, problem=problem, cause=cause, reason=reason)
+        await self._replica.propose(note)
+
+    async def _post(self, *, is_retry: bool) -> None:
+        statuses = await self._poster.load(self._repository) if self._repository.settings.forge else []
+        self._follow(frozenset(one.run_id for one in statuses))
+        await self._poster.post(self._repository, [one for one in statuses if is_retry or not one.problem])
+
+    def _follow(self, run_ids: frozenset[str]) -> None:
+        if run_ids - self._open_runs:  # one may have changed while it was loaded
+            self._must_post.set()
+        for run_id in self._open_runs:
+            del self._by_run[run_id]
+        self._by_run |= dict.fromkeys(run_ids, self)
+        self._open_runs = run_ids
+
+    def _fail_askers(self, problem: PistageError) -> None:
+        while self._askers:
+            fail_future(self._askers.pop(), problem)
+
+
+async def _problem_of(work: Awaitable[None]) -> PistageError | None:
+    try:
+        await work
+    except PistageError as problem:
+        return problem
+    except Exception as bug:  # one repository must not bring down each leader in its turn
+        # Where, and not what it says: that may have a credential in it.
+        log.error("%s at\n%s", type(bug).__name__, "".join(traceback.format_tb(bug.__traceback__)))
+        return PistageError(Code.INTERNAL, "a bug in Pistage; see the master's log")
+    return None
+
+
+def _retry_s(failures: int, problem: PistageError | None) -> float:
+    if isinstance(problem, RateLimitedError):
+        return max(1.0, problem.wait_s)
+    return min(_RETRY_S_MAX, retry_delay_ms(failures, random.random()) / 1000)
+
+
+async def _until(event: asyncio.Event, seconds: float | None) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -1,0 +1,122 @@
+"""Keeps a watch for each repository while this master leads, and removes the mirrors that no repository needs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import aclosing, suppress
+from typing import Final
+from urllib.parse import urlsplit
+
+from pistage.background import run_in_thread
+from pistage.core.machine import Outcome
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.commits import Commit
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.listing import HeadLister
+from pistage.master.repositories.looks import Looker, LookParts
+from pistage.master.repositories.mirror import remove_mirrors
+from pistage.master.repositories.status_poster import StatusPoster
+from pistage.master.repositories.watch import ServerSlots, Watch
+from pistage.master.state.queries.repositories import repository_queries
+
+_SWEEP_EVERY_S: Final = 3_600.0
+
+
+class Watcher:
+    """Run `lead` while this master leads, and `sweep` always. A new leader looks at every repository at once."""
+
+    def __init__(self, parts: LookParts, poster: StatusPoster) -> None:
+        self._parts, self._poster, self._replica = parts, poster, parts.replica
+        self._watches: dict[str, Watch] = {}  # by the id of the repository
+        self._by_run: dict[str, Watch] = {}  # whose statuses follow these runs
+        self._changed: set[tuple[str, str]] = set()  # projects and names
+        self._has_changed, self._is_settled = asyncio.Event(), asyncio.Event()
+        self._is_leading = False
+        self._replica.on_applied(self._note)
+
+    def wake(self, repository_id: str, cause: str, sender: str = "") -> None:
+        """Look at a repository because of a delivery. A watch that has not begun yet looks anyway."""
+        if (watch := self._watches.get(repository_id)) is not None:
+            watch.wake(cause, sender)
+
+    async def look_now(self, repository_id: str) -> Commit | None:
+        """Look, on the leader, and return the commit of the default branch; None if the repository is empty.
+
+        PistageError says why it cannot be read.
+        """
+        while self._replica.is_leading and not self._is_settled.is_set():  # its services begin after the election
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._is_settled.wait()
+        if (watch := self._watches.get(repository_id)) is None:
+            raise PistageError(Code.UNAVAILABLE, "the leader is changing, or the repository is gone", hint="try again")
+        return await watch.ask()
+
+    async def sweep(self) -> None:
+        """Until cancelled: a master that has led keeps its mirrors."""
+        while True:
+            await asyncio.sleep(_SWEEP_EVERY_S)
+            await self._remove_mirrors()
+
+    async def lead(self) -> None:
+        """Until cancelled."""
+        self._is_leading = True
+        try:
+            async with aclosing(HeadLister()) as lister, asyncio.TaskGroup() as group:
+                await self._follow_state(lister, group)
+        finally:
+            self._is_leading = False
+            self._is_settled.clear()
+            for known in (self._watches, self._by_run, self._changed):
+                known.clear()
+
+    async def _follow_state(self, lister: HeadLister, group: asyncio.TaskGroup) -> None:
+        slots: defaultdict[str, ServerSlots] = defaultdict(ServerSlots)
+        running_as: dict[tuple[str, str], tuple[str, asyncio.Task[None]]] = {}
+
+        def begin(repository: StoredRepository) -> None:
+            looker, server = Looker(self._parts, lister), urlsplit(repository.settings.url).netloc
+            watch = Watch(repository, self._replica, looker, self._poster, slots=slots[server], by_run=self._by_run)
+            self._watches[repository.id] = watch
+            running_as[repository.project, repository.name] = repository.id, group.create_task(watch.serve())
+
+        async with self._replica.reader.single() as snapshot:
+            for one in await repository_queries.every(snapshot):
+                begin(one)
+        while True:
+            while self._changed:
+                key = self._changed.pop()
+                async with self._replica.reader.single() as snapshot:
+                    found = await repository_queries.named(snapshot, *key)
+                if key in running_as and (found is None or found.id != running_as[key][0]):
+                    await self._end(*running_as.pop(key))
+                if found is not None and key in running_as:
+                    self._watches[found.id].note_change(found)
+                elif found is not None:
+                    begin(found)
+            self._is_settled.set()
+            self._has_changed.clear()
+            await self._has_changed.wait()
+
+    async def _end(self, repository_id: str, task: asyncio.Task[None]) -> None:
+        del self._watches[repository_id]
+        task.cancel()
+        await asyncio.wait([task])
+        await self._remove_mirrors()
+
+    async def _remove_mirrors(self) -> None:
+        there = [mirror.name for mirror in self._parts.mirrors.glob("*")]  # first: a new one must not seem left over
+        async with self._replica.reader.single() as snapshot:
+            needed = await repository_queries.ids(snapshot)
+        await run_in_thread(remove_mirrors, self._parts.mirrors, there, needed)
+
+    def _note(self, outcome: Outcome) -> None:
+        if not self._is_leading:
+            return
+        for run_id in self._by_run.keys() & outcome.runs:
+            self._by_run[run_id].note_progress()
+        if changed := {(one.project, one.name) for one in outcome.subjects if one.kind == "repository"}:
+            self._changed |= changed
+            self._is_settled.clear()
+            self._has_changed.set()

@@ -1,0 +1,205 @@
+"""The leader compares the heads of a repository, and makes the runs of those that have moved."""
+
+import asyncio
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.plans.git import GitEvent
+from pistage.core.repositories.settings import ForkRule, Repository
+from pistage.errors import Code, PistageError
+from tests.support.chaos.group import until
+from tests.support.git.server import a_git_server
+from tests.support.git.watched import FILE, a_file, a_watched
+from tests.support.master.fakes import Api, a_master
+from tests.support.master.people import propose
+
+HOSTILE = "'; rm -rf / # {{ x }} $(id)\n\nÜber \x1b[31m"
+
+
+async def add(api: Api, name: str, url: str, **given: object) -> str:
+    repository = Repository(url=url, **given)
+    put = c.PutRepository(id=wire.new_id(), project="default", owner="cluster", name=name, repository=repository)
+    return (await propose(api, put))["id"]
+
+
+async def names_of_runs(api: Api) -> list[str]:
+    return [run["name"] for run in (await api.call("GET", "/api/v1/runs"))[1]["items"]]
+
+
+async def test_each_event_runs_once_with_its_facts_and_a_deleted_branch_starts_nothing(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        tree = watched.tree
+        commit = tree.commit({".pistage/lib/part.yaml": a_file(), ".pistage/notes.txt": "x"}, HOSTILE)
+        (plan,) = await watched.look()
+        git = plan.git
+        assert (plan.name, plan.refusal, git.event, git.branch) == ("shop/prices/CI", "", GitEvent.PUSH, "main")
+        assert (git.commit, git.message, git.author, git.file) == (commit, HOSTILE, "Ada", FILE)
+        assert await watched.look() == []
+        tree.git("tag", "-a", "-m", "One", "v1")
+        tree.git("tag", "of-a-tree", "HEAD^{tree}")
+        tree.git("branch", "a")
+        made = {(plan.git.ref, plan.git.commit) for plan in await watched.look()}
+        assert made == {("refs/tags/v1", commit), ("refs/heads/a", commit)}
+        tree.git("branch", "-D", "a")
+        assert (await watched.look(), await watched.last_reason()) == ([], "it was deleted")
+        tree.git("reset", "--hard", "HEAD^")
+        forced = tree.commit()
+        tree.git("branch", "a/b")
+        assert {(plan.git.branch, plan.git.commit) for plan in await watched.look()} == {
+            ("main", forced),
+            ("a/b", forced),
+        }
+
+
+async def test_a_push_to_a_branch_with_a_pull_request_makes_one_run_of_each_file(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        tree, forge = watched.tree, watched.forge
+        tree.git("switch", "-c", "topic")
+        first = tree.commit({".pistage/review.yaml": a_file("{push: [main], pull_request: true}", "Review")})
+        assert [plan.name for plan in await watched.look()] == ["shop/prices/CI"]
+        assert ".pistage/review.yaml: " in await watched.last_reason()
+        forge.open(7, "topic", first)
+        assert [(plan.git.event, plan.git.branch) for plan in await watched.look()] == [(GitEvent.PULL_REQUEST, "")] * 2
+        second = tree.commit()  # the forge's API is late
+        made = [(plan.git.event, plan.git.commit, plan.git.pull_request.number) for plan in await watched.look()]
+        assert made == [(GitEvent.PUSH, second, 7), (GitEvent.PULL_REQUEST, second, 7)]
+        forge.open(7, "topic", second)
+        assert await watched.look() == []
+
+        forge.error = PistageError(Code.UNAVAILABLE, "the forge's API is down")
+        tree.commit()
+        with pytest.raises(PistageError, match="is down"):
+            await watched.look()
+        assert len(await watched.rows("SELECT id FROM run")) == 7
+        forge.error = None
+        assert len(await watched.look()) == 2
+
+
+async def test_a_fork_is_untrusted_has_no_branch_and_holds_up_no_push(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        tree, forge = watched.tree, watched.forge
+        tree.git("switch", "--detach")
+        commit = tree.commit()
+        tree.git("switch", "--ignore-other-worktrees", "main")
+        tree.commit(message="Another")
+        forge.open(1, "main", commit, is_fork=True)
+        with pytest.raises(PistageError, match="refs/pull/1/head"):
+            await watched.look()
+        assert await watched.rows("SELECT git_ref FROM run") == [("refs/heads/main",)]
+        tree.git("update-ref", "refs/pull/1/head", commit)
+        git = (await watched.look())[-1].git
+        assert (git.commit, git.branch, git.is_of_fork) == (commit, "", True)
+        assert await watched.rows("SELECT git_ref FROM run WHERE is_untrusted") == [("refs/pull/1",)]
+
+        await add(watched.api, "shop/prices", forge.remote.url, forge="git", forks=ForkRule.IGNORE)
+        forge.open(2, "main", commit, is_fork=True)
+        assert await watched.look() == []
+        assert "ignores" in await watched.last_reason()
+
+
+async def test_paths_go_by_the_push_and_with_a_pull_request_by_all_that_it_changes(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, a_file("{push: true, paths: [src]}")) as watched:
+        tree = watched.tree
+        tree.commit({"src/a": "1"})
+        tree.commit({"docs/a": "1"})
+        assert len(await watched.look()) == 1
+        shutil.rmtree(tmp_path / "master/mirrors")  # as on a new leader
+        tree.git("switch", "-c", "topic")
+        tree.commit({"docs/a": "2"})
+        assert await watched.look() == []
+        tree.git("mv", "src/a", "docs/b")
+        watched.forge.open(1, "topic", tree.commit())
+        assert len(await watched.look()) == 1
+        tree.commit({"docs/a": "3"})
+        assert len(await watched.look()) == 1
+
+
+async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_red_status(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, repository_max=200_000) as watched:
+        tree, start = watched.tree, watched.tree.git("rev-parse", "HEAD")
+
+        async def is_refused(files: dict[str, str | bytes], words: str, context: str = "pistage") -> None:
+            commit = tree.commit(files)
+            try:
+                await watched.look()
+            except PistageError as refusal:
+                assert words in str(refusal)
+            (status,) = await until(lambda: [one for one in watched.forge.statuses if one.commit == commit], 60)
+            assert (status.state, status.context) == ("failure", context)
+            assert words in status.description
+            tree.git("reset", "--hard", start)
+
+        await is_refused({FILE: a_file() + "  other: {imag: x}\n"}, f"{FILE}:5", "pistage/ci")
+        await is_refused({f".pistage/{n}.yml": "" for n in range(limits.COMMIT_FILES_MAX)}, "101 definitions")
+        await is_refused({".pistage/data.yaml": "#" * limits.COMMIT_FILES_BYTES_MAX}, "data.yaml")
+        (tree.directory / ".pistage/link.yaml").symlink_to("ci.yaml")
+        await is_refused({}, "symbolic link")
+        await is_refused({"video": os.urandom(300_000)}, "repository_max")
+        tree.commit()
+        assert (await watched.look())[-1].refusal == ""
+
+
+async def test_too_many_events_in_a_minute_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.master.repositories.event_runs.time", type("Time", (), {"monotonic": lambda: 0}))
+    monkeypatch.setattr(limits, "EVENTS_A_MINUTE_MAX", 2)
+    async with a_watched(tmp_path) as watched:
+        for name in "abc":
+            watched.tree.git("tag", name)
+        assert ["events in a minute" in plan.refusal for plan in await watched.look()] == [False, False, True]
+
+
+async def test_a_damaged_mirror_is_made_anew(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        mirror = tmp_path / "master/mirrors" / watched.id
+        for damage in ((mirror / "HEAD").unlink, lambda: [one.unlink() for one in mirror.rglob("*.pack")]):
+            damage()
+            watched.tree.commit()
+            assert [plan.refusal for plan in await watched.look()] == [""]
+        await propose(watched.api, c.DeleteRepository(project="default", name="shop/prices"))
+        await until(lambda: not mirror.exists(), 60)
+
+
+async def test_a_delivery_that_moves_nothing_says_so(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        watched.api.master.context.watcher.wake(watched.id, "delivery 1")
+        ((cause, reason),) = await until(lambda: watched.rows("SELECT cause, reason FROM repository_event"), 60)
+        assert (cause, "has moved" in reason) == ("delivery 1", True)
+
+
+async def test_a_poll_finds_a_push_beside_a_silent_server_and_a_start_finds_one_of_the_outage(tmp_path: Path) -> None:
+    held: list[asyncio.StreamWriter] = []
+    silent = await asyncio.start_server(lambda _, writer: held.append(writer), "127.0.0.1", 0)
+    async with silent, a_git_server(tmp_path / "git") as server:
+        tools, prices = server.repository("tools"), server.repository("prices")
+        async with a_master(tmp_path / "master") as api:
+            for n in range(20):
+                await add(api, f"dead{n}", f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}/{n}", poll_s=0.1)
+            for name, poll_s in (("tools", 0.1), ("prices", None)):
+                added = await add(api, name, f"{server.url}/{name}.git", poll_s=poll_s)
+                assert await api.master.context.watcher.look_now(added) is None
+            tools.commit({FILE: a_file()})
+            assert await until(lambda: names_of_runs(api), 50) == ["tools/CI"]
+        prices.commit({FILE: a_file()})
+        async with a_master(tmp_path / "master") as api:
+            names = await until(lambda: names_of_runs(api), 50, is_there=lambda names: len(names) > 1)
+            assert names == ["prices/CI", "tools/CI"]
+        for writer in held:
+            writer.close()
+
+
+async def test_a_head_moves_only_from_where_it_is(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        ((fence, before),) = await watched.rows("SELECT fence, commit_id FROM repository, head")
+        move = c.HeadMove(ref="refs/heads/main", before=before, after="b" * 40)
+        command = c.MoveHeads(repository_id=watched.id, fence=fence, cause="a poll", moves=(move,))
+        for late in (replace(command, fence=fence - 1), replace(command, moves=(move, move))):
+            with pytest.raises(PistageError, match="changed just now"):
+                await propose(watched.api, late)
+        assert await watched.rows("SELECT commit_id FROM head") == [(before,)]

@@ -1,0 +1,72 @@
+"""The forge is told how the newest run of each file of a commit stands."""
+
+from pathlib import Path
+
+from pistage.core.model import Feature
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.interface import RateLimitedError
+from pistage.wire import Assign
+from tests.support.chaos.group import until
+from tests.support.git.watched import Watched, a_watched
+from tests.support.master.fakes import an_agent
+
+
+async def says(watched: Watched, beginning: str) -> None:
+    """Wait until the last status is this one."""
+    statuses = watched.forge.statuses
+    await until(lambda: statuses and f"{statuses[-1].state} {statuses[-1].description}".startswith(beginning), 60)
+
+
+async def a_push(watched: Watched) -> tuple[str, str]:
+    commit = watched.tree.commit()
+    await watched.look()
+    return commit, (await watched.rows("SELECT id FROM run ORDER BY rowid DESC LIMIT 1"))[0][0]
+
+
+async def test_a_status_follows_the_run_through_a_cancel_and_a_retry(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, public_url="https://ci.example.org") as watched:
+        api = watched.api
+        commit, run_id = await a_push(watched)
+        await says(watched, "pending #1 waits")
+        await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        await says(watched, "cancelled #1 was cancelled")
+        _, again = await api.call("POST", f"/api/v1/runs/{run_id}/retry")
+        await says(watched, "pending #2 waits")
+        async with an_agent(api, features=tuple(Feature)) as (agent, _):
+            assign = await agent.receive(Assign)
+            await agent.accept(assign)
+            await says(watched, "running #2 runs")
+            await agent.finish(assign)
+            await says(watched, "success #2 succeeded in")
+        statuses = watched.forge.statuses
+        assert {(one.commit, one.context) for one in statuses} == {(commit, "pistage/ci")}
+        assert (len(statuses), statuses[-1].url) == (5, f"https://ci.example.org/runs/{again['id']}")
+
+
+async def test_a_forge_that_comes_back_is_told_only_the_latest(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        _, run_id = await a_push(watched)
+        await says(watched, "pending")
+        forge = watched.forge
+        forge.error = RateLimitedError("too many requests", 0.1)
+        await watched.api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE problem = 'too many requests'"), 60)
+        forge.error = PistageError(Code.FORBIDDEN, "the token has expired")
+        _, again = await watched.api.call("POST", f"/api/v1/runs/{run_id}/retry")
+        await watched.api.call("POST", f"/api/v1/runs/{again['id']}/cancel")
+        await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE problem LIKE '%expired'"), 60)
+        forge.error = None
+        await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE is_final AND problem = ''"), 120)
+        assert [one.description[:7] for one in forge.statuses] == ["#1 wait", "#2 was "]
+
+
+async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_branch(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        commit, run_id = await a_push(watched)
+        watched.tree.git("tag", "v1")
+        watched.tree.git("update-ref", "refs/pull/2/head", commit)
+        watched.forge.open(1, "main", commit)
+        watched.forge.open(2, "main", commit, is_fork=True)
+        assert len(await watched.look()) == 3
+        told = dict(await watched.rows("SELECT context, run_id FROM commit_status"))
+        assert (sorted(told), told["pistage/ci"]) == (["pistage/ci", "pistage/ci (tag)"], run_id)

@@ -1,0 +1,110 @@
+"""A master that watches a repository at a real Git server. Its forge is a fake at the door of the interface."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pistage import wire
+from pistage.core import codec
+from pistage.core import commands as c
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.git import PullRequest
+from pistage.core.plans.plan import Plan
+from pistage.core.repositories.settings import Forge, ForgeKind, Repository
+from pistage.core.repositories.statuses import CommitStatus
+from pistage.errors import PistageError
+from pistage.master.repositories.forges.interface import OpenPullRequest
+from pistage.wire.git import GitRemote
+from tests.support.git.server import GitServer, WorkingTree, a_git_server
+from tests.support.master.fakes import Api, a_master
+from tests.support.master.people import propose
+
+FILE = ".pistage/ci.yaml"
+
+
+def a_file(on: str = "{push: true, tag: true, pull_request: true}", name: str = "CI") -> str:
+    return f"name: {name}\non: {on}\nuses:\n  test: {{image: alpine, run: 'true'}}\n"
+
+
+@dataclass
+class FakeForge:
+    """Fails with `error` while that is set."""
+
+    remote: GitRemote
+    url: str = "https://git.example.org/shop/prices"
+    pull_requests: dict[int, OpenPullRequest] = field(default_factory=dict)
+    statuses: list[CommitStatus] = field(default_factory=list)
+    error: PistageError | None = None
+    refused: int = 0
+
+    def open(self, number: int, branch: str, commit: str, *, is_fork: bool = False) -> None:
+        about = PullRequest(number=number, branch=branch, base="main", is_fork=is_fork)
+        self.pull_requests[number] = OpenPullRequest(about=about, commit=commit, git_ref=f"refs/pull/{number}/head")
+
+    def commit_url(self, commit: str) -> str:
+        return f"{self.url}/commit/{commit}"
+
+    async def fetch_pull_requests(self) -> list[OpenPullRequest]:
+        self._fail()
+        return list(self.pull_requests.values())
+
+    async def post_status(self, status: CommitStatus) -> None:
+        self._fail()
+        self.statuses.append(status)
+
+    def _fail(self) -> None:
+        if self.error is not None:
+            self.refused += 1
+            raise self.error
+
+    async def remote_of(self, repository: StoredRepository) -> GitRemote:
+        return self.remote
+
+    async def at_forge(self, repository: StoredRepository) -> "FakeForge":
+        return self
+
+
+@dataclass
+class Watched:
+    api: Api
+    server: GitServer
+    tree: WorkingTree
+    forge: FakeForge
+    id: str = ""
+    _seen: set[str] = field(default_factory=set)
+
+    async def look(self) -> list[Plan]:
+        """The plans of the runs that were made since the last call, without their tasks."""
+        await self.api.master.context.watcher.look_now(self.id)
+        new = [row for row in await self.rows("SELECT id, plan FROM run ORDER BY rowid") if row[0] not in self._seen]
+        self._seen |= {run_id for run_id, _ in new}
+        return [codec.from_json(Plan, plan) for _, plan in new]
+
+    async def rows(self, sql: str) -> list[tuple[Any, ...]]:
+        async with self.api.master.context.replica.reader.single() as snapshot:
+            return [tuple(row) for row in await snapshot.rows(sql)]
+
+    async def last_reason(self) -> str:
+        return (await self.rows("SELECT reason FROM repository_event ORDER BY number DESC LIMIT 1"))[0][0]
+
+
+@asynccontextmanager
+async def a_watched(directory: Path, text: str = a_file(), **settings: Any) -> AsyncIterator[Watched]:
+    """`shop/prices`, whose `main` has the file `text`, after the first look."""
+    async with a_git_server(directory / "git") as server, a_master(directory / "master", **settings) as api:
+        url = f"{server.url}/prices"
+        (served := server.repository("prices")).commit({FILE: text})
+        served.git("worktree", "add", "--force", str(directory / "tree"), "main")  # to switch leaves the default branch
+        served.git("config", "core.bare", "true")
+        watched = Watched(api, server, WorkingTree(directory / "tree"), FakeForge(GitRemote(url=url)))
+        remotes = api.master.context.remotes
+        remotes.remote_of, remotes.at_forge = watched.forge.remote_of, watched.forge.at_forge
+        about = {"project": "default", "owner": "cluster"}
+        await propose(api, c.PutForge(**about, name="git", forge=Forge(kind=ForgeKind.GITEA, url=server.url)))
+        repository = Repository(url=url, forge="git", path="shop/prices")
+        put = c.PutRepository(**about, id=wire.new_id(), name="shop/prices", repository=repository)
+        watched.id = (await propose(api, put))["id"]
+        assert await watched.look() == []
+        yield watched

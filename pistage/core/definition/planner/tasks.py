@@ -94,6 +94,8 @@ def _unless_unchanged(use: Use, group: GroupSource, changed: ChangedFiles) -> Us
 
 
 def _checkout(definition: Definition, group: GroupSource, library: Library) -> Checkout | None:
+    if definition.report.forgives_slips:  # of no commit, and perhaps of a release that ignored the key
+        return None
     of_file = checkout_field(definition.report, definition.node.get("checkout"), Checkout())
     of_group = checkout_field(definition.report, group.checkout, of_file)
     return of_group if library.is_of_repository else None

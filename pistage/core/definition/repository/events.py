@@ -105,6 +105,9 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
     """
     if node is None:
         return None
+    if isinstance(node, ListNode) and not all(isinstance(item, ScalarNode) for item in node.items):
+        report.slip(node, "wrong-kind", "a list in 'on' has names of events alone", f"leave the '-' out: {_EXAMPLE}")
+        return None
     said = _as_mapping(node)
     unknown = [key for key in said.entries if key not in EVENTS.keys and not re.match(NOTE, key)]
     for key in unknown:
@@ -137,13 +140,8 @@ def _as_mapping(node: Node) -> MapNode:
     if isinstance(node, MapNode):
         return node
     items = node.items if isinstance(node, ListNode) else (node,)
-    entries: dict[str, Node] = {}
-    keys: dict[str, ScalarNode] = {}
-    for item in items:
-        if isinstance(item, MapNode):
-            entries, keys = entries | item.entries, keys | item.keys
-        elif isinstance(item, ScalarNode):
-            entries[item.text], keys[item.text] = replace(item, text="", kind=ScalarKind.NULL), item
+    keys = {item.text: item for item in items if isinstance(item, ScalarNode)}
+    entries: dict[str, Node] = {name: replace(key, text="", kind=ScalarKind.NULL) for name, key in keys.items()}
     return MapNode(entries=entries, keys=keys, line=node.line, column=node.column, path=node.path)
 
 

@@ -9,14 +9,17 @@ from typing import Final, NamedTuple
 
 from jinja2 import nodes
 
-from pistage.core.definition.templates.expressions import QUOTED_TEXT, paths_of, walk
+from pistage.core.definition.templates.expressions import QUOTED_TEXT, is_path, paths_of, walk
+from pistage.core.definition.templates.git_values import GIT, has_facts
 from pistage.core.definition.templates.late_templates import MATRIX
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import shortened
 
 _AS_LIST: Final = "write for example .branch in ['main', 'master']"
 _AS_NO_LIST: Final = "write for example .branch not in ['main', 'master']"
+_REF_NAMES: Final = frozenset({"branch", "tag", "base", "default_branch"})
 _QUOTED: Final = re.compile(QUOTED_TEXT, re.DOTALL)
 _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
 
@@ -89,6 +92,7 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
     texts = [one.value for one in items if isinstance(one, nodes.Const) and isinstance(one.value, str)]
     if is_of_many and len(items) == len(texts) == 1 and "," in texts[0]:
         yield Oddity("the list has a single text, with a comma in it", hint, is_slip=False)
+    yield from _of_fact(left, texts, scope)
     for text in texts:
         if len(text) > 1 and "*" in text:
             hint = "for a part of a text write for example 'release/' in .branch"
@@ -96,6 +100,19 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
         elif text and (options := _options_of(name, scope)) and text not in options:
             what = f"'{shortened(text, 40)}' is none of the values that '{shortened(name, 40)}' can have"
             yield Oddity(what, f"they are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many)
+
+
+def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Oddity]:
+    """A fact of the commit, compared with texts that it never has."""
+    if not has_facts(scope) or not is_path(left):
+        return
+    path = next(paths_of({GIT}, left), ())
+    for text in texts if path else ():
+        if path[-1] in _REF_NAMES and text.startswith((BRANCHES, TAGS)):
+            name = shortened(text.split("/", 2)[2], 40)
+            yield Oddity(f".{'.'.join(path)} has a name without 'refs/…/'", f"write '{name}', or compare .git.ref")
+        elif path[1:] == ("event",) and text not in set(GitEvent):
+            yield Oddity(f"'{shortened(text, 40)}' is no event", f"they are {', '.join(GitEvent)}")
 
 
 def _options_of(name: str, scope: Scope) -> tuple[str, ...]:

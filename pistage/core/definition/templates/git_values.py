@@ -36,6 +36,11 @@ def git_parameter(git: GitFacts | None) -> ScopedParameter:
     return ScopedParameter({} if git is None else _values_of(git), _ORIGIN, is_binding=True, is_unknown=git is None)
 
 
+def has_facts(scope: Scope) -> bool:
+    """Whether `.git` is that of a commit, and no parameter."""
+    return GIT in scope.entries and scope.entries[GIT].origin == _ORIGIN
+
+
 def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """A message and a hint for each name below `.git` that a template has and no commit."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need

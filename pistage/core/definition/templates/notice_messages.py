@@ -51,6 +51,8 @@ def problem_of_body(template: str) -> str | None:
         names = parse_template(template, Fuel(_FUEL_BYTES)).names
     except TemplateError as error:
         return f"is no template: {error.message}"
+    if "git" in names:
+        return "takes 'git', which a notice has as .run.git"
     if strange := sorted(names - _NAMES):
         return f"takes '{strange[0][:40]}', but there are only {', '.join(sorted(_NAMES))}"
     return None

@@ -102,6 +102,7 @@ def test_a_message_can_ask_for_no_run(words: str) -> None:
         ("{push: 'v[1'}", "close it"),
         ("{push: '{{ .x }}'}", "'when'"),
         ("{push: yes}", "true or false"),
+        ("[push: main]", "leave the '-' out"),
         ("{push: []}", "'*'"),
         ("{pussh: true}", "did you mean 'push'?"),
         ("{paths: src}", "push: main"),

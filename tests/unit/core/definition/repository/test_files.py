@@ -2,10 +2,10 @@
 
 import pytest
 
-from pistage.core.definition import lint
+from pistage.core.definition import lint, make_plan
 from pistage.core.plans.git import Checkout
 from tests.support.core.definition.commits import FILE, a_commit, errors_at, plan_at
-from tests.support.core.definition.documents import only_task
+from tests.support.core.definition.documents import library, only_task
 
 DEPLOY = "name: Deploy\nimage: i\nsecrets: {KEY: key}\nrun: ./deploy.sh\n"
 
@@ -44,6 +44,11 @@ def test_tasks_begin_in_a_checkout_unless_they_say_otherwise() -> None:
 )
 def test_what_a_file_cannot_have_is_an_error(text: str, code: str) -> None:
     assert [one.code for one in errors_at(a_commit(text), is_stored=True)] == [code]
+
+
+def test_a_stored_definition_goes_on_with_keys_that_releases_ignored() -> None:
+    text = "name: a\nuses: {a: {checkout: self, paths: {a: b}, run: x}}"
+    assert make_plan(text, actions=library({}), is_stored=True).plan.tasks[0].checkout is None
 
 
 def test_an_action_keeps_its_secrets_only_in_a_task_without_a_checkout() -> None:

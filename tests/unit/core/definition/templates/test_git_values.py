@@ -69,6 +69,18 @@ def test_no_parameter_hides_the_facts(text: str) -> None:
     assert {one.code for one in errors} == {"hidden-name"}
 
 
+@pytest.mark.parametrize(
+    ("condition", "hint"),
+    [
+        (".git.branch == 'refs/heads/main'", "write 'main', or compare .git.ref"),
+        (".git.event in ['push', 'pr']", "they are push, tag, pull_request, schedule, local"),
+    ],
+)
+def test_a_fact_is_not_compared_with_a_text_that_it_never_has(condition: str, hint: str) -> None:
+    assert [one.hint for one in lint(f"on: push\nwhen: {condition}\nrun: x", actions=None).errors] == [hint]
+    assert lint(f"name: a\nwith: {{git: {{branch: a, event: b}}}}\nwhen: {condition}\nrun: x", actions=None).is_ok
+
+
 def test_git_is_a_parameter_like_others_only_outside_of_a_commit() -> None:
     text = "name: a\nrun: echo {{ .git.branch }}"
     assert next(only_task(text, git={"branch": "b"}).steps()).script == "echo b"

@@ -13,6 +13,7 @@ from pistage.core.repositories.commits import Commit
 from pistage.master.planning.commits import follow_default_branch, plan_file
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.core.definition.commits import EXAMPLE, a_commit
+from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.people import propose
 from tests.support.master.repositories import NAME, a_push, a_repository
@@ -149,3 +150,13 @@ async def test_too_many_schedules_are_noted_and_stop_nothing(tmp_path: Path, mon
         async with api.master.context.replica.reader.single() as snapshot:
             reason = await snapshot.value("SELECT reason FROM repository_event WHERE cause = 'its schedules'")
         assert str(reason).startswith(".pistage/other.yaml: ")
+
+
+async def test_only_pushes_to_the_default_branch_change_schedules(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, NIGHT) as watched:
+        assert list(await schedules(watched.api)) == [f"{NAME}/ci"]
+        for branch, crons in (("topic", ["30 2 * * *"]), ("main", ["0 4 * * *"])):
+            watched.tree.git("checkout", "--ignore-other-worktrees", "-B", branch)
+            watched.tree.commit({FILE: f"# {branch}\n" + NIGHT.replace("30 2", "0 4")})
+            assert await watched.look() == []
+            assert [one["cron"] for one in (await schedules(watched.api)).values()] == crons

@@ -18,6 +18,10 @@ WHERE project = :project AND name = :name AND forge != ''
 ON CONFLICT (repository_id, commit_id, context) DO UPDATE
 SET run_id = :run_id, rank = :rank, is_final = 0, posted = '', problem = '' WHERE rank <= :rank
 """
+_WITH_OTHER_PROBLEM: Final = """
+SELECT project, name FROM commit_status JOIN repository ON repository.id = repository_id
+WHERE run_id = ? AND commit_status.problem != ?
+"""
 _RECORD: Final = "UPDATE commit_status SET posted = COALESCE(?, posted), problem = ?, is_final = ? WHERE run_id = ?"
 
 
@@ -33,5 +37,7 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None) -> N
 def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
     """Record a try."""
     problem = command.problem[: limits.REASON_CHARS_MAX]
+    if (shown := tx.db.execute(_WITH_OTHER_PROBLEM, (command.run_id, problem)).fetchone()) is not None:
+        tx.subjects.append(Subject("repository", *shown))
     tx.db.execute(_RECORD, (command.posted, problem, command.is_final, command.run_id))
     return {}

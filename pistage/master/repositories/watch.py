@@ -31,6 +31,7 @@ _LOOKS_AT_ONCE: Final = 8
 _WITHOUT_POLL_S: Final = 300.0  # a delivery may be lost
 _AFTER_DELIVERY_S: Final = 5.0  # a forge may deliver before its API or its replicas have the change
 _RETRY_S_MAX: Final = 120.0
+_UNTIL_NOTED_S: Final = 0.2
 _UNMOVED: Final = "no branch, tag or pull request has moved since the last look"
 
 
@@ -93,7 +94,7 @@ class Watch:
             async with running(self._post_statuses()):
                 await self._look_when_due()
         finally:
-            self._fail_askers(PistageError(Code.UNAVAILABLE, "the leader is changing", hint="try again"))
+            _fail(self._askers, watch_is_gone())
             self._follow(frozenset())
 
     async def _look_when_due(self) -> None:
@@ -125,24 +126,36 @@ class Watch:
             await _until(self._must_post, retry_at - time.monotonic() if failures else None)
 
     async def _look(self, cause: str) -> None:
-        deliveries, asked = list(self._deliveries), len(self._askers)
+        deliveries, askers, self._askers = list(self._deliveries), self._askers, []
         self._deliveries.clear()
         senders = {sender for _, sender in deliveries}
         cause, sender = deliveries[-1][0] if deliveries else cause, senders.pop() if len(senders) == 1 else ""
         try:
-            has_moved = await self._looker.look(self._repository, cause, sender)
-            commit = await self._looker.read_default_branch(self._repository) if asked else None
+            has_moved = await self._look_until_fresh(cause, sender)
+            commit = await self._looker.read_default_branch(self._repository) if askers else None
         except PistageError as problem:
-            self._fail_askers(problem)
+            _fail(askers, problem)
             if deliveries:
                 await self._note(cause=cause, reason=f"it could not be read, and is tried again: {problem}")
             raise
-        for asker in self._askers[:asked]:
-            if not asker.done():
-                asker.set_result(commit)
-        del self._askers[:asked]
+        else:
+            for asker in askers:
+                if not asker.done():
+                    asker.set_result(commit)
+        finally:
+            _fail(askers, watch_is_gone())
         if deliveries and not has_moved:
             await self._note(cause=cause, reason=_UNMOVED)
+
+    async def _look_until_fresh(self, cause: str, sender: str) -> bool:
+        """A look that began before the last change of the repository is repeated."""
+        while True:
+            try:
+                return await self._looker.look(self._repository, cause, sender)
+            except PistageError as problem:
+                if problem.code is not Code.STALE_FENCE:
+                    raise
+            await asyncio.sleep(_UNTIL_NOTED_S)
 
     async def _note_problem(self, problem: PistageError | None) -> None:
         repository = self._repository
@@ -167,9 +180,15 @@ class Watch:
         self._by_run |= dict.fromkeys(run_ids, self)
         self._open_runs = run_ids
 
-    def _fail_askers(self, problem: PistageError) -> None:
-        while self._askers:
-            fail_future(self._askers.pop(), problem)
+
+def _fail(askers: list[asyncio.Future[Commit | None]], problem: PistageError) -> None:
+    for asker in askers:
+        fail_future(asker, problem)
+
+
+def watch_is_gone() -> PistageError:
+    """The error for who asks a watch that has ended."""
+    return PistageError(Code.UNAVAILABLE, "the leader is changing, or the repository is gone", hint="try again")
 
 
 async def _problem_of(work: Awaitable[None]) -> PistageError | None:

@@ -12,12 +12,11 @@ from pistage.background import run_in_thread
 from pistage.core.machine import Outcome
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.commits import Commit
-from pistage.errors import Code, PistageError
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.looks import Looker, LookParts
 from pistage.master.repositories.mirror import remove_mirrors
 from pistage.master.repositories.status_poster import StatusPoster
-from pistage.master.repositories.watch import ServerSlots, Watch
+from pistage.master.repositories.watch import ServerSlots, Watch, watch_is_gone
 from pistage.master.state.queries.repositories import repository_queries
 
 _SWEEP_EVERY_S: Final = 3_600.0
@@ -50,7 +49,7 @@ class Watcher:
                 async with asyncio.timeout(1):
                     await self._is_settled.wait()
         if (watch := self._watches.get(repository_id)) is None:
-            raise PistageError(Code.UNAVAILABLE, "the leader is changing, or the repository is gone", hint="try again")
+            raise watch_is_gone()
         return await watch.ask()
 
     async def sweep(self) -> None:

@@ -88,4 +88,4 @@ def _record(
 
 
 def _changed() -> PistageError:
-    return PistageError(Code.CONFLICT, "the repository or its heads were changed just now")
+    return PistageError(Code.STALE_FENCE, "the repository or its heads were changed just now")

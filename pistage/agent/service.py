@@ -7,7 +7,6 @@ import logging
 import platform
 from collections.abc import Awaitable, Coroutine, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 from pistage.agent import runtimes
@@ -68,10 +67,9 @@ class AgentService:
     PistageError `usage` for an output codec that is not installed.
     A stop ends sandboxed and plain processes; containers keep running, and the next agent process finds them. To leave
     is to take no more work, and to stop once the current work is done or `drain_timeout` has passed.
-    `working_tree` is what the tasks of local runs begin with.
     """
 
-    def __init__(self, settings: AgentConfig, *, token: str | None, working_tree: Path | None = None) -> None:
+    def __init__(self, settings: AgentConfig, *, token: str | None) -> None:
         self._settings = settings
         self._name = settings.name or platform.node() or "agent"
         self._incarnation = new_id()
@@ -83,7 +81,7 @@ class AgentService:
         self._session = MasterSession(settings.masters, self, MasterAccess.of(settings, token), codec=codec)
         self._fetch_secrets = secret_fetcher(self._session.calls, self._incarnation)
         self._transfers = FileTransfers.of_agent(settings, self._session)
-        self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation, working_tree)
+        self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation)
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}
         self._pending = PendingAssignments()

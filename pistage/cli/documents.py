@@ -36,6 +36,14 @@ def submission(
         raise PistageError(Code.NOT_FOUND, f"{target} {what}", hint="name a definition, or - for stdin")
     else:
         body["action"] = target
+    return body | inputs_of(parameters, start_node, mounts)
+
+
+def inputs_of(
+    parameters: dict[str, Any], start_node: str | None, mounts: Sequence[Mapping[str, object]] = ()
+) -> dict[str, Any]:
+    """The part of a submission's body that goes with any definition."""
+    body: dict[str, Any] = {}
     if parameters:
         from pistage.core.values.json_writer import to_request
 

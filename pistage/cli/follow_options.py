@@ -25,6 +25,7 @@ class FollowOptions:
     is_plain: bool = False
     runtime: str | None = None  # runtime of the agent, if the cluster is embedded
     screen: ScriptScreen | None = None  # a screen of the verb's own, instead of the usual one
+    server_hint: str = ""  # how later commands find the run, if the configuration names another cluster
 
 
 def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -30,13 +30,13 @@ async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptio
     title = f"{run['name']}#{run['number']}"
     if follow.is_detached:
         terminal.echo(run["id"])
-        stdio.say(f"to follow it: pistage watch {shlex.quote(title)}")
+        stdio.say(f"to follow it: pistage watch {shlex.quote(title)}{follow.server_hint}")
         return 0
     stdio.say(f"run {title} {run['id']}")
     ended = await follow_to_end(connection, run, follow)
     if follow.is_quiet:
         terminal.echo(f"{title} {ended['state']}")
-    return run_follower.print_result(ended)
+    return run_follower.print_result(ended, server_hint=follow.server_hint)
 
 
 async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions) -> Run:

@@ -128,8 +128,9 @@ class Master:
     error.
     """
 
-    def __init__(self, settings: MasterConfig, *, token: str | None) -> None:
+    def __init__(self, settings: MasterConfig, *, token: str | None, takes_working_trees: bool = False) -> None:
         self._settings = settings
+        self._takes_working_trees = takes_working_trees  # no setting: only `pistage run` and `dev` may
         self._token = token
         self._certificates: MasterCertificates | None = None
         self._identity_provider: IdentityProvider | None = None
@@ -335,7 +336,7 @@ class Master:
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
         credentials, given_values = Credentials(replica, secrets), GivenValues(replica, secrets)
-        planner = _planner(settings, replica, given_values)
+        planner = _planner(settings, replica, given_values, takes_working_trees=self._takes_working_trees)
         return ApiContext(
             settings=settings,
             has_token=self._token is not None,
@@ -421,13 +422,16 @@ def _archiver(settings: MasterConfig, replica: Replica, store: OutputStore, repl
     return Archiver(replica, store, store.directory, url=url, after_s=after_s, replication=replication)
 
 
-def _planner(settings: MasterConfig, replica: Replica, given_values: GivenValues) -> Planner:
+def _planner(
+    settings: MasterConfig, replica: Replica, given_values: GivenValues, *, takes_working_trees: bool
+) -> Planner:
     return Planner(
         lambda: replica.reader.path,
         languages_of(settings),
         settings.default_image,
         may_share=lambda: replica.command_version > versions.FIRST,
         given=given_values,
+        takes_working_trees=takes_working_trees,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
     )
 

@@ -85,6 +85,7 @@ _CLI_SHARED = {
     "group_status",
     "references",
     "run_follower",
+    "tree_runs",
 }
 INSIDE: dict[str, dict[str, set[str]]] = {
     "master": {

@@ -22,6 +22,7 @@ from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import run_in_thread, together
 from pistage.config import AgentConfig
+from pistage.config.opened import opened_trees
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.errors import Code, PistageError
@@ -48,9 +49,9 @@ class WrittenCheckout:
 
 
 class Checkouts:
-    """Puts checkouts into workspaces. Run `serve` beside it. Runs of the event `local` need a `working_tree`."""
+    """Puts checkouts into workspaces. Run `serve` beside it."""
 
-    def __init__(self, settings: AgentConfig, fetch_access: FetchAccess, working_tree: Path | None = None) -> None:
+    def __init__(self, settings: AgentConfig, fetch_access: FetchAccess) -> None:
         home = settings.data_dir.absolute()
         self._bytes_max = settings.mirror_max
         self._scratch = home / "checkouts" / new_id()  # of this process
@@ -58,14 +59,12 @@ class Checkouts:
             home / "mirrors", MirrorLimits(bytes_max=self._bytes_max, timeout_s=settings.pull_timeout)
         )
         self._server = ServerSource(self.mirrors, fetch_access)
-        self._local = None if working_tree is None else WorkingTreeSource(working_tree, timeout_s=settings.pull_timeout)
+        self._settings = settings
 
     @classmethod
-    def of_agent(
-        cls, settings: AgentConfig, calls: MasterCalls, incarnation: str, working_tree: Path | None
-    ) -> Checkouts:
+    def of_agent(cls, settings: AgentConfig, calls: MasterCalls, incarnation: str) -> Checkouts:
         """The checkouts of this process of an agent, which asks the masters for credentials."""
-        return cls(settings, partial(_fetch_access, calls, incarnation), working_tree)
+        return cls(settings, partial(_fetch_access, calls, incarnation))
 
     async def serve(self) -> None:
         """Remove what earlier processes have left, and tidy the mirrors, until cancelled."""
@@ -101,9 +100,9 @@ class Checkouts:
     def _source_of(self, git: GitFacts) -> CheckoutSource:
         if git.event is not GitEvent.LOCAL:
             return self._server
-        if self._local is None:
+        if git.directory not in opened_trees(self._settings.data_dir):
             raise refusal("it is of a working tree, which only the agent of `pistage run` there has")
-        return self._local
+        return WorkingTreeSource(Path(git.directory), timeout_s=self._settings.pull_timeout)
 
 
 def mounted_directories(task: Task) -> list[str]:

@@ -7,7 +7,6 @@ import stat
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
 
 from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.history import (
@@ -21,17 +20,8 @@ from pistage.agent.checkout.history import (
 )
 from pistage.background import run_in_thread
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
-from pistage.git.program import run_git
+from pistage.git.personal import run_git_in_tree
 from pistage.wire import Assign
-
-#: The person's configuration counts, for the files that it ignores. These settings would run programs, or write.
-_SETTINGS: Final = {
-    "core.fsmonitor": "",
-    "core.sparseCheckout": "false",
-    "core.splitIndex": "false",
-    "pack.packSizeLimit": "0",
-    "submodule.recurse": "false",
-}
 
 
 class WorkingTreeSource:
@@ -66,14 +56,12 @@ class _Tree:
     def __init__(self, top: Path, timeout_s: float) -> None:
         self.top = top
         self._timeout_s = timeout_s
-        self._variables = _persons_configuration()
+        self._variables: dict[str, str] = {}
 
     async def git(self, *words: str, stdin: bytes = b"", variables: Mapping[str, str] | None = None) -> bytes:
         """See `RunGit`."""
         every = {**self._variables, **(variables or {})}
-        return await run_git(
-            self.top, *words, settings=_SETTINGS, variables=every, stdin=stdin, timeout_s=self._timeout_s
-        )
+        return await run_git_in_tree(self.top, *words, variables=every, stdin=stdin, timeout_s=self._timeout_s)
 
     async def write_history(self, commit: str, depth: int, scratch: Path) -> History:
         """Write as much of the history as the repository has into `scratch`."""
@@ -89,14 +77,6 @@ class _Tree:
     async def _path_of(self, name: str) -> Path:
         said = await self.git("rev-parse", "--path-format=absolute", "--git-path", name)
         return Path(os.fsdecode(said.removesuffix(b"\n")))
-
-
-def _persons_configuration() -> dict[str, str]:
-    variables = {name: os.environ[name] for name in ("HOME", "XDG_CONFIG_HOME") if name in os.environ}
-    home = Path(variables.get("HOME", os.devnull))
-    files = (home / ".gitconfig", Path(variables.get("XDG_CONFIG_HOME") or home / ".config") / "git" / "config")
-    found = next((str(file) for file in files if file.is_file()), os.devnull)
-    return variables | {"GIT_CONFIG_GLOBAL": os.environ.get("GIT_CONFIG_GLOBAL", found)}
 
 
 def _add_files(files: CheckoutFiles, top: Path, prefix: str, paths: Sequence[str]) -> list[str]:

@@ -34,6 +34,22 @@ class MountBody(BaseModel):
     read_only: bool = False
 
 
+_GitName = Annotated[str, Field(max_length=1000)]
+
+
+class WorkingTreeBody(Body):
+    """The working tree that a definition is `file` of, and its other `files`. Only the cluster of a laptop takes it."""
+
+    directory: _AbsolutePath
+    file: str = Field(max_length=4096)
+    files: dict[_GitName, Annotated[str, Field(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = Field(default_factory=dict)
+    commit: str = Field("", pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")
+    branch: _GitName = ""
+    default_branch: _GitName = ""
+    message: str = Field("", max_length=limits.COMMIT_MESSAGE_CHARS_MAX)
+    author: str = Field("", max_length=limits.COMMIT_MESSAGE_CHARS_MAX)
+
+
 class SubmissionBody(RunSource):
     """`{"action": name, "with": {...}}` or `{"definition": text, "with": {...}}`."""
 
@@ -43,6 +59,7 @@ class SubmissionBody(RunSource):
     start_node: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
     mounts: tuple[MountBody, ...] = Field((), max_length=20)
     untrusted: StrictBool = False
+    working_tree: WorkingTreeBody | None = None
 
 
 class BatchRunBody(BaseModel):

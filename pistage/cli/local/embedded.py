@@ -83,7 +83,7 @@ async def cluster(
         cluster_key_file=_cluster_key_file(home),
         lost_cluster_keys=told.lost_cluster_keys,
     )
-    async with Master(settings, token=known) as master:
+    async with Master(settings, token=known, takes_working_trees=True) as master:
         endpoint = Endpoint(
             url=master.url,
             pid=os.getpid(),

@@ -12,6 +12,7 @@ import click
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.local.home import Home
+from pistage.cli.local.tree_paths import required_top, tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, kept_files, stdio, terminal
 from pistage.core.values.parameters import read_parameters
@@ -21,8 +22,10 @@ from pistage.files import read_text
 if TYPE_CHECKING:
     from pistage.config import ClientConfig, Config
     from pistage.core.definition import Actions, Lint
+    from pistage.core.repositories.commits import Commit
 
 _REFUSED = 2
+_DATA: Final = frozenset({"json", "yaml"})
 _WITHOUT_IMAGE = "it runs in the masters' default_image or, if none is set, on an agent without containers"
 _DIRECTORY = click.Path(file_okay=False, exists=True, path_type=Path)
 
@@ -31,18 +34,19 @@ _LATER: Final = "  (known while the run goes on)"
 
 @click.command(
     "lint",
-    help="""Check definitions; needs no server. `-` reads stdin.
+    help="""Check definitions; needs no server. `-` reads stdin. Without FILE: those in .pistage/ of the working tree.
 
     Exits with 0 if there are only warnings, with 2 for errors. A text that had to be repaired is printed as it was
     understood. Actions are looked up in the cluster, if one is configured or a `pistage dev` runs, or with --actions in
     that directory. One that is found nowhere is a warning.
     """,
 )
-@click.argument("files", nargs=-1, required=True, metavar="FILE...")
+@click.argument("files", nargs=-1, metavar="[FILE]...")
 @click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Directory with the actions that the definitions use.")
 @stdio.format_option("table", "json", "yaml", "name")
 @options.client_options
 def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config: Config[ClientConfig]) -> int:
+    files = files or _files_of_tree()
     look_up = documents.local_actions(actions)
     if actions is None:
         from pistage.cli.cluster_actions import also_in_cluster
@@ -62,12 +66,29 @@ def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config:
     return _REFUSED if any(findings.has_error(report["findings"]) for report in reports) else 0
 
 
+def _files_of_tree() -> tuple[str, ...]:
+    from pistage.cli.local.working_tree import read_tree
+    from pistage.cli.tree_runs import shown_path
+
+    top = required_top()
+    return tuple(shown_path(top, file) for file in read_tree(top).pipelines)
+
+
+def _commit_with(file: str) -> Commit | None:
+    """The working tree that has the file in its .pistage/; None for any other file."""
+    if (tree := tree_of(file)) is None or tree[1] is None:
+        return None
+    from pistage.cli.local.working_tree import for_file, read_tree
+
+    return for_file(read_tree(*tree), tree[1])
+
+
 def _checked(file: str, actions: Actions, *, is_alone: bool) -> Lint:
     """What lint finds. Among several files, one that cannot be read is a finding, so that the others are checked."""
     from pistage.core.definition import Finding, Lint, lint
 
     try:
-        return lint(read_text(file), actions=actions)
+        return lint(read_text(file), actions=actions, commit=_commit_with(file))
     except PistageError as error:
         if is_alone:
             raise
@@ -127,17 +148,18 @@ def schema_verb(fmt: str) -> None:
     help="""Show what would run: tasks, steps, contexts, images, commands, and the origin of each parameter.
 
     Actions are looked up where `pistage run` finds them or, with --actions, only in that directory and among the
-    predefined ones.
+    predefined ones. Without FILE it shows what `pistage run` would run in this working tree; JSON and YAML are then a
+    list, with the `file` of each plan.
     """,
 )
-@click.argument("target", metavar="FILE|ACTION", shell_complete=completion.complete_definition)
+@click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
 @options.submission_options
 @click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Look up actions in this directory, not in a cluster.")
 @stdio.format_option("table", "json", "yaml", "name")
 @options.client_options
 def plan_verb(
     *,
-    target: str,
+    target: str | None,
     pairs: tuple[str, ...],
     with_files: tuple[Path, ...],
     start_node: str | None,
@@ -146,27 +168,52 @@ def plan_verb(
     config: Config[ClientConfig],
 ) -> int:
     given = documents.parameters(pairs, with_files)
-    body = documents.submission(target, parameters=given, start_node=start_node)
+    if (tree := tree_of(target)) is None:
+        assert target is not None, "without one there is a tree"
+        body = documents.submission(target, parameters=given, start_node=start_node)
+        results = {target: _plan(target, body, config, actions, fmt)}
+    else:
+        from pistage.cli.local.working_tree import body_of
+        from pistage.cli.tree_runs import chosen_files
+
+        files = chosen_files(*tree, config, has_options=bool(given or start_node))
+        more = documents.inputs_of(given, start_node)
+        results = {
+            file: _plan(file, body_of(commit) | more, files.config, actions, fmt, commit=commit)
+            for file, commit in files.commits.items()
+        }
+    if fmt in _DATA:
+        listed = [{"file": file, **one} for file, one in results.items()]
+        stdio.print_value(listed if target is None else next(iter(results.values())), fmt=fmt)
+    return _REFUSED if any(one["plan"] is None for one in results.values()) else 0
+
+
+def _plan(
+    file: str,
+    body: dict[str, Any],
+    config: Config[ClientConfig],
+    actions: Path | None,
+    fmt: str,
+    *,
+    commit: Commit | None = None,
+) -> dict[str, Any]:
+    """The plan and the findings, which are printed unless `fmt` is for data. Only then the plan may be None."""
     is_there = actions is None and (bool(config.settings.server) or Home(config.settings.data_dir).is_used())
     try:
-        with documents.named(target):
-            plan, found = signals.run(_plan_there(config, body)) if is_there else _plan_here(body, actions)
+        with documents.named(file):
+            plan, found = signals.run(_plan_there(config, body)) if is_there else _plan_here(body, actions, commit)
     except PistageError as error:
-        if fmt not in {"json", "yaml"} or not findings.of(error):
+        if fmt not in _DATA or not findings.of(error):
             raise
-        stdio.print_value({"plan": None, "findings": findings.of(error)}, fmt=fmt)
-        return error.exit_code
-    match fmt:
-        case "table":
-            for finding in found:
-                stdio.say(findings.line(finding, target), fg="yellow")
-            for line in _described(plan):
-                terminal.echo(line)
-        case "name":
-            terminal.echo(terminal.one_line(plan["name"]))
-        case _:
-            stdio.print_value({"plan": plan, "findings": found}, fmt=fmt)
-    return 0
+        return {"plan": None, "findings": findings.of(error)}
+    if fmt == "table":
+        for finding in found:
+            stdio.say(findings.line(finding, file), fg="yellow")
+        for line in _described(plan):
+            terminal.echo(line)
+    elif fmt == "name":
+        terminal.echo(terminal.one_line(plan["name"]))
+    return {"plan": plan, "findings": found}
 
 
 async def _plan_there(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
@@ -177,12 +224,13 @@ async def _plan_there(config: Config[ClientConfig], body: dict[str, Any]) -> tup
     return answer["plan"], answer.get("findings") or []
 
 
-def _plan_here(body: dict[str, Any], actions: Path | None) -> tuple[dict[str, Any], list[Any]]:
+def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None) -> tuple[dict[str, Any], list[Any]]:
     import json
 
     from pistage.cli.local.embedded import DEFAULT_IMAGE
     from pistage.core import codec
     from pistage.core.definition import make_plan, meant_action
+    from pistage.core.definition.planner.local_runs import within_secrets
     from pistage.core.plans.plan import Plan
     from pistage.core.plans.shared_parameters import plan_for_display
     from pistage.errors import Code
@@ -201,7 +249,9 @@ def _plan_here(body: dict[str, Any], actions: Path | None) -> tuple[dict[str, An
         parameters=read_parameters(body.get("with") or {}),
         start_node=body.get("start_node"),
         default_image=DEFAULT_IMAGE,
+        commit=commit,
     )
+    planned = planned if commit is None else within_secrets(planned, ())
     plan: dict[str, Any] = json.loads(codec.to_json(Plan, plan_for_display(planned.plan)))
     return plan, findings.plain(planned.findings)
 

@@ -2,44 +2,73 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from pathlib import Path
 
 import click
 
 from pistage.cli import completion
+from pistage.cli.local.tree_paths import DIRECTORY, top_above
 from pistage.cli.screen import stdio, terminal
 from pistage.errors import Code, PistageError
 from pistage.predefined import example, examples
 
 _FIRST = "hello"
 _FIRST_FILE = "pipeline.yaml"
+_ABOUT_CI = "# Each task begins with the files of the repository in /workspace."
 _EDITORS = "# For editors: pistage schema >schema.json, and here `# yaml-language-server: $schema=schema.json`"
 
 
 @click.command(
     "init",
-    help="""Write a first pipeline to run and change: pipeline.yaml in DIRECTORY, by default here.
+    help="""Write a first pipeline to run and change. An existing file is not changed.
 
-    An existing file is not changed.
+    In a working tree of Git it is .pistage/ci.yaml at the top, with the tests of the project's languages. Elsewhere,
+    and in a DIRECTORY that is not the top of a tree, it is pipeline.yaml.
     """,
 )
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path), default=Path(), metavar="[DIRECTORY]")
-def init_verb(directory: Path) -> None:
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False, metavar="[DIRECTORY]")
+def init_verb(directory: Path | None) -> None:
+    top = top_above(directory or Path())
+    is_for_tree = top is not None and (directory is None or directory.resolve() == top)
+    rows = _begin_tree(top) if top is not None and is_for_tree else _begin_directory(directory or Path())
+    width = max(map(len, rows))
+    for command, about in rows.items():
+        stdio.say(f"  {command:{width}}  {about}")
+
+
+def _begin_directory(directory: Path) -> dict[str, str]:
+    """Write the file; returns the commands to go on with, and what each does."""
     _make_directory(directory)
     file = directory / _FIRST_FILE
     about, _, definition = example(_FIRST).text.partition("\n")
     _write(file, f"{about}\n{_EDITORS}\n{definition}", otherwise="name another directory: pistage init DIRECTORY")
     name = _quoted(file)
     stdio.say(f"wrote {name}. Next:")
-    rows = {
+    return {
         f"pistage run {name}": "runs it; no server needed",
         f"pistage plan {name}": "shows what would run",
         "pistage example ls": "lists more to start from",
     }
-    width = max(map(len, rows))
-    for command, about in rows.items():
-        stdio.say(f"  {command:{width}}  {about}")
+
+
+def _begin_tree(top: Path) -> dict[str, str]:
+    """The same for a working tree."""
+    from pistage.cli.local.starters import definition_of, starters_for
+
+    starters = starters_for(top)
+    file = Path(os.path.relpath(top / DIRECTORY / "ci.yaml"))
+    _make_directory(file.parent)
+    _write(file, f"{_ABOUT_CI}\n{_EDITORS}\n{definition_of(starters)}", otherwise="`pistage run` runs it")
+    markers = ", ".join(one.marker for one in starters)
+    stdio.say(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
+    named = "" if top_above(Path()) == top else f" {_quoted(file)}"
+    return {
+        f"pistage run{named}": "runs it on your files as they are; no server needed",
+        f"pistage plan{named}": "shows what would run",
+        "pistage repo add --help": "says how a cluster runs it at each push",
+    }
 
 
 example_verb = click.Group("example", help="List, show and copy example definitions.")

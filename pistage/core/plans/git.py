@@ -60,6 +60,7 @@ class GitFacts:
     file: str = ""  # the definition, such as `.pistage/ci.yaml`
     url: str = ""  # the page of the repository; "" without a forge
     commit_url: str = ""
+    directory: str = ""  # the top of a working tree
 
     @property
     def ref(self) -> str:

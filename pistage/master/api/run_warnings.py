@@ -8,7 +8,8 @@ from typing import Any
 
 from pistage.core import codec
 from pistage.core.approvals import demand_text
-from pistage.core.definition import Finding
+from pistage.core.definition import Finding, Planned
+from pistage.core.definition.planner.local_runs import within_secrets
 from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import SecretRule
@@ -17,6 +18,12 @@ from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, repositories_text
 from pistage.master.state.queries import action_queries, notification_queries, secret_queries
+
+
+async def without_missing_secrets(replica: Replica, planned: Planned, project: str) -> Planned:
+    """The plan of a working tree, which skips the steps that name them, and warns of that."""
+    async with replica.reader.single() as snapshot:
+        return within_secrets(planned, await secret_queries.rules(snapshot, project))
 
 
 async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[dict[str, Any]]:

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 
 from pydantic import ValidationError
 
-from pistage.api_types.requests.runs import SubmissionBody
+from pistage.api_types.requests.runs import SubmissionBody, WorkingTreeBody
 from pistage.core import limits
 from pistage.core.definition import (
     Actions,
@@ -36,9 +36,10 @@ from pistage.core.definition import (
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.plans.changes import with_mounts, without_caches
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Mount
-from pistage.core.repositories.commits import Commit
+from pistage.core.repositories.commits import DIRECTORY, Commit, refuse_unless_few
 from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
 from pistage.core.values.text import NoTextError, decode_text
@@ -91,7 +92,7 @@ class Submission:
     keeps_parameters: bool = False  # they will be stored, so they must name secrets instead of having them
     is_untrusted: bool = False  # its run is that of a stranger
     is_of_runner: bool = False  # see `of_runner`
-    commit: Commit | None = None  # its file `commit.git.file` is planned; only the masters set this
+    commit: Commit | None = None  # its file `commit.git.file` is planned; a submitter has only event `local`
 
     def of_runner(self) -> Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
@@ -103,6 +104,10 @@ class Submission:
     def size(self) -> int:
         """How much text may have to be read for it, beside that of actions."""
         return len(self.text) if self.commit is None else sum(map(len, self.commit.files.values()))
+
+    @property
+    def is_of_working_tree(self) -> bool:
+        return self.commit is not None and self.commit.git.event is GitEvent.LOCAL
 
     @property
     def has_stored_text(self) -> bool:
@@ -153,7 +158,16 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         mounts,
         names_secrets=True,
         is_untrusted=sent.untrusted,
+        commit=None if sent.working_tree is None else _commit_of(sent.working_tree, sent.definition),
     )
+
+
+def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
+    if definition is None or not tree.file.startswith(f"{DIRECTORY}/"):
+        raise PistageError(Code.INVALID, f"a working_tree goes with a definition, whose file is in {DIRECTORY}/")
+    files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
+    refuse_unless_few({path: len(content) for path, content in files.items()})
+    return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, **tree.model_dump(exclude={"files"})), files=files)
 
 
 class Planner:
@@ -168,7 +182,9 @@ class Planner:
         may_share: Callable[[], bool] = lambda: True,  # False while a master is too old for plans with shared parts
         given: SecretKeeper | None = None,  # keeps the secret values of runs
         knows_approvals: Callable[[], bool] = lambda: True,  # False while a master would ignore them
+        takes_working_trees: bool = False,  # its cluster is that of one person's machine
     ) -> None:
+        self._takes_working_trees = takes_working_trees
         self._given, self._knows_approvals = given, knows_approvals
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
         self._state_path = state_path  # changes when a snapshot is installed
@@ -177,6 +193,9 @@ class Planner:
 
     async def plan(self, submission: Submission, project: str) -> tuple[Planned, str]:
         """The plan, and the text that it was made from. PistageError `invalid` with every finding."""
+        if submission.is_of_working_tree and not self._takes_working_trees:
+            message = "this cluster takes no working_tree: it runs only commits that it has fetched itself"
+            raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
 
         def work(actions: Actions) -> tuple[Planned, str]:
             text = _text_of(submission, actions)

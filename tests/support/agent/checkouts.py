@@ -17,6 +17,7 @@ from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.config import AgentConfig
+from pistage.config.opened import open_tree
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.submodule_urls import is_same_server
@@ -123,7 +124,9 @@ class CheckingOut:
         self.directory, self.remote = directory, remote
         self.stranger = ""
         config = AgentConfig.model_validate({"data_dir": directory / "agent"} | settings)
-        self.checkouts = Checkouts(config, self._access, working_tree)
+        self.checkouts = Checkouts(config, self._access)
+        if working_tree is not None:
+            open_tree(config.data_dir, working_tree)
 
     @property
     def mirrors(self) -> list[Path]:

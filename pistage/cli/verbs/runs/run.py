@@ -4,21 +4,28 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
-from pistage.cli.connection import connect
+from pistage.cli.connection import Connection, connect
 from pistage.cli.follow_options import FollowOptions, add_follow_options, require_detachable
+from pistage.cli.local.home import Home
+from pistage.cli.local.tree_paths import tree_of
 from pistage.cli.process import signals
-from pistage.cli.screen import findings, stdio
+from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Triggers
 from pistage.config import ClientConfig, Config
+from pistage.config.opened import open_tree
 from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.cli.tree_runs import TreeFiles
 
 
 @click.command(
@@ -29,9 +36,12 @@ from pistage.errors import Code, PistageError
     stdin. A definition with a schedule (`schedule`, `crontab`) or `after` is registered to run by that, and does not
     run now unless --now is given. Exit code: 0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no existing agent
     can ever take a task. Ctrl-C detaches and the run continues; in an embedded cluster it is cancelled.
+
+    In a working tree of Git, without FILE, it runs those files of .pistage/ that a push of the branch or its pull
+    request would start. They run on this machine, on the files as they are; so does a FILE in .pistage/.
     """,
 )
-@click.argument("target", metavar="FILE|ACTION", shell_complete=completion.complete_definition)
+@click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
 @options.submission_options
 @click.option("--now", "is_now", is_flag=True, help="Run it now, even if it has a schedule or runs after others.")
 @click.option(
@@ -48,7 +58,7 @@ from pistage.errors import Code, PistageError
 @options.client_options
 def run_verb(
     *,
-    target: str,
+    target: str | None,
     pairs: tuple[str, ...],
     with_files: tuple[Path, ...],
     start_node: str | None,
@@ -64,8 +74,15 @@ def run_verb(
 
         start_logging(verbose, quiet=True)
     given = documents.parameters(pairs, with_files)
-    body = documents.submission(target, parameters=given, start_node=start_node, mounts=mounts)
-    body |= {"untrusted": True} if is_untrusted else {}
+    more = documents.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
+    if (tree := tree_of(target)) is not None:
+        from pistage.cli.tree_runs import chosen_files
+
+        files = chosen_files(*tree, config, has_options=bool(given or start_node))
+        hint = " (with --server '')" if config.settings.server else ""
+        return signals.run(_run_tree(tree[0], files, more, replace(follow, server_hint=hint)))
+    assert target is not None, "without one there is a tree"
+    body = documents.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
     return signals.run(_run(config, target, body, follow, is_now=is_now or is_untrusted, again=again))
 
@@ -92,11 +109,7 @@ async def _run(
     async with connect(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
-        require_detachable(connection, follow)
-        if follow.runtime and not connection.is_embedded:
-            stdio.say(
-                f"note: --runtime {follow.runtime} is ignored: the running cluster has its own agents", fg="yellow"
-            )
+        _check_options(connection, follow)
         with documents.named(target):
             if connection.is_embedded and not is_now:
                 _refuse_triggers(target, body, again)
@@ -115,6 +128,40 @@ async def _run(
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
+
+
+async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions) -> int:
+    """Run the files one after the other, also after a failure; returns the first exit code that is not 0."""
+    from pistage.cli.foreground import follow_or_detach
+    from pistage.cli.local.working_tree import body_of
+
+    bodies = {file: body_of(commit) | more for file, commit in files.commits.items()}
+    open_paths = [one["source"] for one in more.get("mounts", ())]
+    codes = {}
+    async with connect(
+        files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
+    ) as connection:
+        _check_options(connection, follow)
+        open_tree(Home(files.config.settings.data_dir).agent_dir, top)
+        for file, body in bodies.items() if len(bodies) > 1 else ():  # a mistake in the last is told before any runs
+            with documents.named(file):
+                await connection.client.plan(body)
+        for file, body in bodies.items():
+            with documents.named(file):
+                run = await connection.client.submit_run(body)
+            for finding in run.get("warnings") or []:
+                stdio.say(findings.line(finding, file), fg="yellow")
+            codes[file] = await follow_or_detach(connection, run, follow)
+    failed = [file for file, code in codes.items() if code]
+    if failed and len(codes) > 1:
+        stdio.say(terminal.one_line(f"{len(failed)} of {len(codes)} did not succeed: {', '.join(failed)}"), fg="red")
+    return codes[failed[0]] if failed else 0
+
+
+def _check_options(connection: Connection, follow: FollowOptions) -> None:
+    require_detachable(connection, follow)
+    if follow.runtime and not connection.is_embedded:
+        stdio.say(f"note: --runtime {follow.runtime} is ignored: the running cluster has its own agents", fg="yellow")
 
 
 def _load_screen() -> None:

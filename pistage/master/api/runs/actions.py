@@ -30,6 +30,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import DEFINITION, JSON, YAML, By, PageOf, Route, summary
+from pistage.master.api.run_warnings import without_missing_secrets
 from pistage.master.api.views.runs import plan_view
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
@@ -257,6 +258,8 @@ class ActionHandlers:
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
         planned, _ = await self.planner.plan(submission, project)
+        if submission.is_of_working_tree:
+            planned = await without_missing_secrets(self.replica, planned, project)
         findings = [finding_view(finding) for finding in planned.findings]
         return http.answer({"plan": plan_view(planned.plan), "findings": findings})
 

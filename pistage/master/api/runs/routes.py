@@ -37,7 +37,7 @@ from pistage.master.api.leader_proxy import fetch_from_leader
 from pistage.master.api.masters import Masters
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.request_keys import idempotency_key
-from pistage.master.api.run_warnings import missing_receivers, missing_secrets
+from pistage.master.api.run_warnings import missing_receivers, missing_secrets, without_missing_secrets
 from pistage.master.api.runs.lists import last_runs, last_runs_like, list_runs, run_filter_in
 from pistage.master.api.runs.retries import parse_retry, tasks_to_keep
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
@@ -145,11 +145,13 @@ class RunHandlers:
         text = await self.given_values.take_passwords(submission.text, sent.project, sent.owner)
         submission = submission if text is submission.text else replace(submission, text=text)
         is_now = by is None or http.is_set(by, "now") or submission.is_untrusted  # a trigger's runs would be trusted
-        if not is_now and may_have_triggers(submission):
+        if not (is_now or submission.is_of_working_tree) and may_have_triggers(submission):
             triggers = await set_up_triggers(self.replica, self.planner, submission, sent.project, sent.owner)
             if triggers is not None:
                 return http.answer(triggers, status=201)
         planned, source = await self.planner.plan_run(submission, sent.project, sent.owner)
+        if submission.is_of_working_tree:
+            planned = await without_missing_secrets(self.replica, planned, sent.project)
         command = SubmitRun(
             run_id=wire.new_id(),
             project=sent.project,

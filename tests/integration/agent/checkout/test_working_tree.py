@@ -14,8 +14,8 @@ from tests.support.git.server import WorkingTree
 NONE = GitRemote(url="")
 
 
-def local(commit: str) -> GitFacts:
-    return GitFacts(repository="", event=GitEvent.LOCAL, commit=commit, branch="main")
+def local(tree: WorkingTree, commit: str) -> GitFacts:
+    return GitFacts(repository="", event=GitEvent.LOCAL, commit=commit, branch="main", directory=str(tree.directory))
 
 
 def state_of(directory: Path) -> dict[Path, int]:
@@ -39,7 +39,7 @@ async def test_it_has_what_is_not_committed_and_not_what_is_ignored(
         shutil.rmtree(tree.directory / name)
     (tree.directory / "linked").symlink_to(tmp_path)
     before = state_of(tree.directory)
-    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(commit), depth=depth)
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit), depth=depth)
     assert state_of(tree.directory) == before
     told = made.git("status", "--porcelain", "--ignored").split()
     assert told == ["M", "changed", "D", "gone/a", "D", "linked/secret", "??", "linked", "??", "new"]
@@ -52,12 +52,13 @@ async def test_it_needs_no_commit_and_has_submodules_if_asked(tmp_path: Path) ->
     (tree.directory / "lib" / "a").write_text("2")
     tree.git("add", "lib")
     check_out = CheckingOut(tmp_path, NONE, tree.directory)
-    assert not any(((await check_out(local(""))).directory / "lib").iterdir())
-    made = await check_out(local(""), has_submodules=True)
+    assert not any(((await check_out(local(tree, ""))).directory / "lib").iterdir())
+    made = await check_out(local(tree, ""), has_submodules=True)
     assert (made.read("lib/a"), made.git("-C", "lib", "rev-parse", "HEAD")) == ("2", inner)
     assert made.git("branch", "--show-current") == "main"
 
 
-async def test_an_agent_without_the_tree_refuses(tmp_path: Path) -> None:
+async def test_a_tree_that_was_not_opened_to_the_agent_is_refused(tmp_path: Path) -> None:
+    opened = WorkingTree(tmp_path / "tree").directory
     with pytest.raises(ExecutionError, match="it is of a working tree"):
-        await CheckingOut(tmp_path, NONE)(local("a" * 40))
+        await CheckingOut(tmp_path, NONE, opened)(local(WorkingTree(tmp_path / "tree" / "other"), ""))

@@ -1,0 +1,90 @@
+"""A working tree as the commit that it would be: its facts, its definitions, and which of them a push would start."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from pistage.core import limits
+from pistage.core.definition.source.starts import reason_for_no_run
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, Commit, refuse_unless_few
+from pistage.errors import Code, PistageError
+from pistage.files import decoded, read_bytes
+from pistage.git.personal import run_git_in_tree
+
+_GIT_S = 60.0
+
+
+def read_tree(top: Path, named: str | None = None) -> Commit:
+    """The tree as it is now. A file that is `named` counts even if Git ignores it. PistageError if there is none."""
+    git, paths = asyncio.run(_ask_git(top))
+    paths = {path for path in paths if path.endswith(ENDINGS) and os.path.lexists(top / path)}
+    commit = Commit(git=git, files=_definitions(top, sorted(paths | ({named} if named else set()))))
+    if named is None and not commit.pipelines:
+        hint = "pistage init writes a first one; or name a FILE"
+        raise PistageError(Code.NOT_FOUND, f"there is no definition in {top / DIRECTORY}", hint=hint)
+    return commit
+
+
+def for_file(commit: Commit, file: str) -> Commit:
+    """The commit, as the run of one of its files has it."""
+    return replace(commit, git=replace(commit.git, file=file))
+
+
+def reason_to_leave_out(commit: Commit) -> str | None:
+    """Why `commit.git.file` would be started neither by a push of this branch nor by its pull request; else None."""
+    git = replace(commit.git, message="")  # a [skip ci] there is about the last commit
+    about = PullRequest(number=0, branch=git.branch, base=git.default_branch or git.branch or "HEAD")
+    push = replace(git, event=GitEvent.PUSH, branch=git.branch or "HEAD")
+    if reason_for_no_run(replace(commit, git=replace(git, event=GitEvent.PULL_REQUEST, pull_request=about))) is None:
+        return None
+    return reason_for_no_run(replace(commit, git=push))
+
+
+def body_of(commit: Commit) -> dict[str, Any]:
+    """What a submission says of `commit.git.file` and its tree."""
+    git = commit.git
+    texts = {path: decoded(content, path) for path, content in commit.files.items()}
+    facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch}
+    facts |= {"directory": git.directory, "file": git.file, "message": git.message, "author": git.author}
+    return {"definition": texts.pop(git.file), "working_tree": {**facts, "files": texts}}
+
+
+async def _ask_git(top: Path) -> tuple[GitFacts, set[str]]:
+    """The facts, and the paths below `DIRECTORY` that are tracked or not ignored."""
+
+    async def git(*words: str) -> str:
+        return (await run_git_in_tree(top, *words, timeout_s=_GIT_S)).decode(errors="replace")
+
+    branch = (await git("branch", "--show-current")).strip()
+    head = await git("log", "-1", "--ignore-missing", "--no-show-signature", "--format=%H%n%an%n%B", "HEAD", "--")
+    commit, author, message = [*head.split("\n", 2), "", ""][:3]
+    refs = ("refs/remotes/origin/HEAD", "refs/heads/main", "refs/heads/master")
+    names = "--format=%(if)%(symref)%(then)%(symref:lstrip=3)%(else)%(refname:lstrip=2)%(end)"
+    defaults = (await git("for-each-ref", "--sort=refname", "--sort=-symref", names, *refs)).split()
+    listed = await git("ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", f"{DIRECTORY}/")
+    facts = GitFacts(
+        repository="",
+        event=GitEvent.LOCAL,
+        directory=str(top),
+        commit=commit,
+        branch=branch,
+        default_branch=next(iter(defaults), branch),
+        message=message.strip()[: limits.COMMIT_MESSAGE_CHARS_MAX],
+        author=author[: limits.NAME_CHARS_MAX],
+    )
+    return facts, set(listed.split("\0"))
+
+
+def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:
+    for path in paths:
+        if (top / path).is_symlink():  # the masters refuse it, too
+            raise PistageError(Code.INVALID, f"{path!r} is a symbolic link", hint="put the file itself there")
+    sizes = {path: (top / path).stat().st_size for path in paths if (top / path).is_file()}
+    refuse_unless_few(sizes)
+    return {path: read_bytes(top / path, bytes_max=limits.COMMIT_FILES_BYTES_MAX) for path in sizes}

@@ -1,0 +1,77 @@
+"""What `run` and `plan` take of a working tree: which files, on which cluster, and what they say of that."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out
+from pistage.cli.screen import stdio, terminal
+from pistage.config import ClientConfig, Config
+from pistage.core.repositories.commits import DIRECTORY, Commit
+from pistage.errors import Code, PistageError
+
+_SHORT_COMMIT_CHARS = 7
+
+
+@dataclass(frozen=True, slots=True)
+class TreeFiles:
+    """The files to run, by their paths from the present directory, and the settings for the cluster of this machine."""
+
+    commits: dict[str, Commit]
+    config: Config[ClientConfig]
+
+
+def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool) -> TreeFiles:
+    """The file that is `named`, else those that a push would start; says which, and where they run.
+
+    PistageError `usage` if there are none, or several and the command `has_options` that are for one.
+    """
+    here = _of_this_machine(config)
+    tree = read_tree(top, named)
+    commits = {shown_path(top, file): for_file(tree, file) for file in ([named] if named else tree.pipelines)}
+    _say(_about(tree, config))
+    for file, commit in () if named else list(commits.items()):
+        if (reason := reason_to_leave_out(commit)) is not None:
+            _say(f"left out {file}: {reason}")
+            del commits[file]
+    if not commits:
+        message = f"no file in {DIRECTORY}/ would be started by a push of this branch, or by its pull request"
+        raise PistageError(Code.USAGE, message, hint="a FILE that you name runs whatever its 'on' says")
+    if has_options and len(commits) > 1:
+        message = f"--with, --with-file and --from are for one file, and there are {len(commits)}"
+        raise PistageError(Code.USAGE, message, hint=f"name one of {', '.join(commits)}")
+    return TreeFiles(commits, here)
+
+
+def shown_path(top: Path, file: str) -> str:
+    """The path by which a command in the present directory names a file of the tree."""
+    return os.path.relpath(top / file)
+
+
+def _of_this_machine(config: Config[ClientConfig]) -> Config[ClientConfig]:
+    settings = config.settings
+    if not settings.server:
+        return config
+    if config.origins.get("server") == "flag":
+        raise PistageError(
+            Code.USAGE,
+            f"--server: the files in {DIRECTORY}/ need this working tree, which only this machine has",
+            hint="leave --server out; a cluster runs them when you push: see pistage repo add --help",
+        )
+    project = settings.project if config.origins.get("project") == "flag" else None  # else it is one of that cluster
+    return Config(ClientConfig(data_dir=settings.data_dir, project=project))
+
+
+def _about(tree: Commit, config: Config[ClientConfig]) -> str:
+    git = tree.git
+    on = f"branch {git.branch}" if git.branch else "no branch"
+    at = f"{git.commit[:_SHORT_COMMIT_CHARS]} with its uncommitted files" if git.commit else "no commit yet"
+    where = f", not on {config.settings.server[0]}" if config.settings.server else ""
+    conditions = f"conditions see .git.branch == '{git.branch}' and .git.event == 'local'; 'paths' are not checked"
+    return f"working tree {git.directory}: {on}, {at}\non this machine{where}: {conditions}"
+
+
+def _say(text: str) -> None:
+    stdio.say(terminal.clean(text))

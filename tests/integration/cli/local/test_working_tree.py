@@ -1,0 +1,197 @@
+"""`init`, `lint` and `plan` in a working tree: which files they take, with which facts, and what they refuse."""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.cli.local import tree_paths
+from pistage.cli.local.starters import LAST_STARTERS, STARTERS, FirstTask, definition_of, starters_for
+from pistage.cli.root import execute
+from pistage.core import limits
+from pistage.core.definition import lint
+from pistage.core.repositories import commits
+from tests.support.git.server import WorkingTree
+from tests.support.paths import ROOT
+
+Captured = pytest.CaptureFixture[str]
+DEPLOY = """
+name: CI
+on: {push: [main], pull_request: true, paths: [elsewhere]}
+image: alpine
+uses:
+  test:
+    paths: [elsewhere]
+    steps: [{run: test}, {run: upload, secrets: {TOKEN: coverage}}, {run: more}]
+  deploy: {needs: test, when: .git.branch == 'main', secrets: {KEY: deploy-key}, run: deploy}
+  tell: {needs: deploy, run: tell}
+"""
+
+
+@pytest.fixture
+def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WorkingTree:
+    made = WorkingTree(tmp_path / "tree")
+    (made.directory / ".pistage").mkdir()
+    monkeypatch.chdir(made.directory)
+    return made
+
+
+def write(name: str, on: str) -> None:
+    Path(f".pistage/{name}.yaml").write_text(f"on: {on}\nimage: alpine\nrun: x\n", encoding="utf-8")
+
+
+def plans(capsys: Captured) -> dict[str, Any]:
+    code, printed = execute(["plan", "-o", "json"]), capsys.readouterr()
+    assert code == 0, printed
+    return {one["file"]: one["plan"] for one in json.loads(printed.out)}
+
+
+def test_the_directory_has_one_name() -> None:
+    assert tree_paths.DIRECTORY == commits.DIRECTORY
+
+
+def test_the_facts_are_those_of_the_head(tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+    def facts() -> tuple[str, ...]:
+        (plan,) = plans(capsys).values()
+        assert (plan["git"]["event"], plan["git"]["repository"], plan["name"]) == ("local", "", "ci")
+        return tuple(plan["git"].get(name, "") for name in ("branch", "commit", "default_branch", "message", "author"))
+
+    write("ci", "push")
+    assert facts() == ("main", "", "main", "", "")
+    commit = tree.commit({"HEAD": "", "sub/file": ""}, "Begin [skip ci]\n\nwith more")
+    about = (commit, "main", "Begin [skip ci]\n\nwith more", "Ada")
+    monkeypatch.chdir("sub")
+    assert facts() == ("main", *about)
+    tree.git("checkout", "-q", "--detach")
+    assert facts() == ("", *about)
+    tree.git("worktree", "add", "-q", "-b", "fix/it", "../linked")
+    monkeypatch.chdir(tree.directory.with_name("linked"))
+    assert facts() == ("fix/it", *about)
+    tree.git("update-ref", "refs/remotes/origin/release/1", commit)
+    tree.git("symbolic-ref", "refs/remotes/origin/HEAD", "refs/remotes/origin/release/1")
+    assert facts()[2] == "release/1"
+
+
+def test_it_takes_the_files_that_a_push_or_a_pull_request_would_start(tree: WorkingTree, capsys: Captured) -> None:
+    for name, on in {
+        "all": "push",
+        "main": "{push: main}",
+        "pull": "pull_request",
+        "tag": "tag",
+        "gone": "push",
+    }.items():
+        write(name, on)
+    tree.commit({".gitignore": "ignored.yaml\n", ".pistage/lib/part.yaml": "run: x\n", ".pistage/notes.md": ""})
+    Path(".pistage/gone.yaml").unlink()
+    write("ignored", "push")
+    write("new", "push")
+    assert [Path(file).stem for file in plans(capsys)] == ["all", "main", "new", "pull"]
+    tree.git("checkout", "-q", "-b", "other")
+    assert execute(["plan", "-o", "name"]) == 0
+    printed = capsys.readouterr()
+    assert printed.out.split() == ["all", "new", "pull"]
+    assert "left out .pistage/main.yaml: 'other' does not fit on.push" in printed.err
+    assert [execute(["plan", f".pistage/{name}.yaml", "-o", "name"]) for name in ("tag", "ignored")] == [0, 0]
+
+
+def test_steps_that_need_the_secrets_of_a_cluster_are_skipped(tree: WorkingTree, capsys: Captured) -> None:
+    tree.commit({".pistage/ci.yaml": DEPLOY})
+    test, deploy, tell = plans(capsys)[".pistage/ci.yaml"]["tasks"]
+    reasons = [step.get("skip_reason") for step in test["body"]["children"]]
+    assert reasons == [None, "this machine has no secret 'coverage'", None]
+    assert [task.get("skip_reason") for task in (test, deploy)] == [None, "this machine has no secret 'deploy-key'"]
+    assert "test" in tell["needs"]
+
+
+def test_a_configured_cluster_is_not_asked(
+    tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write("ci", "push")
+    monkeypatch.setenv("PISTAGE_SERVER", "http://127.0.0.1:1")
+    assert execute(["plan"]) == 0
+    assert "on this machine, not on http://127.0.0.1:1" in capsys.readouterr().err
+    for words in (["run"], ["plan"], ["run", ".pistage/ci.yaml"]):
+        assert execute([*words, "--server", "http://127.0.0.1:1"]) == 2
+        assert "only this machine has" in capsys.readouterr().err
+
+
+def test_what_cannot_be_run_is_refused_with_a_way_out(
+    tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refusal(*words: str) -> str:
+        assert execute(["run", *words]) != 0
+        return capsys.readouterr().err
+
+    assert "pistage init writes a first one" in refusal()
+    write("tag", "tag")
+    assert "runs whatever its 'on' says" in refusal()
+    write("a", "push")
+    write("b", "push")
+    assert "name one of .pistage/a.yaml, .pistage/b.yaml" in refusal("--with", "x=1")
+    Path(".pistage/link.yaml").symlink_to("a.yaml")
+    assert "'.pistage/link.yaml' is a symbolic link" in refusal()
+    Path(".pistage/link.yaml").unlink()
+    for number in range(limits.COMMIT_FILES_MAX):
+        write(f"more{number}", "push")
+    assert f"at most {limits.COMMIT_FILES_MAX} are read" in refusal()
+    monkeypatch.chdir(tree.directory.parent)
+    assert "this is no working tree of Git" in refusal()
+
+
+def test_lint_follows_a_dep_to_another_file(tree: WorkingTree, capsys: Captured) -> None:
+    caller = "on: push\nuses: {main: [{dep: ./lib/part.yaml}]}\n"
+    tree.commit({".pistage/ci.yaml": caller, ".pistage/lib/part.yaml": "image: alpine\nrun: x\n"})
+    assert execute(["lint"]) == 0
+    Path(".pistage/lib/part.yaml").write_text("image: alpine\nrun: x\ntimeout: soon\n", encoding="utf-8")
+    for words in (["lint"], ["lint", ".pistage/ci.yaml"]):
+        assert execute(words) == 2
+        assert ".pistage/lib/part.yaml:3:" in capsys.readouterr().out
+
+
+def test_init_writes_one_file_at_the_top_and_never_again(
+    tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tree.commit({"go.mod": "", "package.json": "{}", "package-lock.json": "{}", "Makefile": "", "sub/Gemfile": ""})
+    monkeypatch.chdir("sub")
+    assert execute(["init"]) == 0
+    assert "wrote ../.pistage/ci.yaml for package-lock.json, go.mod" in capsys.readouterr().err
+    assert [task["name"] for task in plans(capsys)["../.pistage/ci.yaml"]["tasks"]] == ["node", "go"]
+    file = tree.directory / ".pistage/ci.yaml"
+    file.write_text("mine", encoding="utf-8")
+    assert [execute(["init"]), execute(["init", ".."]), file.read_text(encoding="utf-8")] == [2, 2, "mine"]
+    assert execute(["init", "demo"]) == 0 and Path("demo/pipeline.yaml").is_file()
+
+
+@pytest.mark.parametrize(
+    ("files", "commands"),
+    [
+        ({"pyproject.toml": "[tool.ruff]\n", "requirements.txt": ""}, "pip install -r requirements.txt pytest"),
+        ({"pyproject.toml": "# ours\n[project]\n", "requirements.txt": ""}, "pip install -e . pytest"),
+        ({"Makefile": "all:\n\tcc a.c\ncheck: all\n"}, "make check"),
+        ({}, "ls"),
+    ],
+)
+def test_the_content_of_a_file_chooses_the_commands(files: dict[str, str], commands: str, tmp_path: Path) -> None:
+    for name, text in files.items():
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    (starter,) = starters_for(tmp_path)
+    assert commands in starter.commands
+
+
+@pytest.mark.parametrize("starter", [*STARTERS, *LAST_STARTERS], ids=lambda one: one.marker)
+def test_every_first_file_has_no_finding_and_stands_in_the_manual(starter: FirstTask) -> None:
+    assert lint(definition_of([starter]), actions=None).findings == ()
+    assert f"`{starter.marker}`" in (ROOT / "docs/working-tree.md").read_text(encoding="utf-8")
+
+
+def test_the_pipeline_of_this_repository_runs_its_checks(tree: WorkingTree, capsys: Captured) -> None:
+    shutil.copytree(ROOT / ".pistage", ".pistage", dirs_exist_ok=True)
+    assert execute(["lint", "-o", "json"]) == 0
+    assert [one["findings"] for one in json.loads(capsys.readouterr().out)] == [[]]
+    (task,) = plans(capsys)[".pistage/ci.yaml"]["tasks"]
+    install, check, tests = task["body"]["children"]
+    assert task["checkout"] is not None and "pytest" in tests["script"]
+    named = [install["script"].split()[0], check["script"], *install["cache"]["files"]]
+    assert check["script"] == "scripts/lint" and all((ROOT / file).is_file() for file in named)

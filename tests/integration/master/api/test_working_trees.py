@@ -1,0 +1,38 @@
+"""Only the cluster of a person's own machine takes a working tree, and then only as a local run."""
+
+import json
+from typing import Any
+
+import pytest
+
+from pistage.errors import PistageError
+from pistage.master.planning.planner import parse_submission
+from tests.support.master.fakes import Api
+
+TREE = {"directory": "/srv/tree", "file": ".pistage/ci.yaml", "branch": "main"}
+DEFINITION = "name: CI\nimage: busybox\nrun: x\n"
+
+
+async def test_a_cluster_takes_no_working_tree(api: Api) -> None:
+    for path in ("/api/v1/runs", "/api/v1/plan"):
+        status, refusal = await api.call("POST", path, json={"definition": DEFINITION, "working_tree": TREE})
+        assert status == 403 and "takes no working_tree" in str(refusal)
+    assert (await api.call("GET", "/api/v1/runs"))[1]["items"] == []
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"repository": "shop/prices"},
+        {"event": "push"},
+        {"commit": "--all"},
+        {"directory": "tree"},
+        {"file": "ci.yaml"},
+        {"files": {".pistage/\ud800.yaml": ""}},
+        {"files": {".pistage/a.yaml": "\ud800"}},
+        {"files": {f".pistage/{number}.yaml": "" for number in range(100)}},
+    ],
+)
+def test_a_working_tree_has_no_other_facts_and_few_files(wrong: dict[str, Any]) -> None:
+    with pytest.raises(PistageError):
+        parse_submission(json.dumps({"definition": DEFINITION, "working_tree": TREE | wrong}).encode(), "")

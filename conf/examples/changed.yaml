@@ -1,4 +1,5 @@
 # A repository with several parts, of which only those are tested that a push has changed.
+# It finds the parts by itself. If you can list them, a file in .pistage/ needs only `paths: [web/]` in each task.
 # To run it at each push: pistage webhook add push changed.yaml --event push --when ref=refs/heads/main
 #   --input repo=repository.clone_url --input before=before --input commit=after
 name: Changed

@@ -10,7 +10,10 @@ from typing import Final
 
 #: `${{ … }}`; it ends with the text if its braces do not.
 EXPRESSION: Final = re.compile(r"\$\{\{((?:(?!\}\}).)*)(?:\}\})?", re.DOTALL)
-SHORT_REF: Final = ".ref | replace('refs/heads/', '') | replace('refs/tags/', '')"
+#: Facts of a commit that other tools have, and `.git` has in another form.
+SHORT_REF: Final = ".git.branch or .git.tag"
+EVENT_OR_PUSH: Final = ".git.event | replace('tag', 'push')"
+OWNER: Final = ".git.repository | split('/') | first"
 _CHARS_MAX: Final = 1_000
 _FORGE: Final = r"(?:github|gitea|forgejo)"
 _IN_A_SCRIPT: Final = "a script reads"
@@ -24,8 +27,13 @@ class Translation:
     notes: tuple[str, ...]
 
 
-def _input(name: str, path: str) -> tuple[str, str]:
-    return f".{name}", f"pistage webhook add gives .{name} with --input {name}={path}"
+def of_pull_request(name: str) -> str:
+    """The expression for a fact of the pull request, which is empty without one."""
+    return f".git.pull_request.{name} if .git.pull_request else ''"
+
+
+def _fact(expression: str, note: str = "a file in .pistage/ has .git") -> tuple[str, str]:
+    return f"({expression})" if " " in expression else expression, note
 
 
 #: A name, what it is here (None: nothing), and a note. `\1` is as in the name, but with `_` for `-` and `.`.
@@ -45,7 +53,8 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         r"(?:steps|tasks)\.[\w-]+\.outputs?\b[\w.-]*|ti\.xcom_pull",
         None,
-        "steps of a group hand on files; for another group write outputs: [version], and .needs.GROUP.outputs.version",
+        'for a later step write echo 1.2 >"$PISTAGE_ENV/VERSION", and read $VERSION; for another group write outputs:'
+        " [version], and .needs.GROUP.outputs.version",
     ),
     (
         r"(?:steps|needs)\.[\w*-]+\.(?:outcome|conclusion|result)|job\.status",
@@ -61,21 +70,36 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
         r"a parameter is named alone, '{{ .\1 }}', and 'with' has its default",
     ),
     (r"env\.([\w-]+)", None, r"a script reads $\1; for other places make it a parameter, in 'with'"),
-    (rf"{_FORGE}\.ref", *_input("ref", "ref")),
-    (rf"{_FORGE}\.ref_name", f"({SHORT_REF})", _input("ref", "ref")[1]),
-    (rf"{_FORGE}\.sha", *_input("commit", "after")),
-    (rf"{_FORGE}\.event_name", ".event", "each event has a webhook of its own: --event push --with event=push"),
-    (rf"{_FORGE}\.repository", *_input("repository", "repository.full_name")),
-    (rf"{_FORGE}\.repository_owner", *_input("owner", "repository.owner.login")),
-    (rf"{_FORGE}\.actor", *_input("actor", "sender.login")),
-    (rf"{_FORGE}\.head_ref", *_input("head_ref", "'pull_request.head.ref ?? \"\"'")),
-    (rf"{_FORGE}\.base_ref", *_input("base_ref", "'pull_request.base.ref ?? \"\"'")),
-    (rf"{_FORGE}\.event\.([\w.]+)", *_input(r"\1", r"\0")),
+    (rf"{_FORGE}\.ref", *_fact(".git.ref")),
+    (rf"{_FORGE}\.ref_name", *_fact(SHORT_REF)),
+    (rf"{_FORGE}\.ref_type", *_fact("'tag' if .git.tag else 'branch'")),
+    (rf"{_FORGE}\.(?:sha|event\.after|event\.pull_request\.head\.sha)", *_fact(".git.commit")),
+    (
+        rf"{_FORGE}\.event_name",
+        *_fact(
+            EVENT_OR_PUSH, "a branch with a pull request has one run, a push if 'on' has that: ask .git.pull_request"
+        ),
+    ),
+    (rf"{_FORGE}\.repository", *_fact(".git.repository")),
+    (rf"{_FORGE}\.repository_owner", *_fact(OWNER)),
+    (rf"{_FORGE}\.actor", *_fact(".git.sender")),
+    (rf"{_FORGE}\.(?:head_ref|event\.pull_request\.head\.ref)", *_fact(of_pull_request("branch"))),
+    (rf"{_FORGE}\.(?:base_ref|event\.pull_request\.base\.ref)", *_fact(of_pull_request("base"))),
+    (rf"{_FORGE}\.event\.(?:pull_request\.)?number", *_fact(of_pull_request("number"))),
+    (rf"{_FORGE}\.event\.pull_request\.title", *_fact(of_pull_request("title"))),
+    (rf"{_FORGE}\.event\.pull_request\.user\.login", *_fact(of_pull_request("author"))),
+    (rf"{_FORGE}\.event\.head_commit\.message", *_fact(".git.message")),
+    (rf"{_FORGE}\.event\.repository\.default_branch", *_fact(".git.default_branch")),
+    (
+        rf"{_FORGE}\.event\.([\w.]+)",
+        None,
+        r"a file in .pistage/ has only what .git has; pistage webhook add gives any other with --input \1=\0",
+    ),
     (rf"{_FORGE}\.workspace", "'/workspace'", ""),
     (rf"{_FORGE}\.(?:run_id|run_number)", None, f"{_IN_A_SCRIPT} $PISTAGE_RUN_NUMBER"),
     (rf"{_FORGE}\.workflow", None, f"write the name out; {_IN_A_SCRIPT} $PISTAGE_RUN_NAME"),
     (rf"{_FORGE}\.job", None, f"write the name out; {_IN_A_SCRIPT} $PISTAGE_TASK"),
-    (rf"{_FORGE}\.([\w.-]+)", r".\1", r"make \1 a parameter, which pistage webhook add gives with --with or --input"),
+    (rf"{_FORGE}\.([\w.-]+)", r".\1", r"make \1 a parameter, with its value in 'with'"),
     (r"runner\.os", "'Linux'", ""),
     (r"runner\.temp", "'/tmp'", ""),
     (r"(?:runner|job|strategy)\.[\w.-]+", None, "write the value out"),

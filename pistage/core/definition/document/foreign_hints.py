@@ -7,23 +7,23 @@ from typing import Final
 
 from pistage.core.plans.plan import When
 
-CLONE: Final = (
-    "write workspace: shared in the definition, and as the first step {dep: Clone Repository, with: {repo:"
-    " '{{ .repo }}', ref: '{{ .commit }}', path: .}}; the step after it needs an 'image' of its own"
+IN_REPOSITORY: Final = (
+    "keep the file in .pistage/: pistage run tries it there, and after pistage repo add pushes start it"
 )
-#: A push has the whole ref, so a condition that goes with these inputs compares that.
-ON_PUSH: Final = "--event push --input repo=repository.clone_url --input ref=ref --input commit=after"
-ON_MAIN: Final = "when: .ref == 'refs/heads/main'"
+NO_CLONE: Final = "take it out: each task of a file in .pistage/ begins with the files of the commit"
+ON_MAIN: Final = "when: .git.branch == 'main'"
+BY_PATHS: Final = "write paths: [web/] in the group, or in 'on' for the whole file"
+FOR_ONE_BRANCH: Final = "pistage secret set NAME --repo REPOSITORY --branch main keeps a secret to a branch"
 WAIT_FOR_APPROVAL: Final = "write approve: true in the group that has to wait for a person"
 
 # --- actions of GitHub ---------------------------------------------------------------------------------------
 
 _ACTIONS: Final = (
-    ("actions/checkout", f"{CLONE}. It takes depth: 0 for all commits, and 'login' for a private repository"),
+    ("actions/checkout", f"{NO_CLONE}; for another repository write dep: Clone Repository"),
     ("actions/cache", "write it in the step that fills it: cache: {paths: [~/.npm], key: node22}"),
     ("actions/upload-artifact", "write it in the group whose steps make the files: artifacts: {report: report.html}"),
     ("actions/download-artifact", "write it in the group that begins with them: files: {dist/: build.dist}"),
-    ("actions/setup-", "give the next step an image that has it: image: python:3.12"),
+    ("actions/setup-", "give the group or the next step an image that has it: image: python:3.12"),
     (
         "docker/login-action",
         "pistage registry login HOST lets agents pull; what pushes, such as Build and Push Image,"
@@ -32,7 +32,7 @@ _ACTIONS: Final = (
     ("docker/", "write dep: Build and Push Image"),
     ("aws-actions/configure-aws-credentials", "write id_tokens, or secrets: {AWS_SECRET_ACCESS_KEY: …}"),
     ("slackapi/", "write dep: Post to Slack"),
-    ("dorny/paths-filter", "see pistage example show changed"),
+    ("dorny/paths-filter", BY_PATHS),
 )
 
 

@@ -76,6 +76,11 @@ class OtherTool(StrEnum):
     DAGU = "Dagu"
     UNKNOWN = "another tool"
 
+    @property
+    def is_of_repository(self) -> bool:
+        """Whether its files live in a repository, whose events start them."""
+        return self in {OtherTool.GITHUB, OtherTool.GITLAB, OtherTool.WOODPECKER}
+
 
 #: Keys at the top of a file of GitLab that are no jobs.
 GITLAB_SETTINGS: Final = frozenset(

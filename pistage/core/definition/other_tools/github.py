@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_expressions import EXPRESSION, translated
-from pistage.core.definition.document.foreign_hints import ON_PUSH, hint_for_action, hint_for_condition
+from pistage.core.definition.document.foreign_hints import (
+    FOR_ONE_BRANCH,
+    IN_REPOSITORY,
+    NO_CLONE,
+    hint_for_action,
+    hint_for_condition,
+)
 from pistage.core.definition.other_tools.rules import (
     Entries,
     ForeignKey,
@@ -28,24 +34,20 @@ from pistage.core.definition.other_tools.rules import (
     with_entries,
     workdir,
 )
+from pistage.core.definition.repository.filters import paths_field, refs_field
 from pistage.core.definition.templates.template import is_template
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import ScalarKind
 
-_WEBHOOK: Final = "pistage webhook add NAME FILE"
-_OF_REPOSITORY: Final = "--input repo=repository.clone_url"
-_OF_PULL_REQUEST: Final = (
-    f"{_WEBHOOK} --event pull_request --when action=opened --when action=synchronize --when action=reopened --input"
-    " repo=repository.clone_url --input commit=pull_request.head.sha --with ref=refs/pull --untrusted"
-    " pull_request.head.repo.fork=true"
-)
-_EVENTS: Final = {
-    "push": f"{_WEBHOOK} {ON_PUSH}",
-    "pull_request": _OF_PULL_REQUEST,
-    "release": f"{_WEBHOOK} --event release {_OF_REPOSITORY} --input commit=release.tag_name",
-    "workflow_dispatch": "any definition can be run by hand; its inputs are parameters, with their defaults in 'with'",
-    "workflow_call": "register it by pistage action put; its inputs are parameters, with their defaults in 'with'",
-    "workflow_run": "write after: NAME, with the name of the other definition",
+_FILTERED: Final = ("push", "pull_request")
+_OTHER_EVENTS: Final = {
+    "pull_request_target": "write pull_request: true; the run is of the pull request's own commit",
+    "release": "write tag: true",
+    "create": "write tag: true",
+    "merge_group": "write push: with the pattern of the merge queue's branches",
+    "workflow_dispatch": "take it out: pistage run starts the file in a working tree; its inputs stand in 'inputs'",
+    "workflow_call": "take it out: other files use this one by dep: ./FILE; its inputs stand in 'inputs'",
+    "workflow_run": "write both as groups of one file, with 'needs'",
 }
 _OF_STATES: Final = re.compile(r"\b(?:always|failure|cancelled)\(\)")
 _IMAGES: Final = {
@@ -73,53 +75,56 @@ def as_template(text: str) -> str | None:
 
 def _events(key: ForeignKey) -> Entries:
     said = key.value.entries if isinstance(key.value, MapNode) else dict.fromkeys(texts_of(key.value), key.value)
-    for event, node in said.items():
+    for event in (event for event in said if event not in _FILTERED):
         at = key.value.keys[event] if isinstance(key.value, MapNode) else key.at
-        hint = _EVENTS.get(event, f"{_WEBHOOK} --event {shortened(event)} {_OF_REPOSITORY} --with commit=main")
-        if event == "schedule":
-            times = ", ".join(repr(text_at(one, "cron")) for one in items_of(node))
-            hint = f"write schedule: {times if len(items_of(node)) == 1 else f'[{times}]'}; 'with' has the parameters"
-        hint = " ".join((hint, *_options(event, node)))
-        key.report.error(at, "unknown-key", f"'{shortened(event)}' in 'on' starts nothing here", hint)
-        _check_filters(event, node, key.report)
-    if isinstance(key.value, MapNode) or not said:
-        key.changes("take it out: what starts a run is set by pistage webhook add")
+        message = f"'{shortened(event)}' in 'on' starts nothing here"
+        key.report.error(at, "unknown-key", message, _hint_for_event(event, said[event]))
+    filters = _filters({event: said[event] for event in _FILTERED if event in said}, key.report)
+    if filters:
+        written = (
+            f"{name}: {listed(texts_of(list_node(key.value, one))) if one else 'true'}" for name, one in filters.items()
+        )
+        key.changes(f"write on: {{{', '.join(written)}}}, and {IN_REPOSITORY}", "has another form here")
+    elif not said:
+        key.changes(f"write on: {{push: true}}, and {IN_REPOSITORY}", "names no event")
+    for name, patterns in filters.items():
+        if patterns:
+            (paths_field if name == "paths" else refs_field)(key.report, list_node(key.value, patterns), f"on.{name}")
     return {}
 
 
-def _options(event: str, node: Node) -> Iterator[str]:
-    """The options of a webhook for the filters of an event that it has, too."""
-    if _has_plain_refs(node):
-        where = "ref=refs/heads/" if event == "push" else "pull_request.base.ref="
-        yield from (f"--when {where}{name}" for name in texts_of(node_at(node, "branches")))
-        yield from (f"--when ref=refs/tags/{name}" for name in texts_of(node_at(node, "tags")))
-    if event == "push":
-        yield from (f"--changes '{path}'" for path in texts_of(node_at(node, "paths")) if not path.startswith("!"))
-    if event != "pull_request":
-        yield from (f"--when action={action}" for action in texts_of(node_at(node, "types")))
+def _hint_for_event(event: str, node: Node) -> str:
+    if event == "schedule":
+        times = ", ".join(repr(text_at(one, "cron")) for one in items_of(node))
+        return f"write schedule: {times if len(items_of(node)) == 1 else f'[{times}]'} beside 'on'"
+    actions = "".join(f" --when action={action}" for action in texts_of(node_at(node, "types")))
+    by_webhook = f"pistage webhook add NAME FILE --event {shortened(event)}{actions} starts a run, without a checkout"
+    return _OTHER_EVENTS.get(event, by_webhook)
 
 
-def _has_plain_refs(node: Node) -> bool:
-    return not any(
-        re.search(r"[*?+!\[]", name) for key in ("branches", "tags") for name in texts_of(node_at(node, key))
-    )
+def _filters(events: Mapping[str, Node], report: DocumentReport) -> dict[str, list[Node]]:
+    """The keys of `on` for pushes and pull requests, each with its patterns; none for all."""
+    made: dict[str, list[Node]] = {}
+    if (push := events.get("push")) is not None:
+        named = {"push": _patterns(push, "branches"), "tag": _patterns(push, "tags")}
+        made |= {name: patterns for name, patterns in named.items() if patterns} or named
+    if (pull := events.get("pull_request")) is not None:
+        made["pull_request"] = _patterns(pull, "branches")
+        if isinstance(pull, MapNode) and "types" in pull.keys:
+            hint = "take it out: a pull request runs when it is opened, and at each new commit"
+            report.error(pull.keys["types"], "unknown-key", "'types' means nothing here", hint)
+    paths = [_patterns(node, "paths") for node in events.values()]
+    if len({tuple(map(text_at, one)) for one in paths}) > 1:
+        hint = "write one list that does for both, or a file for each"
+        report.error(next(filter(None, paths))[0], "unknown-key", "'paths' is for all events of a file here", hint)
+    elif paths and paths[0]:
+        made["paths"] = paths[0]
+    return made
 
 
-def _check_filters(event: str, node: Node, report: DocumentReport) -> None:
-    """Report the filters that a webhook does not have."""
-    for name, at in node.keys.items() if isinstance(node, MapNode) else ():
-        is_lost = name in {"branches-ignore", "tags-ignore"} or (
-            name in {"branches", "tags"} and not _has_plain_refs(node)
-        )
-        has_denial = any(path.startswith("!") for path in texts_of(node_at(node, name)))
-        if is_lost:
-            hint = "write a condition in the definition, for example when: \"'refs/tags/v' in .ref\""
-            report.error(at, "unknown-key", f"a webhook has no patterns or exceptions for '{name}'", hint)
-        elif name == "paths-ignore" or (name == "paths" and (event != "push" or has_denial)):
-            hint = "name the files that count by --changes of a push, or see pistage example show changed"
-            report.error(at, "unknown-key", f"a webhook has nothing for this '{name}'", hint)
-        elif name == "types" and event == "pull_request":
-            report.error(at, "unknown-key", "'types' means nothing here", "give each as --when action=TYPE instead")
+def _patterns(event: Node, name: str) -> list[Node]:
+    ignored = (text_node(one, f"!{text_at(one)}") for one in items_of(node_at(event, f"{name}-ignore")))
+    return [*items_of(node_at(event, name)), *ignored]
 
 
 def _jobs(key: ForeignKey) -> Entries:
@@ -152,7 +157,7 @@ def _job(node: Node, report: DocumentReport) -> Node:
 
 
 def _workflow(key: ForeignKey) -> Entries:
-    hint = "port that workflow, register it by pistage action put, and write dep: NAME; 'secrets' names those for it"
+    hint = "port that workflow to a file in .pistage/, and write dep: ./FILE; 'secrets' names those for it"
     return key.is_called("dep", hint)
 
 
@@ -172,8 +177,10 @@ def _action(key: ForeignKey) -> Entries:
     if name in _IMAGES:
         language, image = _IMAGES[name]
         version = as_template(text_at(given, f"{language}-version").removesuffix(".x")) or "VERSION"
-        hint = f"give the next step an image that has it, image: {image}:{version}; those after it go on there"
+        hint = f"give the group or the next step an image that has it, image: {image}:{version}"
         hint += ". A version such as 20.x is 20 in a tag" if is_template(version) else ""
+    elif name == "actions/checkout" and not text_at(given, "repository"):
+        hint = _instead_of_checkout(given)
     elif name == "actions/upload-artifact":
         if when := re.search(r"(?<!!)\b(failure)\(\)|\balways\(\)|!\s*cancelled\(\)", text_at(key.owner, "if")):
             is_always = not when[1] or "success()" in when.string
@@ -189,6 +196,14 @@ def _action(key: ForeignKey) -> Entries:
         key.at, "unknown-key", message, hint if given is None else f"{hint}. This 'with' goes with the step"
     )
     return {}
+
+
+def _instead_of_checkout(given: Node | None) -> str:
+    depth = text_at(given, "fetch-depth")
+    asked = [f"depth: {shortened(depth)}"] if depth not in {"", "1"} else []
+    asked += [f"{name}: true" for name in ("submodules", "lfs") if text_at(given, name) not in {"", "false"}]
+    hint = f"{NO_CLONE}; write checkout: {{{', '.join(asked)}}} in the group" if asked else NO_CLONE
+    return f"{hint}. They are in /workspace itself" if text_at(given, "path") else hint
 
 
 def _condition(key: ForeignKey) -> Entries:
@@ -248,7 +263,7 @@ def _outputs(key: ForeignKey) -> Entries:
 
 def _container(key: ForeignKey) -> Entries:
     image = node_at(key.value, "image") or key.value
-    hint = f"give the first step after the clone image: {shortened(as_template(text_at(image)) or 'NAME', 200)}"
+    hint = f"write image: {shortened(as_template(text_at(image)) or 'NAME', 200)}"
     rest = "; 'env' and 'volumes' stand in the group" if isinstance(key.value, MapNode) else ""
     return key.is_called("image", hint + rest, image)
 
@@ -273,7 +288,7 @@ def _shell(key: ForeignKey) -> Entries:
 
 def _defaults(key: ForeignKey) -> Entries:
     ported(node_at(key.value, "run") or key.at, {"shell": _shell, "working-directory": workdir}, key.report)
-    return key.changes("take it out; write its 'workdir' in each step after the clone")
+    return key.changes("take it out; write its 'workdir' in each step")
 
 
 _WORKFLOW: Final[Mapping[str, Rule]] = {"on": _events, "jobs": _jobs, "defaults": _defaults}
@@ -286,7 +301,7 @@ _JOB: Final[Mapping[str, Rule]] = {
     "container": _container,
     "outputs": _outputs,
     "defaults": _defaults,
-    "environment": gone("take it out: where to deploy to is a parameter, and its reviewers are approve: {by: […]}"),
+    "environment": gone(f"take it out: its reviewers are approve: {{by: […]}}, and {FOR_ONE_BRANCH}"),
     "steps": _steps,
 }
 _STEP: Final[Mapping[str, Rule]] = {

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.foreign_hints import CLONE, WAIT_FOR_APPROVAL, hint_for_condition
+from pistage.core.definition.document.foreign_hints import FOR_ONE_BRANCH, WAIT_FOR_APPROVAL, hint_for_condition
 from pistage.core.definition.other_tools.documents import jobs_at_the_top
 from pistage.core.definition.other_tools.rules import (
     Entries,
@@ -18,6 +18,7 @@ from pistage.core.definition.other_tools.rules import (
     Rule,
     all_of,
     any_of,
+    ask_for_events,
     gone,
     is_branch,
     items_of,
@@ -34,21 +35,33 @@ from pistage.core.definition.other_tools.rules import (
     with_entries,
 )
 from pistage.core.paths.selection import root_of
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
 
 _STAGES: Final = ("build", "test", "deploy")
 _EXTENDS_MAX: Final = 11  # as deep as GitLab goes
 _PARTS_MAX: Final = 20  # rules of a job, and jobs that it extends, for which a hint is worked out
 _NAMED_MAX: Final = 100  # jobs in one hint
-_STARTS: Final = (
-    "pistage webhook add NAME FILE --event push --event tag_push --input repo=project.git_http_url --input ref=ref"
-    " --input commit=after --with event=push"
-)
-_IS_TAG: Final = "'refs/tags/' in .ref"
-_IS_BRANCH: Final = "'refs/heads/' in .ref"
-_REFS: Final = {"tags": _IS_TAG, "branches": _IS_BRANCH, "merge_requests": ".event == 'merge_request_event'"}
-_SOURCES: Final = frozenset({"api", "chat", "external", "pipelines", "pushes", "schedules", "triggers", "web"})
-_PARAMETERS: Final = "the webhook gives .ref, which is refs/heads/BRANCH or refs/tags/TAG"
+_IS_TAG: Final = ".git.tag != ''"
+_IS_BRANCH: Final = ".git.branch != ''"
+_IS_MERGE: Final = ".git.pull_request"
+_IS_PUSH: Final = ".git.event in ['push', 'tag']"
+_IS_SCHEDULE: Final = ".git.event == 'schedule'"
+_REFS: Final = {
+    "tags": _IS_TAG,
+    "branches": _IS_BRANCH,
+    "merge_requests": _IS_MERGE,
+    "pushes": _IS_PUSH,
+    "schedules": _IS_SCHEDULE,
+}
+_IS_SET: Final = {"CI_COMMIT_TAG": _IS_TAG, "CI_COMMIT_BRANCH": _IS_BRANCH, "CI_MERGE_REQUEST_IID": _IS_MERGE}
+_FACTS: Final = {"CI_COMMIT_BRANCH": ".git.branch", "CI_COMMIT_REF_NAME": ".git.branch", "CI_COMMIT_TAG": ".git.tag"}
+_EVENTS: Final = {"merge_request_event": _IS_MERGE, "push": _IS_PUSH, "schedule": _IS_SCHEDULE}
+_OF_CLONE: Final = {
+    "GIT_DEPTH": "checkout: {depth: VALUE}",
+    "GIT_SUBMODULE_STRATEGY": "checkout: {submodules: true}",
+    "GIT_STRATEGY": "checkout: false for none; else take it out",
+}
+_SOURCES: Final = frozenset({"api", "chat", "external", "pipelines", "triggers", "web"})
 
 
 def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
@@ -57,8 +70,8 @@ def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
     assert found is not None, "by them it was recognised"
     jobs = {name: _extended(job, found) for name, job in found.entries.items() if not name.startswith(".")}
     first = root.keys[next(iter(jobs or found.entries))]
-    report.error(first, "no-clone", "GitLab clones the repository for each job, and here /workspace is empty", CLONE)
-    report.warn(first, "no-effect", "no push starts a run by itself", _STARTS)
+    has_merges = any("merge_request" in text_at(one).lower() for one in below(root))
+    ask_for_events(first, f"push: true, tag: true{', pull_request: true' if has_merges else ''}", report)
     message = f"'{shortened(first.text, 40)}' has no effect in a definition: jobs are groups of 'uses'"
     report.error(first, "no-dialect", message, "write uses: {test: {steps: […]}}, with a group for each job")
     hidden = [name for name in root.entries if name.startswith(".")]
@@ -188,6 +201,9 @@ def _image(key: ForeignKey) -> Entries:
 def _variables(key: ForeignKey) -> Entries:
     entries = key.value.entries if isinstance(key.value, MapNode) else {}
     values = {name: node_at(item, "value") or item for name, item in entries.items()}
+    for name in filter(values.__contains__, _OF_CLONE):
+        hint = f"write {_OF_CLONE[name].replace('VALUE', shortened(text_at(values[name])))}"
+        key.report.error(entries[name], "no-effect", f"{name} changes no checkout here", hint)
     more = ", each with its 'value' alone" if values != entries else ""
     return key.is_called("env", f"write env: {{NAME: value}}{more}", map_node(key.value, values))
 
@@ -222,7 +238,9 @@ def _refs(key: ForeignKey) -> Entries:
     names = [] if has_more else texts_of(node_at(key.value, "refs") or key.value)
     condition = any_of(None if name in _SOURCES else _REFS.get(name) or is_branch(name) for name in names)
     is_denial = key.at.text == "except"
-    return key.is_condition(f"not ({condition})" if condition and is_denial else condition, [_PARAMETERS])
+    return key.is_condition(
+        f"not ({condition})" if condition and is_denial else condition, [] if is_denial else _changes([key.value])
+    )
 
 
 def _rules(key: ForeignKey) -> Entries:
@@ -238,12 +256,15 @@ def _rules(key: ForeignKey) -> Entries:
         else:
             is_usual = text_at(rule, "when") in {"", "on_success"} or key.at.text == "workflow"
             ways.append(all_of([*denials, condition]) if is_usual else None)
-    notes = [_PARAMETERS]
-    notes += [WAIT_FOR_APPROVAL] if any(text_at(rule, "when") == "manual" for rule in rules) else []
-    notes += ["for 'changes' see pistage example show changed"] if any(node_at(one, "changes") for one in rules) else []
-    if any("DEFAULT_BRANCH" in text_at(rule, "if") for rule in rules):
-        notes.append("main stands for the default branch")
-    return key.is_condition(any_of(ways), notes)
+    notes = [WAIT_FOR_APPROVAL] if any(text_at(rule, "when") == "manual" for rule in rules) else []
+    return key.is_condition(any_of(ways), [*notes, *_changes(rules)])
+
+
+def _changes(rules: Iterable[Node]) -> list[str]:
+    """What to write for `changes`, if the rules have any."""
+    said = (node_at(rule, "changes", "paths") or node_at(rule, "changes") for rule in rules)
+    paths = dict.fromkeys(path for one in said for path in texts_of(one))
+    return [f"for 'changes' write paths: {listed(paths)}"] if paths else []
 
 
 def _condition(text: str) -> str | None:
@@ -255,13 +276,13 @@ def _comparison(text: str) -> str | None:
     found = re.fullmatch(r"""\$\{?(\w+)\}?(?:\s*([=!]=)\s*(?:["']([\w./-]+)["']|(\$CI_DEFAULT_BRANCH)))?""", text)
     if found is None:
         return None
-    name, sign, value = found[1], found[2], "main" if found[4] else found[3]
+    name, sign = found[1], found[2]
     if sign is None:
-        return {"CI_COMMIT_TAG": _IS_TAG, "CI_COMMIT_BRANCH": _IS_BRANCH}.get(name)
-    start = {"CI_COMMIT_BRANCH": "refs/heads/", "CI_COMMIT_REF_NAME": "refs/heads/", "CI_COMMIT_TAG": "refs/tags/"}
-    if name in start:
-        return f".ref {sign} '{start[name]}{value}'"
-    return f".event {sign} '{value}'" if name == "CI_PIPELINE_SOURCE" else None
+        return _IS_SET.get(name)
+    if name in _FACTS:
+        return f"{_FACTS[name]} {sign} {'.git.default_branch' if found[4] else repr(found[3])}"
+    event = _EVENTS.get(found[3]) if name == "CI_PIPELINE_SOURCE" else None
+    return event if event is None or sign == "==" else f"not ({event})"
 
 
 def _default(key: ForeignKey) -> Entries:
@@ -313,10 +334,10 @@ _JOB: Final[Mapping[str, Rule]] = {
     "retry": _retry,
     "allow_failure": _may_fail,
     "extends": gone("give that an anchor and write <<: *NAME, or copy its keys; inner mappings are not merged"),
-    "environment": gone("take it out: where to deploy to is a parameter, and approve: true waits for a person"),
+    "environment": gone(f"take it out: approve: true waits for a person, and {FOR_ONE_BRANCH}"),
     "coverage": gone("take it out: reports: {coverage: FILE} reads a report"),
     "release": gone("write a step that makes the release by the API of the forge"),
-    "trigger": gone("make that pipeline a definition with after: NAME, or an action for 'dep'"),
+    "trigger": gone("port that pipeline to a file in .pistage/, and write dep: ./FILE"),
     "tags": gone("take it out, or choose a machine by its labels: agent: gpu=true"),
     "secrets": gone("write secrets: {VARIABLE: name}, and keep it by pistage secret set"),
 }

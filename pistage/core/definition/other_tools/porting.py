@@ -28,7 +28,7 @@ _NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "
 
 def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
     """The definition that a document of the tool is after the changes that are reported."""
-    if tool is not OtherTool.UNKNOWN and root.get("retry") is None:
+    if tool is OtherTool.DAGU and root.get("retry") is None:  # the others get an `on`, which has no retries
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
         report.warn(at, "no-retry", "a task that fails is tried once more here", "write retry: 0 in the definition")
     check_texts(root, report, tool)

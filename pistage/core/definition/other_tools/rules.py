@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.foreign_hints import ON_MAIN
+from pistage.core.definition.document.foreign_hints import IN_REPOSITORY, ON_MAIN
 from pistage.core.definition.keys.levels import COMMANDS
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null, shortened
 
@@ -165,7 +165,13 @@ def all_of(conditions: Iterable[str | None]) -> str | None:
 
 def is_branch(name: str) -> str | None:
     """The condition for a branch; None for a pattern."""
-    return f".ref == 'refs/heads/{name}'" if re.fullmatch(r"\w[\w./-]*", name) else None
+    return f".git.branch == '{name}'" if re.fullmatch(r"\w[\w./-]*", name) else None
+
+
+def ask_for_events(at: SourcePosition, events: str, report: DocumentReport) -> None:
+    """Report a file that the other tool starts by these events, though it does not say so."""
+    hint = f"write on: {{{events}}}, and {IN_REPOSITORY}. Each task then begins with the files of the commit"
+    report.error(at, "no-event", "pushes start this file there, and here only those that 'on' names", hint)
 
 
 def workdir(key: ForeignKey) -> Entries:

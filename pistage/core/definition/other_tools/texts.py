@@ -13,7 +13,7 @@ from pistage.core.definition.document.declaration import NOTE
 from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport
 from pistage.core.definition.document.foreign_expressions import EXPRESSION, translated
 from pistage.core.definition.other_tools.documents import OtherTool
-from pistage.core.definition.other_tools.variables import hint_for_variable, is_of_system
+from pistage.core.definition.other_tools.variables import hint_for_variable, is_of_system, variable_for
 from pistage.core.definition.templates.template import is_template
 from pistage.core.plans.environment import matrix_variable_of, variable_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, shortened
@@ -68,7 +68,8 @@ _SIGNS: Final = (
     (
         r"::(?:set-output|set-env|add-path|add-mask)\b",
         "a command of GitHub Actions",
-        "a value for another group is one of its 'outputs', a variable stands in 'env', a secret in 'secrets'",
+        "a value for another group is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV; a secret"
+        " stands in 'secrets'",
     ),
 )
 _ESCAPED: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")
@@ -189,6 +190,8 @@ def _how_to_write(expression: str, place: _Place) -> str:
         return f"write {expression[1:-1]}"
     if place.use is not _Use.SCRIPT:
         return f"write {{{{ {expression} }}}}"
+    if variable := variable_for(expression):
+        return f'read "${variable}", outside of single quotes'
     if name := re.fullmatch(r"\.(matrix\.)?(\w+)", expression):
         return f'read "${(matrix_variable_of if name[1] else variable_of)(name[2])}", outside of single quotes'
     return f'write env: {{VALUE: "{{{{ {expression} }}}}"}}, and read "$VALUE"'

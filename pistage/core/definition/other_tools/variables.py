@@ -5,27 +5,43 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from pistage.core.definition.document.foreign_expressions import SHORT_REF
+from pistage.core.definition.document.foreign_expressions import EVENT_OR_PUSH, OWNER, SHORT_REF, of_pull_request
 
-_REF: Final = "--input ref=ref"
-_IF_BRANCH: Final = ".ref | replace('refs/heads/', '') if 'refs/heads/' in .ref"
-_IF_TAG: Final = ".ref | replace('refs/tags/', '') if 'refs/tags/' in .ref"
-#: Variables that parameters replace: the template for each, and the option by which a webhook gives its parameter.
-_OF_PARAMETERS: Final = (
-    ("GITHUB_SHA CI_COMMIT_SHA CI_BUILD_REF DRONE_COMMIT DRONE_COMMIT_SHA", ".commit", "--input commit=after"),
-    ("GITHUB_REF CI_COMMIT_REF DRONE_COMMIT_REF", ".ref", _REF),
-    ("GITHUB_REF_NAME CI_COMMIT_REF_NAME CI_BUILD_REF_NAME", SHORT_REF, _REF),
-    ("CI_COMMIT_REF_SLUG", f"{SHORT_REF} | lower | replace('/', '-') | replace('.', '-') | replace('_', '-')", _REF),
-    ("CI_COMMIT_BRANCH DRONE_BRANCH DRONE_COMMIT_BRANCH", _IF_BRANCH, _REF),
-    ("CI_COMMIT_TAG CI_BUILD_TAG DRONE_TAG", _IF_TAG, _REF),
-    ("GITHUB_EVENT_NAME CI_PIPELINE_SOURCE CI_PIPELINE_EVENT DRONE_BUILD_EVENT", ".event", "--with event=push"),
-    ("GITHUB_REPOSITORY CI_REPO DRONE_REPO", ".repository", "--input repository=repository.full_name"),
-    ("CI_PROJECT_PATH", ".repository", "--input repository=project.path_with_namespace"),
+#: Facts of the commit: their variables in other tools, the expression for each, and its variable after PISTAGE_GIT_.
+_OF_COMMIT: Final = (
+    ("GITHUB_SHA CI_COMMIT_SHA CI_BUILD_REF DRONE_COMMIT DRONE_COMMIT_SHA", ".git.commit", "COMMIT"),
+    ("CI_COMMIT_SHORT_SHA", ".git.short_commit", ""),
+    ("GITHUB_REF CI_COMMIT_REF DRONE_COMMIT_REF", ".git.ref", "REF"),
+    ("GITHUB_REF_NAME CI_COMMIT_REF_NAME CI_BUILD_REF_NAME", SHORT_REF, ""),
+    ("CI_COMMIT_REF_SLUG", f"({SHORT_REF}) | lower | replace('/', '-') | replace('.', '-') | replace('_', '-')", ""),
+    ("CI_COMMIT_BRANCH DRONE_BRANCH DRONE_COMMIT_BRANCH", ".git.branch", "BRANCH"),
+    ("CI_DEFAULT_BRANCH CI_REPO_DEFAULT_BRANCH DRONE_REPO_BRANCH", ".git.default_branch", "DEFAULT_BRANCH"),
+    ("CI_COMMIT_TAG CI_BUILD_TAG DRONE_TAG", ".git.tag", "TAG"),
+    ("CI_COMMIT_MESSAGE DRONE_COMMIT_MESSAGE", ".git.message", "MESSAGE"),
+    ("CI_COMMIT_AUTHOR DRONE_COMMIT_AUTHOR", ".git.author", "AUTHOR"),
+    ("GITHUB_ACTOR GITLAB_USER_LOGIN", ".git.sender", "SENDER"),
+    ("GITHUB_EVENT_NAME CI_PIPELINE_SOURCE", EVENT_OR_PUSH, ""),
+    ("CI_PIPELINE_EVENT DRONE_BUILD_EVENT", ".git.event", "EVENT"),
+    ("GITHUB_REPOSITORY CI_PROJECT_PATH CI_REPO DRONE_REPO", ".git.repository", "REPOSITORY"),
+    ("GITHUB_REPOSITORY_OWNER CI_REPO_OWNER DRONE_REPO_OWNER", OWNER, ""),
+    ("CI_PROJECT_URL CI_REPO_URL DRONE_REPO_LINK", ".git.url", "URL"),
+    ("CI_MERGE_REQUEST_IID CI_COMMIT_PULL_REQUEST DRONE_PULL_REQUEST", of_pull_request("number"), "PULL_REQUEST"),
+    (
+        "GITHUB_HEAD_REF CI_MERGE_REQUEST_SOURCE_BRANCH_NAME CI_COMMIT_SOURCE_BRANCH DRONE_SOURCE_BRANCH",
+        of_pull_request("branch"),
+        "PULL_REQUEST_BRANCH",
+    ),
+    (
+        "GITHUB_BASE_REF CI_MERGE_REQUEST_TARGET_BRANCH_NAME CI_COMMIT_TARGET_BRANCH DRONE_TARGET_BRANCH",
+        of_pull_request("base"),
+        "PULL_REQUEST_BASE",
+    ),
 )
 #: Variables that have the same value in every run, or a variable here.
 _OF_RUN: Final = (
     ("GITHUB_WORKSPACE CI_PROJECT_DIR CI_WORKSPACE DRONE_WORKSPACE", "/workspace"),
-    ("CI GITLAB_CI", "true"),
+    ("GITLAB_CI", "true"),
+    ("CI_PIPELINE_URL CI_JOB_URL DRONE_BUILD_LINK", "$PISTAGE_RUN_URL"),
     ("RUNNER_TEMP", "/tmp"),
     ("RUNNER_OS", "Linux"),
     (
@@ -39,10 +55,14 @@ _OF_RUN: Final = (
     ("GITHUB_RUN_ATTEMPT", "$PISTAGE_ATTEMPT"),
 )
 _OTHERS: Final = (
-    ("GITHUB_OUTPUT", "declare it in 'outputs' of the group, and write echo 1.2 >\"$PISTAGE_OUTPUTS/version\""),
-    ("GITHUB_ENV GITHUB_PATH", "steps of a group share files, no variables: write it into 'env'"),
+    (
+        "GITHUB_OUTPUT",
+        "declare it in 'outputs' of the group, and write echo 1.2 >\"$PISTAGE_OUTPUTS/version\"; for a later step of"
+        ' the same group write echo 1.2 >"$PISTAGE_ENV/VERSION"',
+    ),
+    ("GITHUB_ENV", 'write a file for each variable: echo 1.2 >"$PISTAGE_ENV/VERSION"'),
+    ("GITHUB_PATH", 'write echo "/the/directory:$PATH" >"$PISTAGE_ENV/PATH"'),
     ("GITHUB_STEP_SUMMARY", "print it, or keep it as one of the 'artifacts' of the group"),
-    ("CI_COMMIT_SHORT_SHA", 'a script makes it: $(printf %.8s "$PISTAGE_PARAM_COMMIT"), with --input commit=after'),
     (
         "CI_JOB_TOKEN CI_BUILD_TOKEN CI_REGISTRY_PASSWORD CI_DEPLOY_PASSWORD CI_NETRC_PASSWORD",
         "there is no token of the forge: keep one by pistage secret set, and name it in 'secrets'",
@@ -56,23 +76,31 @@ _ANY: Final = re.compile(
 _OF_SYSTEM: Final = re.compile(
     r"HOME|\w*PATH|(?:OLD)?PWD|USER|UID|HOSTNAME|SHELL|RANDOM|TMPDIR|IFS|LANG|TERM|BASH\w*|\w+_HOME"
 )
-_PARAMETER_OF: Final = {name: (here, option) for names, here, option in _OF_PARAMETERS for name in names.split()}
+_FACT_OF: Final = {name: expression for names, expression, _ in _OF_COMMIT for name in names.split()}
+_VARIABLE_OF: Final = {expression: f"PISTAGE_GIT_{name}" for _, expression, name in _OF_COMMIT if name}
 _VALUE_OF: Final = {name: value for names, value in _OF_RUN for name in names.split()}
 _HINT_OF: Final = {name: hint for names, hint in _OTHERS for name in names.split()}
 
 
 def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
     """What to write for a variable that only other tools set; None for any other. `is_literal`: no shell reads it."""
-    if name in _PARAMETER_OF:
-        expression, option = _PARAMETER_OF[name]
-        how = f"{{{{ {expression} }}}}" if is_literal else f'env: {{{name}: "{{{{ {expression} }}}}"}}'
-        return f"write {how}; pistage webhook add gives the parameter with {option}"
+    if expression := _FACT_OF.get(name):
+        if is_literal:
+            return f"write {{{{ {expression} }}}}, which a file in .pistage/ has"
+        variable = variable_for(expression)
+        how = f"${variable}" if variable else f'env: {{{name}: "{{{{ {expression} }}}}"}}'
+        return f"write {how}, which a file in .pistage/ has"
     if value := _VALUE_OF.get(name):
         return f"let the script put it together, of {value}" if is_literal and "$" in value else f"write {value}"
     if name in _HINT_OF:
         return _HINT_OF[name]
     how = "write the value out" if is_literal else "set it in 'env'"
-    return f"{how}, or make it a parameter, which a webhook gives with --input" if _ANY.fullmatch(name) else None
+    return f"{how}, or make it a parameter, with its value in 'with'" if _ANY.fullmatch(name) else None
+
+
+def variable_for(expression: str) -> str | None:
+    """The variable that has the value of an expression about the commit; None if there is none."""
+    return _VARIABLE_OF.get(expression.removeprefix("(").removesuffix(")"))
 
 
 def is_of_system(name: str) -> bool:

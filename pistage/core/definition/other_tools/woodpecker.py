@@ -8,14 +8,16 @@ from typing import Final
 
 from pistage.core.definition.document.declaration import NOTE
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.foreign_hints import CLONE, ON_PUSH
+from pistage.core.definition.document.foreign_hints import BY_PATHS
 from pistage.core.definition.keys.levels import STEP
+from pistage.core.definition.other_tools.documents import work_key_of
 from pistage.core.definition.other_tools.rules import (
     Entries,
     ForeignKey,
     Rule,
     all_of,
     any_of,
+    ask_for_events,
     gone,
     is_branch,
     items_of,
@@ -33,8 +35,14 @@ from pistage.core.definition.other_tools.rules import (
 )
 from pistage.core.values.nodes import MapNode, Node, shortened
 
-_STARTS: Final = f"pistage webhook add NAME FILE {ON_PUSH} --with event=push"
-_EVENTS: Final = {"tag": "'refs/tags/' in .ref", "push": ".event == 'push' and 'refs/heads/' in .ref"}
+_EVENTS: Final = {
+    "push": ".git.event == 'push'",
+    "tag": ".git.event == 'tag'",
+    "pull_request": ".git.pull_request",
+    "cron": ".git.event == 'schedule'",
+    "manual": ".git.event == 'local'",
+}
+_BASE_OR_BRANCH: Final = "(.git.pull_request.base if .git.pull_request else .git.branch)"
 _STATES: Final = {("success",): "success", ("failure",): "failure", ("failure", "success"): "always"}
 
 
@@ -45,10 +53,9 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
 
 def _steps(key: ForeignKey) -> Entries:
     if "true" in (text_at(key.owner, "skip_clone"), text_at(key.owner, "clone", "disable")):
-        key.report.error(key.at, "own-workspace", "steps share their files there", "write workspace: shared")
-    else:
-        key.report.error(key.at, "no-clone", "the repository is cloned there, and here /workspace is empty", CLONE)
-    key.report.warn(key.at, "no-effect", "no push starts a run by itself", _STARTS)
+        hint = "write checkout: false and workspace: shared"
+        key.report.error(key.at, "own-workspace", "steps share their files there, and begin with none", hint)
+    ask_for_events(key.at, "push: true, tag: true, pull_request: true", key.report)
     is_named = isinstance(key.value, MapNode)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [_step(one, key.report) for one in written])
@@ -89,12 +96,21 @@ def _when(key: ForeignKey) -> Entries:
     ways = [way for way in items_of(key.value) if isinstance(way, MapNode)]
     if len(ways) == 1 and ways[0].entries.keys() == {"status"}:
         return key.is_condition(_STATES.get(tuple(sorted(texts_of(ways[0].get("status"))))))
+    is_of_file = work_key_of(key.owner) is not None
     filters = {name for way in ways for name in way.entries}
-    notes = ["the webhook gives .ref, which is refs/heads/BRANCH or refs/tags/TAG, and .event by --with event=push"]
-    notes += ["'when' is either a condition or one of failure and always"] if "status" in filters else []
-    notes += ["for 'path' a webhook has --changes, or see pistage example show changed"] if "path" in filters else []
+    notes = ["'when' is either a condition or one of failure and always"] if "status" in filters else []
+    notes += ["better name events and branches in 'on', so that others make no run"] if is_of_file else []
+    notes += [f"for 'path' {BY_PATHS}"] if "path" in filters else []
     notes += ["for 'cron' write schedule: '30 2 * * *'"] if "cron" in filters else []
-    return key.is_condition(any_of(all_of(_filter(*one) for one in way.entries.items()) for way in ways), notes)
+    return key.is_condition(any_of(map(_way, ways)), notes)
+
+
+def _way(way: MapNode) -> str | None:
+    """The `branch` of a pull request is the one that it goes into."""
+    filters = {name: _filter(name, node) for name, node in way.entries.items()}
+    if (branch := filters.get("branch")) and "pull_request" in texts_of(way.get("event")):
+        filters["branch"] = branch.replace(".git.branch", _BASE_OR_BRANCH)
+    return all_of(filters.values())
 
 
 def _filter(name: str, node: Node) -> str | None:
@@ -105,7 +121,7 @@ def _filter(name: str, node: Node) -> str | None:
     if isinstance(node, MapNode):
         return all_of(f".matrix.{inner} == {text_at(one)!r}" for inner, one in node.entries.items())
     if name == "event":
-        return any_of(_EVENTS.get(event, f".event == {event!r}") for event in texts_of(node))
+        return any_of(map(_EVENTS.get, texts_of(node)))
     return any_of(map(is_branch, texts_of(node))) if name == "branch" else None
 
 
@@ -142,11 +158,11 @@ _TOP: Final[Mapping[str, Rule]] = {
     "services": _services,
     "environment": _environment,
     "variables": lambda key: key.is_called("x-variables", "keys that begin with x- are notes, and may have anchors"),
-    "clone": gone("take it out: Clone Repository has 'depth' and 'login'"),
+    "clone": gone("write for example checkout: {depth: 0, submodules: true, lfs: true}"),
     "skip_clone": _TAKE_OUT,
-    "workspace": gone("write workspace: shared; it is at /workspace"),
+    "workspace": gone("take it out: the steps of a task share the checkout in /workspace"),
     "volumes": gone("write volumes: ['name:/path'] in the steps that mount it"),
-    "depends_on": gone("write after: NAME, with the name of the other definition, or make both groups of one"),
+    "depends_on": gone("make both files groups of one, with 'needs'"),
     "labels": gone("take it out, or choose a machine by its labels: agent: gpu=true"),
 }
 _STEP: Final[Mapping[str, Rule]] = {

@@ -251,6 +251,8 @@ class _Planner:
         try:
             for root, tool in documents.items():
                 draft = draft_of(root, tool, report)
+                if tool.is_of_repository:
+                    self.library.is_of_repository, self.renderer.git = True, git_parameter(None)
                 _plan_fields(draft.without("notify"), report, "pistages")  # other tools have a `notify` of their own
                 parts = self._parts_of_pistages(draft, report, Scope())
                 check_legs(parts.tasks if parts else (), {}, report, tries_values=False)

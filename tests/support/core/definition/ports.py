@@ -9,7 +9,7 @@ MAIN, OTHER, TAG = "refs/heads/main", "refs/heads/other", "refs/tags/v1"
 class Port:
     """A file, and what it is after its hints. What stands in «» there is taken from a hint, word for word.
 
-    `runs` has for a ref what runs, but for clones: the task, the image and the name of each step.
+    `runs` has for a ref what runs: the task, the image and the name of each step.
     """
 
     original: str
@@ -39,16 +39,14 @@ jobs:
 """,
         """
 name: Package
-«retry: 0»
-«workspace: shared»
-concurrency: {group: '«{{ .ref }}»', «overflow: cancel-old»}
+«on: {push: [main]}»
+concurrency: {group: '«{{ .git.ref }}»', «overflow: cancel-old»}
 uses:
   test:
     «timeout: 10m»
     «fail_fast: true»
     matrix: {«python_version»: ['3.12', '3.13']}
     steps:
-      - «CLONING»
       - name: install
         «image: python:{{ .matrix.python_version }}»
         run: pip install .
@@ -83,23 +81,20 @@ jobs:
 """,
         """
 name: Publish
-«retry: 0»
-«workspace: shared»
+«on: {push: true, tag: true}»
 uses:
   build:
     «artifacts: {dist: [dist/]}»
     steps:
-      - «CLONING»
       - {name: build, «image: node:22», run: npm run build}
   publish:
     needs: build
-    «when: (.ref == 'refs/heads/main' or ('refs/tags/' in .ref))»
+    «when: (.git.ref == 'refs/heads/main' or ('refs/tags/' in .git.ref))»
     «files: {dist/: »build.dist}
     steps:
       - name: publish
         «image: node:22»
-        run: npm publish dist --tag "$GITHUB_SHA"
-        «env: {GITHUB_SHA: "{{ .commit }}"}»
+        run: npm publish dist --tag "«$PISTAGE_GIT_COMMIT»"
         «secrets: {NODE_AUTH_TOKEN: npm-token}»
 """,
         {OTHER: ["build node:22 build"]}
@@ -126,31 +121,29 @@ deploy:
 """,
         """
 «name: »Shop
-«retry: 0»
-«workspace: shared»
+«on: {push: true, tag: true}»
 «env: »{RAILS_ENV: test}
 uses:
   assets:
     «artifacts: {files: {paths: [public/assets/], missing: ignore}}»
-    steps: [«CLONING», {image: 'ruby:3.3', run: [bundle install, rake assets]}]
+    steps: [{image: 'ruby:3.3', run: [bundle install, rake assets]}]
   spec-all:
     «needs: [assets]»
     «files: {public/assets: assets.files}»
     «services: {postgres: {image: 'postgres:16'}}»
-    steps: [«CLONING», {image: 'ruby:3.3', run: [rspec]}]
+    steps: [{image: 'ruby:3.3', run: [rspec]}]
   deploy:
     «needs: [assets, spec-all]»
     «files: {public/assets: assets.files}»
-    «when: not ('refs/tags/' in .ref) and .ref == 'refs/heads/main'»
-    «env: {CI_COMMIT_SHA: "{{ .commit }}"}»
-    steps: [«CLONING», {image: 'ruby:3.3', run: [cap deploy $CI_COMMIT_SHA]}]
+    «when: not (.git.tag != '') and .git.branch == 'main'»
+    steps: [{image: 'ruby:3.3', run: [cap deploy «$PISTAGE_GIT_COMMIT»]}]
 """,
         {
             TAG: ["assets ruby:3.3 bundle install", "spec-all ruby:3.3 rspec"],
             MAIN: [
                 "assets ruby:3.3 bundle install",
                 "spec-all ruby:3.3 rspec",
-                "deploy ruby:3.3 cap deploy $CI_COMMIT_SHA",
+                "deploy ruby:3.3 cap deploy $PISTAGE_GIT_COMMIT",
             ],
         },
     ),
@@ -167,20 +160,18 @@ steps:
 """,
         """
 «name: »Release
-«retry: 0»
-«workspace: shared»
+«on: {push: true, tag: true, pull_request: true}»
 uses:
   main:
     matrix: {GO: ['1.24']}
     «env: {GO: '{{ .matrix.GO }}'}»
     steps:
-      - «CLONING»
       - {name: test, image: 'golang:«{{ .matrix.GO }}»', run: [go test ./...]}
       - name: release
         image: plugins/release
-        settings: {title: "«{{ .ref | replace('refs/tags/', '') if 'refs/tags/' in .ref }}»"}
+        settings: {title: "«{{ .git.tag }}»"}
         «secrets: {TOKEN: upload}»
-        «when: "'refs/tags/' in .ref or .event == 'push' and 'refs/heads/' in .ref and .ref == 'refs/heads/main'"»
+        «when: .git.event == 'tag' or .git.event == 'push' and .git.branch == 'main'»
 """,
         {OTHER: ["main golang:1.24 test"]}
         | {ref: ["main golang:1.24 test", "main plugins/release release"] for ref in (MAIN, TAG)},

@@ -56,10 +56,10 @@ def findings_in(text: str) -> dict[str, str]:
 def test_all_that_a_workflow_of_github_has_to_change_is_said_at_once() -> None:
     said = findings_in(GITHUB)
     assert "'jobs' is called 'uses' here" in said["jobs"]
-    assert "pistage webhook add" in said["on"]
+    assert "on: {push: true, tag: true}" in said["on"] and "pistage repo add" in said["on"]
     assert "'image' says what it runs in" in said["jobs.test.runs-on"]
     assert "matrix: {" in said["jobs.test.strategy"]
-    assert "dep: Clone Repository" in said["jobs.test.steps[0].uses"]
+    assert "begins with the files of the commit" in said["jobs.test.steps[0].uses"]
     assert "'actions/setup-python@v5' is an action of GitHub" in said["jobs.test.steps[1].uses"]
     assert "image: python" in said["jobs.test.steps[1].uses"]
     assert "workdir" in said["jobs.test.steps[2].working-directory"]
@@ -118,7 +118,7 @@ def test_a_definition_with_a_mistake_stays_one(text: str) -> None:
     ("text", "hint"),
     [
         ("env: {TOKEN: '${{ secrets.TOKEN }}'}", "write secrets: {TOKEN: "),
-        ("when: github.ref == 'refs/heads/main'", "pistage webhook add"),
+        ("when: github.ref == 'refs/heads/main'", "a file in .pistage/ has .git"),
         ("env: {DAY: '{{ ds }}'}", "PISTAGE_SCHEDULED_AT"),
         ("env: {V: '{{ steps.build.outputs.version }}'}", "outputs: [version]"),
         ("env: {V: '{{ item }}'}", "write matrix: {item: "),

@@ -5,16 +5,13 @@ import pytest
 from pistage.core import limits
 from pistage.core.definition import ActionText, Finding, lint, make_plan
 from pistage.core.definition.document.foreign_expressions import translated
-from pistage.core.definition.document.foreign_hints import CLONE, ON_PUSH
 from pistage.core.definition.planner.resolution import NeededTask, resolved
 from pistage.core.model import State
+from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts
 from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.repositories.commits import Commit
 from pistage.predefined import predefined_actions
-from tests.support.core.definition.documents import plan_of
-from tests.support.core.definition.ports import PORTS, Port
-
-CLONING = "{dep: Clone Repository, with: {repo: '{{ .repo }}', ref: '{{ .commit }}', path: .}}"
-
+from tests.support.core.definition.ports import MAIN, PORTS, TAG, Port
 
 each_port = pytest.mark.parametrize("port", PORTS.values(), ids=list(PORTS))
 
@@ -33,24 +30,36 @@ def said(text: str, path: str | None = None) -> str:
     return "\n".join(f"{one.message}: {one.hint}" for one in findings(text) if path in {None, one.path})
 
 
+def commit_of(ref: str, text: str) -> Commit:
+    git = GitFacts(
+        repository="shop/prices",
+        event=GitEvent.TAG if ref.startswith(TAGS) else GitEvent.PUSH,
+        commit="c" * 40,
+        branch="" if ref.startswith(TAGS) else ref.removeprefix(BRANCHES),
+        tag=ref.removeprefix(TAGS) if ref.startswith(TAGS) else "",
+        default_branch="main",
+        message="Change",
+        file=".pistage/ci.yaml",
+    )
+    return Commit(git=git, files={git.file: text.encode()})
+
+
 def plain(port: Port) -> str:
-    return port.ported.replace("CLONING", CLONING).replace("«", "").replace("»", "")
+    return port.ported.replace("«", "").replace("»", "")
 
 
 @each_port
 def test_the_first_list_has_all_that_the_port_needs_and_there_is_no_second(port: Port) -> None:
     first = said(port.original)
-    taken = [part.partition("»")[0] for part in port.ported.replace("CLONING", CLONING).split("«")[1:]]
+    taken = [part.partition("»")[0] for part in port.ported.split("«")[1:]]
     assert [part for part in taken if part not in first] == []
     assert findings(plain(port)) == ()
 
 
 @each_port
-def test_a_port_runs_what_the_original_would_with_the_inputs_that_the_hints_name(port: Port) -> None:
-    assert "--input ref=ref" in ON_PUSH and CLONING in CLONE
+def test_a_port_runs_what_the_original_would(port: Port) -> None:
     for ref, expected in port.runs.items():
-        given = {"repo": "r", "ref": ref, "commit": "c", "event": "push"}
-        plan = make_plan(plain(port), actions=actions, parameters=given, is_unattended=True).plan
+        plan = make_plan(plain(port), actions=actions, commit=commit_of(ref, plain(port))).plan
         runs = []
         for task in (task for task in plan.tasks if task.skip_reason is None):
             made = resolved(task, [NeededTask(name="count", state=State.SUCCEEDED, outputs='{"LINES": "3"}')])
@@ -71,10 +80,25 @@ def test_a_port_runs_what_the_original_would_with_the_inputs_that_the_hints_name
         ("on: push\njobs: {a: {steps: [{run: 'source x'}]}}", "jobs.a.steps[0].run", "needs bash"),
         ("on: push\njobs: {a: {steps: [{run: x, if: always() && env.A}]}}", "jobs.a.steps[0].if", "either a condition"),
         ("on: push\ndefaults: {run: {working-directory: a}}\njobs: {a: {}}", None, "workdir: /workspace/a"),
-        ("on: {push: {tags: ['v*']}}\njobs: {a: {}}", "on.push.tags", "has no patterns"),
-        ("on: {push: {branches: [main], paths: [a/]}}\njobs: {a: {}}", "on.push", "=refs/heads/main --changes 'a/'"),
+        ("on: {push: {tags: ['v*']}}\njobs: {a: {}}", "on", 'write on: {tag: ["v*"]}, and keep the file in .pistage/'),
+        ("on: {push: {tags: ['v[0-9]+']}}\njobs: {a: {}}", "on.push.tags[0]", "is a regular expression"),
+        ("on: {pull_request: {paths-ignore: [docs]}}\njobs: {a: {}}", "on", 'pull_request: true, paths: ["!docs"]}'),
+        ("on: {push: {paths: [a]}, pull_request: }\njobs: {a: {}}", None, "'paths' is for all events"),
+        ("on: issues\njobs: {a: {}}", "on", "pistage webhook add NAME FILE --event issues"),
+        ("on: push\njobs: {a: {environment: live}}", None, "--repo REPOSITORY --branch main"),
+        ("on: push\njobs: {a: {steps: [{run: echo A=1 >>$GITHUB_ENV}]}}", None, '>"$PISTAGE_ENV/VERSION"'),
+        ("on: push\njobs: {a: {steps: [{run: 'echo ${{ github.head_ref }}'}]}}", None, "$PISTAGE_GIT_PULL_REQUEST_BR"),
+        (
+            "on: push\njobs: {a: {steps: [{uses: actions/checkout@v4, with: {fetch-depth: 0, lfs: true}}]}}",
+            "jobs.a.steps[0].uses",
+            "write checkout: {depth: 0, lfs: true}",
+        ),
+        ("a: {script: [x], rules: [{changes: [web/**]}]}", "a.rules", 'write paths: ["web/**"]'),
+        ("a: {script: [x], only: [merge_requests]}", "a", "on: {push: true, tag: true, pull_request: true}"),
+        ("a: {script: [x], variables: {GIT_DEPTH: 0}}", None, "write checkout: {depth: 0}"),
+        ("on: {push: {branches: [main], paths: [a/]}}\njobs: {a: {}}", "on", "on: {push: [main], paths: [a/]}"),
         ("on: {schedule: [{cron: 0 1 * * *}]}\njobs: {a: {}}", "on.schedule", "schedule: '0 1 * * *'"),
-        ("on: push\njobs: {a: {uses: ./b.yml, with: {c: d}}}", "jobs.a.uses", "pistage action put"),
+        ("on: push\njobs: {a: {uses: ./b.yml, with: {c: d}}}", "jobs.a.uses", "dep: ./FILE"),
         (
             "on: push\njobs: {a: {strategy: {matrix: {v: [1]}}, steps: [{working-directory: '${{ matrix.v }}'}]}}",
             "jobs.a.steps[0].working-directory",
@@ -84,12 +108,17 @@ def test_a_port_runs_what_the_original_would_with_the_inputs_that_the_hints_name
         ("a: {script: x, timeout: 3 hours}", "a.timeout", "must be a duration"),
         ("a: {script: [echo $TOKEN]}", "a.script[0]", "nothing in this file sets $TOKEN"),
         ("a: {script: [x], variables: {A: $B/c}}", "a.variables.A", "'$B' stays in the text"),
-        ("a: {script: [x], except: [tags]}", "a.except", "when: not ('refs/tags/' in .ref)"),
+        ("a: {script: [x], except: [tags]}", "a.except", "when: not (.git.tag != '')"),
         ("a: {script: [x], only: [/^v/]}", "a.only", "write it anew"),
         ("a: {script: [x], parallel: {matrix: [{V: [1, 2]}]}}", "a.parallel", "env: {V: '{{ .matrix.V }}'}"),
         ("default: {tags: [x]}\nrun: {script: [x]}", "default.tags", "agent: gpu=true"),
         ("include: b.yml\na: {variables: {A: b}}", "a.variables", "is called 'env'"),
         (".b: {script: [x]}\na: {extends: .b, allow_failure: true}", "a.allow_failure", "may_fail: true"),
+        (
+            "when: {event: [push, pull_request], branch: main}\nsteps: [{image: i, commands: [x]}]",
+            "when",
+            "(.git.pull_request.base if .git.pull_request else .git.branch) == 'main'",
+        ),
         ("pipeline: {a: {image: p, channel: c}}", "pipeline.a", "move channel into 'settings'"),
         ("steps: [{image: i, commands: ['echo $${A}']}]", "steps[0].commands[0]", "write one '$' for each two"),
         ("steps: [{image: i, commands: [x], when: {status: [success, failure]}}]", "steps[0].when", "when: always"),
@@ -133,24 +162,42 @@ def test_the_list_for_a_long_file_does_not_end_at_a_hundred() -> None:
     assert lint("name: a\nuses: {a: [" + "{run: 5}," * limits.FINDINGS_MAX + "]}", actions=None).is_cut
 
 
-def test_no_hint_compares_the_ref_of_a_push_with_a_bare_branch() -> None:
+def test_hints_about_a_branch_name_the_facts_of_the_commit() -> None:
     for text in ("if: github.ref == 'refs/heads/main'", "only: [main]", "env: {A: '${{ github.ref_name }}'}"):
-        hints = said(f"name: a\nrun: x\n{text}\n")
-        assert ".ref" in hints and ".branch" not in hints
+        assert ".git." in said(f"name: a\nrun: x\n{text}\n")
 
 
 @pytest.mark.parametrize(
     ("expression", "holds"),
     [
-        ("github.ref_name == 'main' && !inputs.dry-run", True),
-        ("contains(github.ref, 'tags') || github.event_name != 'push'", False),
-        ("github.event.head_commit.message != ''", True),
+        ("github.ref_name == 'main' && !inputs.dry-run", [True, False]),
+        ("contains(github.ref, 'tags') || github.event_name != 'push'", [False, True]),
+        ("github.event_name == 'push' && github.ref_type == 'tag' && github.ref_name == 'v1'", [False, True]),
+        ("github.event.head_commit.message != '' && github.repository_owner == 'shop'", [True, True]),
+        ("github.head_ref != '' || github.event.pull_request.number == 1", [False, False]),
     ],
 )
-def test_a_translated_condition_holds_when_the_original_does(expression: str, holds: bool) -> None:
-    given = "with: {ref: refs/heads/main, dry_run: false, event: push, head_commit_message: a}"
-    plan = plan_of(f'name: a\n{given}\nrun: x\nwhen: "{translated(expression).text}"')
-    assert (plan.tasks[0].skip_reason is None) is holds
+def test_a_translated_condition_holds_when_the_original_does(expression: str, holds: list[bool]) -> None:
+    text = f'name: a\nwith: {{dry_run: false}}\nrun: x\nwhen: "{translated(expression).text}"'
+    plans = [make_plan(text, actions=actions, commit=commit_of(ref, text)).plan for ref in (MAIN, TAG)]
+    assert [plan.tasks[0].skip_reason is None for plan in plans] == holds
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        '$CI_PIPELINE_SOURCE == "push"',
+        '$CI_PIPELINE_SOURCE != "merge_request_event"',
+        "$CI_COMMIT_BRANCH == $CI_DEFAULT_BRANCH",
+        "$CI_MERGE_REQUEST_IID || $CI_COMMIT_BRANCH",
+    ],
+)
+def test_a_rule_of_gitlab_for_a_push_to_main_holds_for_one(rule: str) -> None:
+    condition = said(f"a: {{script: [x], rules: [{{if: '{rule}'}}]}}", "a.rules").partition("write when: ")[2]
+    text = f"name: a\nrun: x\nwhen: {condition}"
+    assert (
+        condition and make_plan(text, actions=actions, commit=commit_of(MAIN, text)).plan.tasks[0].skip_reason is None
+    )
 
 
 @pytest.mark.parametrize("expression", ["format('{0}', 1)", "'it''s'", "steps.a.outputs.b", "matrix['a']", ""])

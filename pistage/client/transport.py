@@ -46,6 +46,7 @@ class Request(ClientValue):
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None
     is_for_leader: bool = False  # other masters would proxy the response byte by byte, so ask the leader if it is known
+    is_slow: bool = False  # the master waits for another server, so silence is no reason to ask the next one
 
 
 class Patience:
@@ -143,6 +144,7 @@ class Transport:
         while True:
             try:
                 silence_s = _ANSWER_S if len(self._servers) == 1 else _OTHERS_AFTER_S
+                silence_s = SILENCE_S if request.is_slow else silence_s
                 async with self.open(request, patience=patience, silence_s=silence_s) as answer:
                     return (await answer.read()).decode("utf-8")
             except BROKEN as error:  # broken between the head and the end of the body

@@ -1,14 +1,17 @@
-"""Requests for triggers and notices: schedules, webhooks, runs after runs, receivers."""
+"""Requests for triggers and notices: schedules, webhooks, runs after runs, forges, repositories, receivers."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
-from pistage.client.calls import Calls, quoted
+from pistage.client.calls import API, Calls, quoted
+from pistage.client.transport import Request
+from pistage.core.values.json_writer import dumps
 
 if TYPE_CHECKING:
     from pistage.api_types.common import Page
+    from pistage.api_types.forges import AddedForge, AddedRepository, RemovedRepository
     from pistage.api_types.repository_states import RepositoryState
     from pistage.api_types.triggers import Receiver, Schedule, Webhook
 
@@ -96,6 +99,33 @@ class TriggerCalls(Calls):
     async def delete_webhook(self, name: str) -> None:
         """Delete a webhook; its runs stay."""
         await self._delete(f"/webhooks/{quoted(name)}")
+
+    # --- forges and repositories ---------------------------------------------------------------------------
+
+    async def fetch_forges(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
+        """Fetch one page of forges, by name."""
+        return await self._page("/forges", {"limit": limit, "cursor": cursor})
+
+    async def put_forge(self, name: str, body: Mapping[str, Any]) -> AddedForge:
+        """Add or replace a forge: `body` is {"kind", "url", "token", …}."""
+        return cast("AddedForge", await self._ask_through_forge("PUT", f"/forges/{quoted(name)}", body))
+
+    async def delete_forge(self, name: str) -> None:
+        """Delete a forge that has no repositories."""
+        await self._delete(f"/forges/{quoted(name)}")
+
+    async def put_repository(self, name: str, body: Mapping[str, Any]) -> AddedRepository:
+        """Add or mend a repository: `body` is {"forge", "path", …} or {"url", …}."""
+        return cast("AddedRepository", await self._ask_through_forge("PUT", f"/repositories/{quoted(name)}", body))
+
+    async def delete_repository(self, name: str) -> RemovedRepository:
+        """Delete a repository and its hook; its runs stay."""
+        return cast("RemovedRepository", await self._ask_through_forge("DELETE", f"/repositories/{quoted(name)}"))
+
+    async def _ask_through_forge(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
+        sent, headers = None if body is None else dumps(body).encode(), {"Content-Type": "application/json"}
+        request = Request(method=method, path=API + path, headers=headers, body=sent, is_slow=True)
+        return await self._transport.fetch_json(request)
 
     # --- notices -------------------------------------------------------------------------------------------
 

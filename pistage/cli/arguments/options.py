@@ -31,8 +31,11 @@ def section_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[Clien
     return MasterConfig if role == "master" else AgentConfig
 
 
-def keys_as_options(*sections: str) -> Decorator:
-    """Add a flag for each key of `sections`; they arrive as one mapping `flags`, None for those not given."""
+def keys_as_options(*sections: str, renamed: Mapping[str, str] | None = None) -> Decorator:
+    """Add a flag for each key of `sections`; they arrive as one mapping `flags`, None for those not given.
+
+    `renamed` has other flags for keys whose own flag the verb needs for something else.
+    """
     fields: dict[str, Any] = {}
     owners: dict[str, list[str]] = {}
     for section in sections:
@@ -48,20 +51,23 @@ def keys_as_options(*sections: str) -> Decorator:
         decorated: Callable[..., Any] = collected
         for key, field in reversed(fields.items()):
             note = f" ({owners[key][0]} only)" if len(owners[key]) < len(sections) else ""
-            decorated = _option(key, field, f"{field.description}{note}")(decorated)
+            flag = (renamed or {}).get(key, f"--{key.replace('_', '-')}")
+            decorated = _option(flag, key, field, f"{field.description}{note}")(decorated)
         return decorated
 
     return decorate
 
 
-def client_options(function: Callable[..., Any], *, has_login: bool = True) -> Callable[..., Any]:
+def client_options(
+    function: Callable[..., Any], *, has_login: bool = True, renamed: Mapping[str, str] | None = None
+) -> Callable[..., Any]:
     """Add the options of every verb that talks to a master; they arrive resolved, as `config`."""
 
     @functools.wraps(function)
     def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:
         return function(*args, config=load_client(config_file, flags, has_login=has_login), **kwargs)
 
-    return config_file_option(keys_as_options("client")(resolved))
+    return config_file_option(keys_as_options("client", renamed=renamed)(resolved))
 
 
 def local_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -100,8 +106,7 @@ def logins_file() -> Path:
     return user_config_file().with_name("logins.json")
 
 
-def _option(key: str, field: Any, description: str) -> Decorator:
-    flag = f"--{key.replace('_', '-')}"
+def _option(flag: str, key: str, field: Any, description: str) -> Decorator:
     if field.annotation is bool:
         return click.option(f"{flag}/--no-{flag[2:]}", key, default=None, help=description)
     choices = typing.get_args(field.annotation) if typing.get_origin(field.annotation) is typing.Literal else ()

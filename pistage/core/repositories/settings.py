@@ -21,6 +21,8 @@ class Forge:
     kind: ForgeKind
     url: str
     authority: str = ""  # PEM of the certificate authority that vouches for it, if the system does not know that
+    app_id: str = ""  # of a GitHub App, which has a key in place of a token
+    has_clone_token: bool = False
 
 
 class ForkRule(StrEnum):
@@ -38,7 +40,7 @@ class Repository:
     url: str
     forge: str = ""
     path: str = ""
-    poll_s: float | None = None  # None: its hook tells of changes
+    poll_s: float | None = None  # None: its hook tells of changes; it has both if no test delivery has arrived
     forks: ForkRule = ForkRule.APPROVE
     hook_id: str = ""  # at the forge
     authority: str = ""  # as that of a forge, for a repository without one

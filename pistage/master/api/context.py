@@ -97,6 +97,7 @@ class ApiContext(Masters):
     planner: Planner
     feed: ClusterFeed
     run_signals: Signals  # by run id, for changes of its state
+    delivery_signals: Signals = field(default_factory=Signals, kw_only=True)  # by repository id, on the leader
     identity_provider: IdentityProvider | None = None  # of single sign-on
 
     @property

@@ -46,6 +46,9 @@ from pistage.master.api.output.search import SearchHandlers
 from pistage.master.api.query_checks import with_query_check
 from pistage.master.api.read_consistency import linearizable_read
 from pistage.master.api.repositories.badges import BadgeHandlers
+from pistage.master.api.repositories.deliveries import ForgeDeliveryHandlers
+from pistage.master.api.repositories.forges import ForgeHandlers
+from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.repositories.states import RepositoryStateHandlers
 from pistage.master.api.runs.actions import ActionHandlers
 from pistage.master.api.runs.events import EventHandlers
@@ -84,7 +87,13 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),
     "Definitions and actions": (ActionHandlers,),
     "Triggers": (ScheduleHandlers, WebhookHandlers, HookHandlers, AfterHandlers),
-    "Repositories": (RepositoryStateHandlers, BadgeHandlers),
+    "Repositories": (
+        ForgeHandlers,
+        RepositorySetupHandlers,
+        RepositoryStateHandlers,
+        ForgeDeliveryHandlers,
+        BadgeHandlers,
+    ),
     "Notices": (NoticeHandlers,),
     "Projects": (ProjectHandlers,),
     "Secrets and identity": (SecretHandlers, AgentSecretHandlers, RegistryHandlers, CheckoutHandlers, IssuerHandlers),

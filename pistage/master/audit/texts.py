@@ -30,6 +30,7 @@ NAMED_ACTIONS: Final = {
     "DELETE /api/v1/session": "logout",
     "GET /api/v1/cluster/snapshot": BACKUP_ACTION,
     "POST /hooks/{name}": DELIVERY_ACTION,
+    "POST /hooks/repositories/{name}": "repositories.deliver",
     "POST /agent/v1/join": "agents.join",
     "POST /raft/v1/join": "masters.join",
     "POST /agent/v1/secrets": SECRET_GIVEN_ACTION,
@@ -75,6 +76,9 @@ _SHOWN: Final = {
     "is_purged": "purge",
     "projects": "projects",
     "is_approved": "approved",
+    "forge.url": "url",
+    "repository.url": "url",
+    "repository.forks": "forks",
 }
 
 

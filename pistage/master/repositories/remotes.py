@@ -2,15 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
+
+import aiohttp
 
 from pistage.core import codec
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
+from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY
+from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
-from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.forges.gitea import GiteaApi
+from pistage.master.repositories.forges.github import GitHubApi
+from pistage.master.repositories.forges.gitlab import GitLabApi
+from pistage.master.repositories.forges.http import forge_session
+from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredentials, ForgeRepository
 from pistage.master.secrets.store import SecretStore
+from pistage.master.state.queries.repositories import forge_queries
 from pistage.wire.git import GitRemote
+
+_APIS: Final[dict[ForgeKind, Callable[[aiohttp.ClientSession, Forge, ForgeCredentials], ForgeApi]]] = {
+    ForgeKind.GITEA: GiteaApi,
+    ForgeKind.GITHUB: GitHubApi,
+    ForgeKind.GITLAB: GitLabApi,
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,14 +39,27 @@ class RepositoryCredentials:
     password: str = field(default="", repr=False)
 
 
+@dataclass(frozen=True, slots=True)
+class KnownForge:
+    """A forge of the state. Its `api` remembers rate limits and tokens for as long as the other two stay the same."""
+
+    settings: Forge
+    credentials: ForgeCredentials
+    api: ForgeApi
+
+
 class Remotes:
     """One per master; close it at the end. Its calls raise PistageError as those of `ForgeRepository` do."""
 
     def __init__(self, replica: Replica, secrets: SecretStore) -> None:
         self._replica, self._secrets = replica, secrets
+        self._session: aiohttp.ClientSession | None = None
+        self._forges: dict[tuple[str, str], KnownForge] = {}
 
     async def close(self) -> None:
         """Close the connections to forges."""
+        if self._session is not None:
+            await self._session.close()
 
     async def credentials_of(self, repository: StoredRepository) -> RepositoryCredentials:
         """Its own credentials; empty ones if it has none."""
@@ -40,11 +70,39 @@ class Remotes:
 
     async def remote_of(self, repository: StoredRepository) -> GitRemote:
         """For Git on masters and agents, with the least rights that can be had."""
-        login, settings = await self.credentials_of(repository), repository.settings
+        settings = repository.settings
+        if settings.forge:
+            forge = await self.load_forge(repository.project, settings.forge)
+            username, password = await forge.api.repository(settings.path).fetch_git_login()
+            return GitRemote(url=settings.url, username=username, password=password, authority=forge.settings.authority)
+        login = await self.credentials_of(repository)
         return GitRemote(
             url=settings.url, username=login.username, password=login.password, authority=settings.authority
         )
 
     async def at_forge(self, repository: StoredRepository) -> ForgeRepository | None:
         """The repository at its forge; None if it has none."""
-        return None
+        settings = repository.settings
+        if not settings.forge:
+            return None
+        return (await self.load_forge(repository.project, settings.forge)).api.repository(settings.path)
+
+    async def load_forge(self, project: str, name: str) -> KnownForge:
+        """PistageError `not_found` if the project has no such forge."""
+        async with self._replica.reader.snapshot() as snapshot:
+            row = await forge_queries.named(snapshot, project, name)
+            sealed = None if row is None else await self._secrets.read(snapshot, project, SECRET_OF_FORGE + name)
+        if row is None or sealed is None:
+            hint = "an operator adds it with pistage forge add; a Git server without one needs --url"
+            raise PistageError(Code.NOT_FOUND, f"no forge {name[:100]!r}", hint=hint)
+        settings, credentials = codec.from_json(Forge, row["spec"]), codec.from_json(ForgeCredentials, sealed.value)
+        known = self._forges.get((project, name))
+        if known is None or (known.settings, known.credentials) != (settings, credentials):
+            known = self._forges[project, name] = KnownForge(settings, credentials, self.api_of(settings, credentials))
+        return known
+
+    def api_of(self, forge: Forge, credentials: ForgeCredentials) -> ForgeApi:
+        """The API of a forge that need not be in the state. PistageError `invalid` for a key or authority."""
+        if self._session is None:
+            self._session = forge_session()
+        return _APIS[forge.kind](self._session, forge, credentials)

@@ -51,7 +51,14 @@ def carry_out(tx: Transaction, command: c.SetupCommand) -> dict[str, object]:
 
 
 def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
-    is_new = not _has_forge(tx, command.project, command.name)
+    key = (command.project, command.name)
+    known = tx.db.execute("SELECT spec FROM forge WHERE project = ? AND name = ?", key).fetchone()
+    is_new = known is None
+    if known is not None:
+        before = codec.from_json(Forge, known[0])
+        if (before.kind, before.url) != (command.forge.kind, command.forge.url):
+            # Git would take the new credentials to the old address.
+            _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
     (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
     if is_new and count >= limits.FORGES_MAX:
         message = f"there are {count} forges; a project has at most {limits.FORGES_MAX}"
@@ -68,10 +75,7 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
 def delete_forge(tx: Transaction, command: c.DeleteForge) -> dict[str, object]:
     """Delete a forge that has no repositories."""
     key = (command.project, command.name)
-    if names := [name for (name,) in tx.db.execute(_OF_FORGE, key)]:
-        listed = ", ".join(names[:5]) + (", …" if len(names) > 5 else "")
-        message = f"the forge {command.name!r} has repositories: {listed}"
-        raise PistageError(Code.CONFLICT, message, hint="remove them first with pistage repo rm")
+    _refuse_with_repositories(tx, *key)
     if not tx.db.execute("DELETE FROM forge WHERE project = ? AND name = ?", key).rowcount:
         raise _no_forge(command.name)
     secrets.delete(tx, command.project, SECRET_OF_FORGE + command.name)
@@ -86,9 +90,8 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     known = tx.db.execute("SELECT id, spec FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()
     if known is None:
         _refuse_too_many(tx)
-    elif codec.from_json(Repository, known[1]).url != repository.url:  # secrets and caches go by the name
-        message = f"there is a repository {name!r} already, at another address"
-        raise PistageError(Code.CONFLICT, message, hint="give this one another name, or remove that one")
+    else:
+        refuse_other_address(name, codec.from_json(Repository, known[1]), repository)
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
     about = {"id": command.id, "project": project, "name": name, "forge": repository.forge, "owner": command.owner}
@@ -98,6 +101,13 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
         schedules.hand_over(tx, known[0], command.owner)
     tx.subjects.append(Subject("repository", project, name))
     return {"id": command.id if known is None else known[0], "is_new": known is None}
+
+
+def refuse_other_address(name: str, known: Repository, new: Repository) -> None:
+    """PistageError `conflict` if a name would stand for another repository: secrets and caches go by it."""
+    if known.url != new.url:
+        message = f"there is a repository {name!r} already, at another address"
+        raise PistageError(Code.CONFLICT, message, hint="give this one another name, or remove that one")
 
 
 def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str, object]:
@@ -113,6 +123,13 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
     secrets.delete(tx, command.project, SECRET_OF_REPOSITORY + command.name)
     tx.subjects.append(Subject("repository", *key, is_gone=True))
     return {}
+
+
+def _refuse_with_repositories(tx: Transaction, project: str, forge: str, refused: str = "") -> None:
+    if names := [name for (name,) in tx.db.execute(_OF_FORGE, (project, forge))]:
+        listed = ", ".join(names[:5]) + (", …" if len(names) > 5 else "")
+        message = f"{refused}the forge {forge!r} has repositories: {listed}"
+        raise PistageError(Code.CONFLICT, message, hint="remove them first with pistage repo rm")
 
 
 def _refuse_too_many(tx: Transaction) -> None:

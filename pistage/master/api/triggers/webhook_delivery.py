@@ -7,14 +7,16 @@ but sends the secret itself.
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import hashlib
 import hmac
 import json
 import re
 from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from aiohttp import web
 
@@ -22,6 +24,7 @@ from pistage.core import limits
 from pistage.core.triggers.webhooks import not_an_object
 from pistage.core.values.text import NoTextError, decode_text, describe_character, encoding_of
 from pistage.errors import Code, PistageError
+from pistage.master.web import http
 
 GITHUB_SIGNATURE: Final = "X-Hub-Signature-256"
 GITHUB_DELIVERY: Final = "X-GitHub-Delivery"
@@ -118,6 +121,29 @@ class Delivery:
                 f"the delivery's {TIMESTAMP} is more than {window_ms / 1000:g} s off",
                 hint="send the seconds since 1970 in UTC, and sign anew",
             )
+
+
+class BodySlots:
+    """Limits how many unchecked bodies are in memory at once, since anybody may send. Further ones wait."""
+
+    def __init__(self) -> None:
+        self._small = asyncio.Semaphore(limits.WEBHOOKS_AT_ONCE)
+        self._large = asyncio.Semaphore(limits.WEBHOOKS_LARGE_AT_ONCE)
+
+    def of(self, request: web.Request) -> AbstractAsyncContextManager[Any]:
+        """Read and check the body of the request in this block."""
+        size = request.content_length
+        if size is not None and size <= limits.WEBHOOK_TINY_BYTES_MAX:
+            return nullcontext()
+        return self._large if size is None or size > limits.WEBHOOK_SMALL_BYTES_MAX else self._small
+
+
+def refusal_of(error: PistageError) -> web.Response:
+    """The answer to a delivery that is refused. One without a proof is asked for a signature, not for a token."""
+    refusal = http.problem(error)
+    if error.code is Code.UNAUTHENTICATED:
+        refusal.headers["WWW-Authenticate"] = "HMAC-SHA256"
+    return refusal
 
 
 def proof_in(headers: Mapping[str, str]) -> Proof:

@@ -7,7 +7,6 @@ If it does not answer in time, the delivery waits in the inbox of the master tha
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
@@ -25,7 +24,15 @@ from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.api.declaration import JSON, By, Route, summary
 from pistage.master.api.leader_proxy import no_leader
-from pistage.master.api.triggers.webhook_delivery import FORM, Delivery, delivery_of, proof_in, wrong_signature
+from pistage.master.api.triggers.webhook_delivery import (
+    FORM,
+    BodySlots,
+    Delivery,
+    delivery_of,
+    proof_in,
+    refusal_of,
+    wrong_signature,
+)
 from pistage.master.api.triggers.webhook_runs import DELIVERY_PATH, DeliveryAnswer, DeliveryRuns, OriginalDelivery
 from pistage.master.group.freshness import until_fresh
 from pistage.master.group.replica import Replica
@@ -57,8 +64,7 @@ class HookHandlers:
     delivery_runs: DeliveryRuns
 
     def __post_init__(self) -> None:
-        self._small = asyncio.Semaphore(limits.WEBHOOKS_AT_ONCE)
-        self._large = asyncio.Semaphore(limits.WEBHOOKS_LARGE_AT_ONCE)
+        self._slots = BodySlots()
 
     @Route(
         "POST",
@@ -76,10 +82,7 @@ class HookHandlers:
         except _SkippedError as skipped:
             return http.answer({"skipped": str(skipped)}, status=202)
         except PistageError as error:
-            refusal = http.problem(error)
-            if error.code is Code.UNAUTHENTICATED:
-                refusal.headers["WWW-Authenticate"] = "HMAC-SHA256"
-            return refusal
+            return refusal_of(error)
         run = answer.said.get("run")
         headers = {"Location": http.in_project(f"/api/v1/runs/{run['id']}", _project_in(request))} if run else None
         return http.answer(answer.said, status=answer.status, headers=headers)
@@ -99,7 +102,7 @@ class HookHandlers:
     async def _accept(self, request: web.Request) -> tuple[wire.AcceptedDelivery, OriginalDelivery | None, float]:
         """Read and check a delivery. Also returns how long its sender may wait for the run."""
         proof = proof_in(request.headers)
-        async with self._slot(request):
+        async with self._slots.of(request):
             bytes_max = limits.WEBHOOK_BODY_BYTES_MAX * (2 if request.content_type == FORM else 1)
             body = await http.read_body(request, bytes_max=bytes_max, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S)
             delivery = delivery_of(request, proof, body)
@@ -110,13 +113,6 @@ class HookHandlers:
                 original = OriginalDelivery(request.path_qs, dict(request.headers), body)
             patience_s = 0.0 if self._has_no_leader_for_long() else _LEADER_WAIT_S
             return accepted, original, limits.WEBHOOK_ANSWER_S if is_fresh else patience_s
-
-    def _slot(self, request: web.Request) -> AbstractAsyncContextManager[Any]:
-        """Limit how many unchecked bodies are in memory at once, since anybody may send. Further ones wait."""
-        size = request.content_length
-        if size is not None and size <= limits.WEBHOOK_TINY_BYTES_MAX:
-            return nullcontext()
-        return self._large if size is None or size > limits.WEBHOOK_SMALL_BYTES_MAX else self._small
 
     async def _is_fresh(self) -> bool:
         """Whether this master's state is up to date. Without a leader, an old state must do."""

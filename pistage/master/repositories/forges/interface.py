@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from pistage.core.plans.git import PullRequest
@@ -17,6 +17,23 @@ class RateLimitedError(PistageError):
     def __init__(self, message: str, wait_s: float) -> None:
         super().__init__(Code.UNAVAILABLE, message)
         self.wait_s = wait_s
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForgeCredentials:
+    """What is sealed of a forge: a `token`, or the private key of a GitHub App. Git gets the `clone_token`, if any."""
+
+    token: str = field(default="", repr=False)
+    app_key: str = field(default="", repr=False)
+    clone_token: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForgeAccess:
+    """What a forge says of a repository that the credentials can read."""
+
+    may_post: bool  # False only if the forge says that they may not set statuses
+    can_test: bool  # it sends a test delivery, which some forges cannot do without a commit
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,3 +64,37 @@ class ForgeRepository(Protocol):
 
     async def post_status(self, status: CommitStatus) -> None:
         """Set a status. To post it again is no error."""
+
+    async def fetch_git_login(self) -> tuple[str, str]:
+        """User and password for Git, with the least rights that can be had. They last half an hour at least."""
+
+    # --- for setting it up ---------------------------------------------------------------------------------------
+
+    @property
+    def delivery_hint(self) -> str:
+        """What to see to at this kind of forge if deliveries do not arrive."""
+
+    async def fetch_access(self) -> ForgeAccess:
+        """PistageError `not_found` if there is no such repository, or the credentials cannot see it."""
+
+    async def fetch_hooks(self) -> Mapping[str, str]:
+        """The URLs of all its hooks, by their ids."""
+
+    async def add_hook(self, url: str, secret: str) -> str:
+        """Add a hook for the events that can move a head, and return its id."""
+
+    async def remove_hook(self, hook_id: str) -> None:
+        """To remove it again is no error."""
+
+    async def send_test(self, hook_id: str) -> None:
+        """Have the forge send a delivery, now or soon."""
+
+
+class ForgeApi(Protocol):
+    """A forge with its credentials. Calls raise as those of `ForgeRepository` do."""
+
+    async def check(self) -> None:
+        """PistageError unless this is such a forge, and it takes the credentials."""
+
+    def repository(self, path: str) -> ForgeRepository:
+        """The repository at a path such as `shop/prices`; nothing is asked."""

@@ -39,6 +39,7 @@ OPEN = {
     "GET /badges/{name}.svg",
     "POST /hooks/{name}",
     "POST /hooks/{name}/",
+    "POST /hooks/repositories/{name}",
     *(f"GET {page}" for page in PAGES),
 }
 BY_SESSION = (

@@ -27,6 +27,7 @@ ROUTES = {
         POST session, DELETE session, GET session/options, POST session/token
         POST device-logins, POST device-logins/token
         POST /agent/v1/join, POST /hooks/{name}, POST /hooks/{name}/, GET /files/{ticket}/{path}
+        POST /hooks/repositories/{name}
     """,
     "user": """
         GET session, POST session/links, GET tokens, POST tokens, DELETE tokens/{id}, GET projects
@@ -45,7 +46,7 @@ ROUTES = {
         GET actions, GET actions/{name}, GET actions/{name}/versions, GET actions/{name}/schema
         GET actions/{name}/dependents
         GET schedules, GET schedules/{name}, GET schedules/{name}/fires, GET schedules/{name}/source
-        GET webhooks, GET webhooks/{name}, GET afters, GET afters/{name}, GET notices
+        GET webhooks, GET webhooks/{name}, GET afters, GET afters/{name}, GET notices, GET forges
         GET repositories, GET repositories/{name}, GET repositories/{name}/heads, GET repositories/{name}/deliveries
         GET secrets, GET secrets/{name}, GET registries, GET caches, GET retention, GET members, GET approvals
     """,
@@ -64,6 +65,7 @@ ROUTES = {
     "admin": """
         DELETE runs/{id}, PUT retention/{name}, DELETE retention/{name}
         PUT members/{name}, DELETE members/{name}, GET audit
+        PUT repositories/{name}, DELETE repositories/{name}
     """,
     "operator": """
         GET agents, DELETE agents/{id}, POST agents/{id}/drain, POST agents/{id}/resume, POST agents/{id}/revoke
@@ -74,6 +76,7 @@ ROUTES = {
         GET users, PUT users/{name}, DELETE users/{name}, POST users/{name}/invitation
         PUT users/{name}/operator, DELETE users/{name}/operator
         PUT projects/{name}, DELETE projects/{name}, PUT agents/{id}/projects
+        PUT forges/{name}, DELETE forges/{name}
     """,
     "agent": """
         GET /agent/v1/session, GET /agent/v1/restore, POST /agent/v1/uploads, POST /agent/v1/caches/find
@@ -83,7 +86,7 @@ ROUTES = {
     "master": """
         GET /raft/v1/hello, GET /raft/v1/stream, POST /raft/v1/join, POST /raft/v1/output, POST /raft/v1/delivery
         GET /raft/v1/snapshot, GET /raft/v1/snapshot/{index}, POST /raft/v1/logins, POST /raft/v1/audit
-        POST /raft/v1/blocks, GET /raft/v1/blocks/{digest}, PUT /raft/v1/blocks/{digest}
+        POST /raft/v1/blocks, GET /raft/v1/blocks/{digest}, PUT /raft/v1/blocks/{digest}, POST /raft/v1/wake
     """,
 }
 #: What each caller is answered at those routes: `in` if it is let in. It asks in `shop`, a guest in the public `open`.
@@ -112,6 +115,7 @@ REFUSED_BY_HANDLER: dict[str, tuple[str, set[str] | None]] = {
     "GET /files/{ticket}/{path}": ("403", None),  # it is no ticket
     "POST /hooks/{name}": ("401", None),  # there is no signature
     "POST /hooks/{name}/": ("401", None),
+    "POST /hooks/repositories/{name}": ("401", None),
     "POST /agent/v1/blocks/missing": ("403", {"agent"}),  # it has no task
     "POST /api/v1/tokens": ("404", {"admin_of_lab"}),  # it would be for `shop`
     "POST /api/v1/session/links": ("403", {"browser_of_editor"}),  # a session must not prolong itself

@@ -14,6 +14,8 @@ from pistage import wire
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
 from pistage.wire.invitations import JOIN_PATH, invitation_in
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.servers import CI, a_forge, route_of
 from tests.support.master.api.browsers import a_browser
 from tests.support.master.approvals import waiting
 from tests.support.master.audit import assert_changes_have_rows
@@ -81,6 +83,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
         async with api.session.get(f"{api.url}/api/v1/events") as events:  # it has no end
             assert events.content_type == "text/event-stream"
             api.exchanges.seen.add("GET /api/v1/events")
+        await add_and_remove_a_repository(api, tmp_path / "forge")
         await look_after_the_cluster(api, agent.id)
         await look_at_a_repository(api, plain)
         await log_in_as_a_user(api, plain)
@@ -93,6 +96,21 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
             for method in item.keys() - {"parameters"}
         }
         assert {one for one in known - api.exchanges.seen if not INNER.match(one)} == set()
+
+
+async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
+    async with a_forge(FakeGitHub, directory) as forge:
+        await forge.add_repository("shop/parts")
+        await forge.push("shop/parts", {".pistage/ci.yaml": CI + "retyr: 1\n"})
+        await ask(api, "PUT", "/api/v1/forges/git", json=forge.body)
+        await ask(api, "GET", "/api/v1/forges")
+        await ask(api, "PUT", route_of("parts"), json={"forge": "git", "path": "shop/parts"})
+        (hook,) = forge.repositories["shop/parts"].hooks.values()
+        await ask(
+            api, "POST", "/hooks/repositories/parts", json={}, headers={"X-Gitlab-Token": hook["config"]["secret"]}
+        )
+        await ask(api, "DELETE", route_of("parts"))
+        await ask(api, "DELETE", "/api/v1/forges/git")
 
 
 async def log_in_by_provider(exchanges: Exchanges, directory: Path) -> None:

@@ -1,0 +1,126 @@
+"""The verbs `forge add|ls|rm`."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli.arguments import options
+from pistage.cli.connection import connect
+from pistage.cli.process import signals
+from pistage.cli.screen import stdio
+from pistage.client import all_items
+from pistage.errors import Code, PistageError
+from pistage.files import read_secret, read_token_file
+
+if TYPE_CHECKING:
+    from pistage.api_types.forges import AddedForge
+    from pistage.config import ClientConfig, Config
+
+FILE: Final = click.Path(dir_okay=False, allow_dash=True, path_type=Path)
+
+forge_verb = click.Group("forge", help="Connect Gitea, Forgejo, GitHub or GitLab, whose repositories start runs.")
+
+
+@forge_verb.command("ls", help="List forges, without their credentials.")
+@stdio.format_option()
+@options.client_options
+def list_forges(*, fmt: str, config: Config[ClientConfig]) -> None:
+    async def fetch() -> list[dict[str, Any]]:
+        async with connect(config) as connection:
+            return await all_items(connection.client.fetch_forges)
+
+    columns: dict[str, stdio.Cell] = {
+        "FORGE": lambda one: str(one["name"]),
+        "KIND": lambda one: str(one["kind"]),
+        "URL": lambda one: str(one["url"]),
+        "CREDENTIALS": _credentials,
+        "REPOSITORIES": lambda one: str(one["repositories"]),
+        "SET": stdio.age_of("at"),
+        "BY": lambda one: str(one["owner"]),
+    }
+    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="name")
+
+
+def _credentials(forge: Any) -> str:
+    own = f"App {forge['app_id']}" if forge["app_id"] else "token"
+    return f"{own}, clone token" if forge["has_clone_token"] else own
+
+
+@forge_verb.command(
+    "add",
+    help="""Add a forge, if it takes the credentials. Repeat it to replace them.
+
+    URL is the forge's front page. The credentials are stored encrypted, and no step gets them. Here
+    --token-file is the forge's token; what it is to other verbs is --cluster-token-file.
+    """,
+)
+@click.argument("name")
+@click.option("--gitea", metavar="URL", help="It is Gitea or Forgejo.")
+@click.option(
+    "--github", metavar="[URL]", is_flag=False, flag_value="https://github.com", help="It is GitHub, or a server of it."
+)
+@click.option(
+    "--gitlab", metavar="[URL]", is_flag=False, flag_value="https://gitlab.com", help="It is GitLab, or a server of it."
+)
+@click.option("--token-file", "forge_token_file", type=FILE, help="File with the forge's token; - is standard input.")
+@click.option("--app-id", metavar="ID", help="In place of a token: the id of a GitHub App.")
+@click.option("--app-key-file", type=FILE, help="File with the private key of that App.")
+@click.option("--clone-token-file", type=FILE, help="File with a token that can only read; agents get this one.")
+@click.option("--ca-file", type=FILE, help="File with the authority of the forge's certificate, in PEM.")
+@partial(options.client_options, renamed={"token_file": "--cluster-token-file"})
+def add_forge(
+    *,
+    name: str,
+    gitea: str | None,
+    github: str | None,
+    gitlab: str | None,
+    forge_token_file: Path | None,
+    app_id: str | None,
+    app_key_file: Path | None,
+    clone_token_file: Path | None,
+    ca_file: Path | None,
+    config: Config[ClientConfig],
+) -> None:
+    given = [(kind, url) for kind, url in (("gitea", gitea), ("github", github), ("gitlab", gitlab)) if url is not None]
+    if len(given) != 1:
+        raise PistageError(Code.USAGE, "expected one of --gitea URL, --github [URL] and --gitlab [URL]")
+    if (app_id is None) != (app_key_file is None) or (forge_token_file is None) == (app_id is None):
+        raise PistageError(Code.USAGE, "expected --token-file, or for a GitHub App --app-id and --app-key-file")
+    kind, url = given[0]
+    body = {
+        "kind": kind,
+        "url": url,
+        "token": read_token_file(forge_token_file) if forge_token_file else "",
+        "app_id": app_id or "",
+        "app_key": read_secret(app_key_file) if app_key_file else "",
+        "clone_token": read_token_file(clone_token_file) if clone_token_file else "",
+        "authority": read_secret(ca_file) if ca_file else "",
+    }
+
+    async def put() -> AddedForge:
+        async with connect(config) as connection:
+            connection.require_lasting_cluster("a forge starts runs at any time")
+            return await connection.client.put_forge(name, body)
+
+    added = signals.run(put())
+    for warning in added["warnings"]:
+        stdio.say(warning, fg="yellow")
+    stdio.say(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} takes its credentials")
+    if added["is_new"]:
+        stdio.say(f"add a repository: pistage repo add {name}/OWNER/REPOSITORY")
+
+
+@forge_verb.command("rm", help="Remove a forge that has no repositories, and its credentials.")
+@click.argument("name")
+@options.client_options
+def remove_forge(*, name: str, config: Config[ClientConfig]) -> None:
+    async def remove() -> None:
+        async with connect(config) as connection:
+            await connection.client.delete_forge(name)
+
+    signals.run(remove())
+    stdio.say(f"{name}: removed")

@@ -1,0 +1,129 @@
+"""The verbs `repo add|rm`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments import options
+from pistage.cli.connection import connect
+from pistage.cli.process import signals
+from pistage.cli.screen import findings, stdio
+from pistage.cli.verbs.repositories.forges import FILE
+from pistage.errors import Code, PistageError
+from pistage.files import read_secret, read_token_file
+
+if TYPE_CHECKING:
+    from pistage.api_types.forges import AddedHook, AddedRepository, RemovedRepository
+    from pistage.config import ClientConfig, Config
+
+
+@click.command(
+    "add",
+    help="""Add a repository, whose events run the files in its .pistage directory. Repeat it to mend or change it.
+
+    FORGE/PATH is a repository of a forge, such as git/shop/prices: this makes its hook, tries a delivery, and lints
+    the files. If no delivery arrives, it is polled. With --url it is a NAME for a repository of any Git server.
+    """,
+)
+@click.argument("target", metavar="FORGE/PATH|NAME")
+@click.option("--name", metavar="NAME", help="Call it so, not by its path at the forge.")
+@click.option(
+    "--forks",
+    type=click.Choice(["approve", "run", "ignore"]),
+    help="Runs of pull requests from forks wait for an approval (at first), run at once, or are not made.",
+)
+@options.duration_option("--poll", "poll_s", "Make no hook, and look so often; 30s with --url.")
+@click.option("--url", metavar="URL", help="The HTTP or HTTPS address of a repository without a forge.")
+@click.option("--username", metavar="USER", help="With --url: the user of its login.")
+@click.option("--password-file", type=FILE, help="With --url: file with the password or token; - is standard input.")
+@click.option("--ca-file", type=FILE, help="With --url: file with the authority of its certificate, in PEM.")
+@options.client_options
+def add_repository(
+    *,
+    target: str,
+    name: str | None,
+    forks: str | None,
+    poll_s: float | None,
+    url: str | None,
+    username: str | None,
+    password_file: Path | None,
+    ca_file: Path | None,
+    config: Config[ClientConfig],
+) -> None:
+    body: dict[str, Any] = {"forks": forks, "poll_s": poll_s}
+    body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
+    body |= {"authority": read_secret(ca_file) if ca_file else ""}
+    if url is None:
+        body["forge"], body["path"] = _forge_and_path(target)
+    else:
+        body["url"] = url
+    called = name or body.get("path", target)
+
+    async def put() -> AddedRepository:
+        async with connect(config) as connection:
+            connection.require_lasting_cluster("a repository starts runs at any time")
+            return await connection.client.put_repository(called, body)
+
+    added = signals.run(put())
+    stdio.say(f"repository {called}: {'added' if added['is_new'] else 'set anew'}, at {added['url']}")
+    if added["hook"] is not None:
+        _say_hook(added["hook"])
+    if added["poll_s"] is not None:
+        until = "" if added["hook"] is None else ", until this command is repeated and a delivery arrives"
+        stdio.say(f"the masters look for changes every {added['poll_s']:g} s{until}")
+    for warning in added["warnings"]:
+        stdio.say(warning, fg="yellow")
+    if added["problem"]:
+        message = f"the repository is kept, but was not read: {added['problem']}"
+        raise PistageError(Code.CONFLICT, message, hint="the masters go on trying")
+    _say_files(added)
+
+
+def _forge_and_path(target: str) -> tuple[str, str]:
+    forge, _, path = target.removesuffix("/").removesuffix(".git").partition("/")
+    if not forge or "/" not in path or ":" in forge:
+        hint = "pistage forge ls lists the forges; for any Git server: pistage repo add NAME --url URL"
+        raise PistageError(Code.USAGE, "expected FORGE/OWNER/REPOSITORY, such as git/shop/prices", hint=hint)
+    return forge, path
+
+
+def _say_hook(hook: AddedHook) -> None:
+    outcome = "a test delivery has arrived" if hook["has_arrived"] else hook["problem"]
+    said = f"{'hook' if hook['is_made'] else 'no hook was made for'} {hook['url']}: {outcome}"
+    stdio.say(said, fg=None if hook["has_arrived"] else "yellow")
+    for hint in filter(None, hook["hint"].split("; ")):
+        stdio.say(f"  {hint}")
+    if not hook["is_public_url"]:
+        stdio.say("that is the address of one master; set public_url of the masters for another, and repeat this")
+
+
+def _say_files(added: AddedRepository) -> None:
+    if added["branch"] is None:
+        stdio.say("it is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes")
+    elif not added["files"]:
+        stdio.say(f"{added['branch']} has no .pistage/*.yaml yet; `pistage init` in a working tree writes one")
+    for file in added["files"]:
+        for finding in file["findings"]:
+            stdio.say(findings.line(finding, file["path"]), fg="red" if finding["severity"] == "error" else "yellow")
+        if not findings.has_error(file["findings"]):
+            stdio.say(f"{file['path']}: ok")
+    if added["files"] and added["is_new"]:
+        stdio.say("the next push starts runs")
+
+
+@click.command("rm", help="Remove a repository and its hook, also if its forge does not answer; its runs stay.")
+@click.argument("name", shell_complete=completion.complete_repository)
+@options.client_options
+def remove_repository(*, name: str, config: Config[ClientConfig]) -> None:
+    async def remove() -> RemovedRepository:
+        async with connect(config) as connection:
+            return await connection.client.delete_repository(name)
+
+    removed = signals.run(remove())
+    stdio.say(f"{name}: removed")
+    for warning in removed["warnings"]:
+        stdio.say(warning, fg="yellow")

@@ -1,0 +1,56 @@
+"""Checks of the addresses, paths and names that people give to forges and repositories."""
+
+from __future__ import annotations
+
+import re
+from ipaddress import IPv6Address
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.repositories.settings import ForgeKind
+from pistage.errors import Code, PistageError
+
+_URL: Final = re.compile(
+    r"https?://(?:\w[\w.-]*|\[(?P<ip>[0-9A-Fa-f:.]+)\])(?::(?P<port>[0-9]{1,5}))?(?:/[\w.~%+@:=,/-]*)?", re.ASCII
+)
+_PART: Final = re.compile(r"(?!\.\.?$)[\w.][\w.+-]*", re.ASCII)
+_PARTS: Final = "letters, digits and . _ + -"
+_PORT_MAX: Final = 65_535
+
+
+def checked_url(text: str) -> str:
+    """The URL without slashes at its end. PistageError `invalid`, which does not repeat it: it may have a password."""
+    found = _URL.fullmatch(text)
+    if found is None or not 0 < int(found["port"] or 1) <= _PORT_MAX or not _is_ipv6(found["ip"] or "::1"):
+        raise PistageError(
+            Code.INVALID,
+            "the address must be https://HOST/PATH or http://HOST/PATH, without a login and without a query",
+            hint="SSH is not spoken; a token or password comes from a file",
+        )
+    return text.rstrip("/")
+
+
+def checked_path(text: str, kind: ForgeKind) -> str:
+    """The path of a repository at a forge, without `.git`. Only GitLab has groups in groups."""
+    path = text.removesuffix("/").removesuffix(".git")
+    parts = path.split("/")
+    if len(parts) < 2 or (len(parts) > 2 and kind is not ForgeKind.GITLAB) or not all(map(_PART.fullmatch, parts)):
+        message = f"expected OWNER/REPOSITORY as the path at the forge, got {text[:100]!r}"
+        raise PistageError(Code.INVALID, message, hint="for example: pistage repo add git/shop/prices")
+    return path
+
+
+def refuse_unless_name(name: str, what: str, *, has_slashes: bool = False) -> None:
+    """PistageError `invalid` unless a forge or a repository can be called so. Its name stands in paths and patterns."""
+    parts = name.split("/") if has_slashes else [name]
+    if len(name) > limits.NAME_CHARS_MAX or not all(map(_PART.fullmatch, parts)):
+        hint = f"use up to {limits.NAME_CHARS_MAX} {_PARTS}" + (", with / between words" if has_slashes else "")
+        raise PistageError(Code.INVALID, f"{name[:100]!r} cannot be the name of {what}", hint=hint)
+
+
+def _is_ipv6(text: str) -> bool:
+    try:
+        IPv6Address(text)
+    except ValueError:
+        return False
+    return True

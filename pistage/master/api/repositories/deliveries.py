@@ -1,0 +1,174 @@
+"""The route that receives the deliveries of forges. Any master checks one, and tells the leader to look.
+
+Nothing is kept for later: a master that begins to lead looks at every repository.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from aiohttp import web
+from pydantic import BaseModel, ValidationError
+
+from pistage.core import codec, limits
+from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.errors import Code, PistageError
+from pistage.master.api.declaration import JSON, By, Route, summary
+from pistage.master.api.leader_proxy import leader_url, no_leader, post_to_leader
+from pistage.master.api.masters import Masters
+from pistage.master.api.triggers.webhook_delivery import (
+    BodySlots,
+    Delivery,
+    delivery_of,
+    proof_in,
+    refusal_of,
+    wrong_signature,
+)
+from pistage.master.group.freshness import until_fresh
+from pistage.master.group.replica import Replica
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.watcher import Watcher
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.signals import Signals
+from pistage.master.web import http
+from pistage.master.web.permissions import Permission
+
+log = logging.getLogger(__name__)
+
+#: The name of a repository follows with its slashes as they are: some proxies refuse or decode `%2F`.
+HOOK_PATH: Final = "/hooks/repositories/"
+_WAKE_PATH: Final = "/raft/v1/wake"
+_LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for an answer
+_DUMMY_SECRET: Final = "\0" * 32  # checked for unknown repositories, so that the time tells nothing about them
+_PUSHES: Final = frozenset({"push", "tag_push"})
+#: Of the event `pull_request`, which GitHub sends for labels and reviewers, too.
+_MOVING_ACTIONS: Final = frozenset({"", "opened", "reopened", "closed", "edited", "synchronize", "synchronized"})
+_WORD_CHARS_MAX: Final = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Wake:
+    repository_id: str
+    cause: str
+    sender: str
+
+
+class _Sender(BaseModel):
+    login: str = ""
+
+
+class _Payload(BaseModel):
+    action: str = ""
+    sender: _Sender | None = None
+    user_username: str = ""  # at GitLab
+
+
+@dataclass
+class ForgeDeliveryHandlers:
+    """Handlers of the deliveries of forges, and of other masters that have received one."""
+
+    replica: Replica
+    masters: Masters
+    remotes: Remotes
+    watcher: Watcher
+    delivery_signals: Signals
+
+    def __post_init__(self) -> None:
+        self._slots = BodySlots()
+
+    @Route(
+        "POST",
+        HOOK_PATH + "{name:.+}",
+        Permission.WEBHOOK,
+        By.THIS_MASTER,
+        body={JSON: Any},
+        answers={202: None},
+        changes_nothing=True,
+    )
+    @summary("Receive a delivery of a repository's forge, signed with the secret of its hook: the masters look at it.")
+    async def receive(self, request: web.Request) -> web.Response:
+        try:
+            proof = proof_in(request.headers)
+        except PistageError as error:
+            return refusal_of(error)
+        async with self._slots.of(request):
+            body = await http.read_body(
+                request, bytes_max=limits.WEBHOOK_BODY_BYTES_MAX, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S
+            )
+            delivery = delivery_of(request, proof, body)
+            repository = await self._signer(request, delivery) or await self._fresh_signer(request, delivery)
+        if (wake := _wake_of(repository, delivery)) is not None:
+            await self._tell_leader(wake)
+        return web.Response(status=202)
+
+    @Route("POST", _WAKE_PATH, Permission.PEER, By.THIS_MASTER)
+    @summary("Look at a repository, for which another master has received a delivery.")
+    async def accept_forwarded(self, request: web.Request) -> web.Response:
+        wake = codec.from_json(_Wake, await http.read_body(request, bytes_max=limits.MIB))
+        if not self.replica.is_leading:
+            raise no_leader("the leader is changing")
+        self._wake(wake)
+        return http.answer({})
+
+    async def _signer(self, request: web.Request, delivery: Delivery) -> StoredRepository | None:
+        """The repository that the request names, if its secret has signed the delivery."""
+        project = request.query.get("project", DEFAULT_PROJECT)
+        async with self.replica.reader.single() as snapshot:
+            repository = await repository_queries.named(snapshot, project, request.match_info["name"])
+        try:
+            secret = "" if repository is None else (await self.remotes.credentials_of(repository)).hook_secret
+        except PistageError as error:
+            log.error("a delivery cannot be checked: %s", error)
+            message = "this master cannot check signatures now; its log has the reason"
+            raise PistageError(Code.UNAVAILABLE, message) from None
+        is_signed = await asyncio.to_thread(delivery.is_proven_by, secret or _DUMMY_SECRET)
+        return repository if secret and is_signed else None
+
+    async def _fresh_signer(self, request: web.Request, delivery: Delivery) -> StoredRepository:
+        """The same, once this master has every change: a test delivery follows its repository at once."""
+        try:
+            async with asyncio.timeout(_LEADER_WAIT_S):
+                await until_fresh(self.replica)
+        except (TimeoutError, PistageError):
+            raise no_leader("the signature cannot be checked without a leader") from None
+        if (repository := await self._signer(request, delivery)) is None:
+            raise wrong_signature()
+        return repository
+
+    async def _tell_leader(self, wake: _Wake) -> None:
+        with suppress(TimeoutError, PistageError):
+            async with asyncio.timeout(_LEADER_WAIT_S):
+                if (url := await leader_url(self.masters)) is None:
+                    self._wake(wake)
+                else:
+                    await post_to_leader(self.masters, url, _WAKE_PATH, codec.to_json(_Wake, wake).encode())
+
+    def _wake(self, wake: _Wake) -> None:
+        self.delivery_signals.wake(wake.repository_id)
+        self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
+
+
+def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
+    """None for a delivery that cannot move a head. A large one is not read."""
+    payload = _Payload()
+    if len(delivery.body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
+        with suppress(ValidationError):
+            payload = _Payload.model_validate_json(delivery.body)
+    if delivery.event == "pull_request" and payload.action not in _MOVING_ACTIONS:
+        return None
+    sender = payload.user_username if payload.sender is None else payload.sender.login
+    event = _word(delivery.event or "")
+    return _Wake(
+        repository_id=repository.id,
+        cause=f"delivery: {event}" if event else "delivery",
+        sender=_word(sender) if event in _PUSHES else "",
+    )
+
+
+def _word(text: str) -> str:
+    return text if len(text) <= _WORD_CHARS_MAX and text.isprintable() else ""

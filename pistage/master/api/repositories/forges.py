@@ -1,0 +1,148 @@
+"""Routes to add, list and remove forges."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from sqlite3 import Row
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from aiohttp import web
+
+from pistage.api_types.forges import AddedForge, ListedForge
+from pistage.api_types.requests.forges import ForgeBody
+from pistage.config import is_loopback
+from pistage.core import codec
+from pistage.core.commands import DeleteForge, PutForge, versions
+from pistage.core.plans.secrets import SECRET_OF_FORGE
+from pistage.core.repositories.addresses import checked_url, refuse_unless_name
+from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.pagination import answer_page
+from pistage.master.group.replica import Replica
+from pistage.master.repositories.forges.interface import ForgeCredentials
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.secrets.store import SecretStore
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories import forge_queries
+from pistage.master.state.timestamps import rfc3339
+from pistage.master.web import bodies, http
+from pistage.master.web.permissions import Permission
+
+_EXPECTED: Final = '{"kind": "gitea", "url": "https://git.example.org", "token": text}'
+
+
+@dataclass
+class ForgeHandlers:
+    """Handlers under /api/v1/forges."""
+
+    replica: Replica
+    callers: Callers
+    secrets: SecretStore
+    remotes: Remotes
+
+    @Route(
+        "GET", "/api/v1/forges", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(ListedForge)}
+    )
+    @summary("List forges by name, without their credentials; ?limit= &cursor=.")
+    async def list(self, request: web.Request) -> web.Response:
+        return await answer_page(self.replica, self.callers, request, forge_queries.forges, _listed)
+
+    @Route(
+        "PUT",
+        "/api/v1/forges/{name}",
+        Permission.OPERATOR,
+        By.LEADER,
+        query="project",
+        body=ForgeBody,
+        answers={201: AddedForge, 200: AddedForge},
+    )
+    @summary("""Add a forge to ?project=, or replace it, if it takes the credentials: {"kind", "url", "token" or
+    "app_id" and "app_key", "clone_token", "authority"}.""")
+    async def put(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        refuse_unless_name(name, "a forge")
+        forge, credentials = _forge_in(await bodies.read(request, ForgeBody, expected=_EXPECTED))
+        own = request.headers.get("Authorization", "").partition(" ")[2]
+        if own and own in {credentials.token, credentials.clone_token}:
+            raise PistageError(Code.INVALID, "that is your token for this cluster", hint="give the forge's token")
+        self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
+        async with asking_forge():
+            await self.remotes.api_of(forge, credentials).check()
+        async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:
+            if seal is None:
+                raise not_shared()
+            sealed, new_key = seal(codec.to_json(ForgeCredentials, credentials).encode())
+            owner = self.callers.owner_of(request)
+            command = PutForge(project=project, owner=owner, name=name, forge=forge, sealed=sealed, new_key=new_key)
+            is_new = bool((await self.replica.propose(command)).value["is_new"])
+        added = AddedForge(name=name, is_new=is_new, warnings=warnings_about(forge.url))
+        return http.answer(added, status=201 if is_new else 200)
+
+    @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
+    @summary("Remove a forge of ?project= and its credentials; refused while it has repositories.")
+    async def delete(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        await self.replica.propose(DeleteForge(project=project, name=name))
+        return web.Response(status=204)
+
+
+@asynccontextmanager
+async def asking_forge() -> AsyncIterator[None]:
+    """A forge that does not answer is a `conflict`: clients would take `unavailable` for an election, and try on."""
+    try:
+        yield
+    except PistageError as error:
+        if error.code is not Code.UNAVAILABLE:
+            raise
+        raise PistageError(Code.CONFLICT, error.message, hint=error.hint) from None
+
+
+def not_shared() -> PistageError:
+    """The error for credentials that some master could not open."""
+    return PistageError(
+        Code.UNAVAILABLE,
+        "not every master is known to have the first key of cluster_key_file, which encrypts credentials",
+        hint="copy the file to all of them, start them again, and see that they run: `pistage cluster status`",
+    )
+
+
+def warnings_about(url: str) -> list[str]:
+    """For an address that is sent credentials."""
+    parts = urlsplit(url)
+    is_open = parts.scheme == "http" and not is_loopback(parts.hostname or "")
+    return [f"{url} has no TLS: whoever can read the network can read the credentials"] if is_open else []
+
+
+def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
+    kind, is_app = ForgeKind(sent.kind), bool(sent.app_id or sent.app_key)
+    if is_app and kind is not ForgeKind.GITHUB:
+        raise PistageError(Code.INVALID, "only GitHub has Apps", hint="give a token")
+    if is_app == bool(sent.token) or bool(sent.app_id) != bool(sent.app_key):
+        raise PistageError(Code.INVALID, "expected either a token, or the id and the key of a GitHub App")
+    forge = Forge(
+        kind=kind,
+        url=checked_url(sent.url),
+        authority=sent.authority,
+        app_id=sent.app_id,
+        has_clone_token=bool(sent.clone_token),
+    )
+    return forge, ForgeCredentials(token=sent.token, app_key=sent.app_key, clone_token=sent.clone_token)
+
+
+async def _listed(_: Snapshot, row: Row) -> dict[str, Any]:
+    forge: Forge = codec.from_json(Forge, row["spec"])
+    return {
+        "name": row["name"],
+        "kind": forge.kind,
+        "url": forge.url,
+        "app_id": forge.app_id or None,
+        "has_clone_token": forge.has_clone_token,
+        "repositories": row["repositories"],
+        "owner": row["owner"],
+        "at": rfc3339(row["at"]),
+    }

@@ -1,0 +1,81 @@
+"""Makes, tries and removes the hook of a repository at its forge."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Final
+
+from pistage.api_types.forges import AddedHook
+from pistage.errors import Code, PistageError
+from pistage.master.api.masters import Masters
+from pistage.master.api.repositories.deliveries import HOOK_PATH
+from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.web import http
+
+_DELIVERY_WAIT_S = 10.0
+_TRUST_HINT: Final = (
+    "the forge must trust the masters' certificate: give it the output of `pistage cluster authority --pem` "
+    "(Gitea: in the file that SSL_CERT_FILE names), or set public_url to a proxy that it trusts"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForgeHook:
+    """The hook of a repository at `url`. One with `former_id`, or at one of `former_urls`, is the same hook."""
+
+    repository: ForgeRepository
+    url: str
+    is_public_url: bool
+    former_id: str
+    former_urls: frozenset[str]
+
+    @staticmethod
+    def of(
+        repository: ForgeRepository, masters: Masters, public_url: str, project: str, name: str, *, former_id: str
+    ) -> ForgeHook:
+        """Its address begins with `public_url`, else with that of this master."""
+        path, own = http.in_project(HOOK_PATH + name, project), masters.peers.hello().url
+        bases = {public_url, own, *map(masters.url_of, masters.replica.membership.voters)}
+        return ForgeHook(
+            repository=repository,
+            url=(public_url or own) + path,
+            is_public_url=bool(public_url),
+            former_id=former_id,
+            former_urls=frozenset(base + path for base in bases if base),
+        )
+
+    async def make(self, secret: str) -> tuple[str, AddedHook]:
+        """Replace the hook; returns its id, "" if the forge refuses. Not every forge can change all of one."""
+        shown = AddedHook(url=self.url, is_public_url=self.is_public_url, has_arrived=False, problem="", hint="")
+        try:
+            await self.remove()
+            return await self.repository.add_hook(self.url, secret), shown | {"is_made": True}
+        except PistageError as error:
+            if error.code is Code.UNAVAILABLE:
+                raise
+            hint = "the forge's token needs the right to manage hooks, and the forge must be allowed to call this URL"
+            return "", shown | {"is_made": False, "problem": error.message, "hint": hint}
+
+    async def remove(self) -> None:
+        """Remove the hook, and what a request that was broken off has left."""
+        for hook_id, url in (await self.repository.fetch_hooks()).items():
+            if hook_id == self.former_id or url in self.former_urls:
+                await self.repository.remove_hook(hook_id)
+
+    async def try_delivery(self, hook_id: str, arrived: asyncio.Event) -> AddedHook:
+        """Have the forge send a delivery, which sets `arrived`."""
+        try:
+            async with asyncio.timeout(_DELIVERY_WAIT_S):
+                await self.repository.send_test(hook_id)
+                await arrived.wait()
+        except TimeoutError:
+            problem = f"no test delivery has arrived within {_DELIVERY_WAIT_S:g} s"
+        except PistageError as error:
+            problem = f"the test delivery has failed: {error.message}"
+        else:
+            return {"has_arrived": True}
+        hints = ["the forge must reach this URL", self.repository.delivery_hint]
+        if self.url.startswith("https:") and not self.is_public_url:
+            hints.append(_TRUST_HINT)
+        return {"problem": problem, "hint": "; ".join(hints)}

@@ -1,0 +1,252 @@
+"""Routes to add and remove repositories.
+
+A repository is polled unless a delivery of its hook has arrived. So it works at once, wherever the masters are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from aiohttp import web
+
+from pistage import wire
+from pistage.api_types.forges import AddedHook, AddedRepository, RemovedRepository
+from pistage.api_types.requests.forges import RepositoryBody
+from pistage.config import MasterConfig
+from pistage.core import codec
+from pistage.core.commands import DeleteRepository, PutRepository, versions
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.machine.repositories.setup import refuse_other_address
+from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
+from pistage.core.repositories.addresses import checked_path, checked_url, refuse_unless_name
+from pistage.core.repositories.settings import ForkRule, Repository
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.masters import Masters
+from pistage.master.api.repositories.forges import asking_forge, not_shared, warnings_about
+from pistage.master.api.repositories.hooks import ForgeHook
+from pistage.master.group.replica import Replica
+from pistage.master.planning.commits import lint_file
+from pistage.master.planning.planner import Planner, finding_view
+from pistage.master.repositories.forges.http import trusting
+from pistage.master.repositories.forges.interface import ForgeRepository
+from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
+from pistage.master.repositories.watcher import Watcher
+from pistage.master.secrets.store import SecretStore
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.signals import Signals
+from pistage.master.web import bodies, http
+from pistage.master.web.permissions import Permission
+
+_EXPECTED: Final = '{"forge": name, "path": "shop/prices"} or {"url": "https://example.org/tools.git"}'
+_POLL_S: Final = 30.0
+# Clients wait 45 s for an answer.
+_FORGE_S = 12.0  # for the forge to tell of the repository, and again to make its hook
+_ANSWER_S = 40.0  # for all; a repository that is not read by then is read on
+_REMOVAL_S = 5.0  # for the forge to remove a hook
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Addition:
+    project: str
+    name: str
+    owner: str
+    sent: RepositoryBody
+    known: StoredRepository | None
+
+    @property
+    def forks(self) -> ForkRule:
+        return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
+
+
+@dataclass
+class RepositorySetupHandlers:
+    """The handlers under /api/v1/repositories that change something."""
+
+    settings: MasterConfig
+    replica: Replica
+    masters: Masters
+    callers: Callers
+    secrets: SecretStore
+    planner: Planner
+    remotes: Remotes
+    watcher: Watcher
+    delivery_signals: Signals
+
+    def __post_init__(self) -> None:
+        self._changing: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+
+    @Route(
+        "PUT",
+        "/api/v1/repositories/{name}",
+        Permission.ADMIN,
+        By.LEADER,
+        body=RepositoryBody,
+        answers={201: AddedRepository, 200: AddedRepository},
+    )
+    @summary("""Add a repository, or mend it: {"forge", "path"}, or for operators {"url", "username", "password",
+    "authority"}; "poll_s", "forks". Makes its hook, tries a delivery, and lints the files of its default branch.""")
+    async def put(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        refuse_unless_name(name, "a repository", has_slashes=True)
+        sent = await bodies.read(request, RepositoryBody, expected=_EXPECTED)
+        _refuse_unless_one(sent)
+        if sent.url:
+            self.callers.require(request, Permission.OPERATOR)
+        until = asyncio.get_running_loop().time() + _ANSWER_S
+        async with self._alone_with(project, name) as known:
+            addition = _Addition(
+                project=project, name=name, owner=self.callers.owner_of(request), sent=sent, known=known
+            )
+            added = await (self._add_by_url(addition) if sent.url else self._add_at_forge(addition))
+            repository = await self._load(project, name)
+        if repository is None:
+            raise PistageError(Code.NOT_FOUND, "the repository was removed with its project just now")
+        settings = repository.settings
+        added |= {"name": name, "url": settings.url, "is_new": known is None, "forks": settings.forks}
+        added |= {"poll_s": settings.poll_s, **await self._read(repository, until)}
+        return http.answer(added, status=201 if known is None else 200)
+
+    @Route("DELETE", "/api/v1/repositories/{name}", Permission.ADMIN, By.LEADER, answers={200: RemovedRepository})
+    @summary("Remove a repository and its hook, also if its forge does not answer; its runs stay.")
+    async def delete(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        async with self._alone_with(project, name) as known:
+            warnings = [] if known is None else await self._remove_hook(known)
+            await self.replica.propose(DeleteRepository(project=project, name=name))
+        return http.answer(RemovedRepository(warnings=warnings))
+
+    @asynccontextmanager
+    async def _alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:
+        """One request at a time changes a repository: two would make two hooks."""
+        lock = self._changing.setdefault((project, name), asyncio.Lock())
+        async with lock:
+            yield await self._load(project, name)
+
+    async def _load(self, project: str, name: str) -> StoredRepository | None:
+        async with self.replica.reader.single() as snapshot:
+            return await repository_queries.named(snapshot, project, name)
+
+    async def _add_by_url(self, addition: _Addition) -> dict[str, Any]:
+        sent, known = addition.sent, addition.known
+        trusting(sent.authority)
+        settings = Repository(
+            url=checked_url(sent.url), poll_s=sent.poll_s or _POLL_S, forks=addition.forks, authority=sent.authority
+        )
+        login = RepositoryCredentials(username=sent.username, password=sent.password)
+        # Without a login it needs no cluster key.
+        is_sealed = bool(sent.password) or (known is not None and self.secrets.has_key)
+        await self._store(addition, settings, login if is_sealed else None)
+        warnings = warnings_about(settings.url) if sent.password else []
+        return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
+
+    async def _add_at_forge(self, addition: _Addition) -> dict[str, Any]:
+        sent, known = addition.sent, addition.known
+        forge = await self.remotes.load_forge(addition.project, sent.forge)
+        path = checked_path(sent.path, forge.settings.kind)
+        at_forge = forge.api.repository(path)
+        settings = Repository(
+            url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=sent.poll_s, forks=addition.forks
+        )
+        if known is not None:
+            refuse_other_address(addition.name, known.settings, settings)
+        if not self.secrets.is_shared:
+            raise not_shared()
+        async with _asking(at_forge):
+            access = await at_forge.fetch_access()
+        warnings = [] if access.may_post else ["the forge's token may not write to it, so commits get no statuses"]
+        if sent.poll_s is None:
+            hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
+            return {"hook": hook, "warnings": warnings}
+        await self._store(addition, settings, RepositoryCredentials())
+        return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
+
+    async def _add_with_hook(
+        self, addition: _Addition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
+    ) -> AddedHook:
+        hook = self._hook_of(at_forge, addition.project, addition.name, addition.known)
+        secret = secrets.token_urlsafe(32)
+        async with _asking(at_forge):
+            hook_id, shown = await hook.make(secret)
+        credentials, hooked = RepositoryCredentials(hook_secret=secret), replace(settings, hook_id=hook_id)
+        if hook_id and can_test:
+            repository_id = await self._store(addition, hooked, credentials)
+            shown |= await hook.try_delivery(hook_id, self.delivery_signals.changed(repository_id))
+        elif hook_id:
+            shown["problem"] = "the forge sends no test delivery for an empty repository"
+        if not shown["has_arrived"]:
+            await self._store(addition, replace(hooked, poll_s=_POLL_S), credentials)
+        return shown
+
+    async def _store(self, addition: _Addition, settings: Repository, credentials: RepositoryCredentials | None) -> str:
+        """Propose the repository, which keeps its credentials unless it gets new ones. Returns its id."""
+        command = PutRepository(
+            id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
+        )
+        if credentials is None:
+            return str((await self.replica.propose(command)).value["id"])
+        self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
+        async with self.secrets.sealing(addition.project, SECRET_OF_REPOSITORY + addition.name) as seal:
+            if seal is None:
+                raise not_shared()
+            sealed, new_key = seal(codec.to_json(RepositoryCredentials, credentials).encode())
+            return str((await self.replica.propose(replace(command, sealed=sealed, new_key=new_key))).value["id"])
+
+    async def _remove_hook(self, repository: StoredRepository) -> list[str]:
+        """Returns a warning if the hook may be left."""
+        try:
+            if repository.settings.hook_id and (at_forge := await self.remotes.at_forge(repository)) is not None:
+                async with asyncio.timeout(_REMOVAL_S):
+                    await self._hook_of(at_forge, repository.project, repository.name, repository).remove()
+        except (TimeoutError, PistageError) as error:
+            reason = error.message if isinstance(error, PistageError) else "the forge did not answer in time"
+            return [f"its hook is left at the forge, remove it there: {reason}"]
+        return []
+
+    def _hook_of(self, at_forge: ForgeRepository, project: str, name: str, known: StoredRepository | None) -> ForgeHook:
+        former_id = "" if known is None else known.settings.hook_id
+        return ForgeHook.of(at_forge, self.masters, self.settings.public_url, project, name, former_id=former_id)
+
+    async def _read(self, repository: StoredRepository, until: float) -> dict[str, Any]:
+        """Look at a repository, and lint the files of its default branch."""
+        try:
+            async with asyncio.timeout_at(until):
+                commit = await self.watcher.look_now(repository.id)
+        except TimeoutError:
+            return {"problem": "that takes long, and goes on; see pistage repo show", "branch": None, "files": []}
+        except PistageError as error:
+            return {"problem": str(error), "branch": None, "files": []}
+        if commit is None:
+            return {"problem": "", "branch": None, "files": []}
+        files = []
+        for path in commit.pipelines:
+            found = await lint_file(
+                self.planner, replace(commit, git=replace(commit.git, file=path)), repository.project
+            )
+            files.append({"path": path, "findings": [finding_view(one) for one in found.findings]})
+        return {"problem": "", "branch": commit.git.default_branch, "files": files}
+
+
+@asynccontextmanager
+async def _asking(at_forge: ForgeRepository) -> AsyncIterator[None]:
+    try:
+        async with asking_forge(), asyncio.timeout(_FORGE_S):
+            yield
+    except TimeoutError:
+        raise PistageError(Code.CONFLICT, f"{at_forge.url} does not answer in time", hint="try again") from None
+
+
+def _refuse_unless_one(sent: RepositoryBody) -> None:
+    if bool(sent.url) == bool(sent.forge or sent.path) or bool(sent.forge) != bool(sent.path):
+        raise PistageError(Code.INVALID, "expected either a forge and a path, or a URL", hint=f"send {_EXPECTED}")
+    if sent.forge and (sent.username or sent.password or sent.authority):
+        raise PistageError(Code.INVALID, "a repository of a forge has the forge's credentials and authority")
+    if bool(sent.username) != bool(sent.password) or ":" in sent.username:
+        raise PistageError(Code.INVALID, "a login has a user, without a colon, and a password")

@@ -1,0 +1,99 @@
+"""What the repositories of all kinds of forges have in common."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from pydantic import BaseModel
+
+from pistage.core import limits
+from pistage.core.plans.git import PullRequest
+from pistage.core.values.text import beginning_of
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
+from pistage.master.repositories.forges.interface import ForgeCredentials, OpenPullRequest
+
+_COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+_HOOKS_MAX: Final = 500
+_TEXT_CHARS_MAX: Final = 300
+
+
+class ForgeUser(BaseModel):
+    """A user of Gitea or GitHub."""
+
+    login: str = ""
+
+
+class _Config(BaseModel):
+    url: str = ""
+
+
+class _Hook(ForgeItem):
+    url: str = ""  # at GitLab the address of its deliveries; the others have that in `config`
+    config: _Config | None = None
+
+
+class RestRepository:
+    """The base of each `ForgeRepository`. `path` is the repository's in the API, and `url` its page."""
+
+    _GIT_USER = "pistage"
+    _PAGE_SIZE = ("per_page", 100)
+
+    def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
+        self._http, self._path, self.url, self._credentials = http, path, url, credentials
+
+    def commit_url(self, commit: str) -> str:
+        return f"{self.url}/commit/{commit}"
+
+    async def fetch_git_login(self) -> tuple[str, str]:
+        return self._GIT_USER, self._credentials.clone_token or self._credentials.token
+
+    async def fetch_hooks(self) -> Mapping[str, str]:
+        hooks = await self._fetch_all(_Hook, "/hooks?", _HOOKS_MAX)
+        return {str(hook.id): hook.url if hook.config is None else hook.config.url for hook in hooks}
+
+    async def remove_hook(self, hook_id: str) -> None:
+        try:
+            await self._http.send("DELETE", f"{self._path}/hooks/{hook_id}", await self._token())
+        except ForgeRefusalError as refusal:
+            # A forge also answers 404 to who may not see its hooks; then it does not list them either.
+            if refusal.status != 404 or hook_id in await self.fetch_hooks():
+                raise
+
+    async def _token(self) -> str:
+        return self._credentials.token
+
+    async def _post(self, below: str, body: object = None) -> None:
+        await self._http.send("POST", self._path + below, await self._token(), body)
+
+    async def _add_hook(self, body: object) -> str:
+        return str((await self._http.fetch(ForgeItem, f"{self._path}/hooks", await self._token(), body)).id)
+
+    async def _fetch_all(self, kind: type[Item], below: str, most: int) -> list[Item]:
+        name, size = self._PAGE_SIZE
+        path = f"{self._path}{below}{name}={size}"
+        return await self._http.fetch_all(kind, path, await self._token(), per_page=size, most=most)
+
+    async def _fetch_open(self, kind: type[Item], below: str) -> list[Item]:
+        try:
+            return await self._fetch_all(kind, f"{below}&", limits.PULL_REQUESTS_MAX)
+        except PistageError as error:
+            if error.code is Code.TOO_LARGE:
+                error.hint = f"at most {limits.PULL_REQUESTS_MAX} pull requests may be open"
+            raise
+
+
+def opened(about: PullRequest, commit: str | None, git_ref: str) -> list[OpenPullRequest]:
+    """The pull request with its texts cut to a limit; nothing while the forge does not know its commit."""
+    if not _COMMIT.fullmatch(commit or ""):
+        return []
+    texts: dict[str, Any] = {name: beginning_of(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
+    return [OpenPullRequest(about=replace(about, **texts), commit=str(commit), git_ref=git_ref)]
+
+
+def fitted(text: str, chars_max: int) -> str:
+    """A text for a status. GitHub, and MySQL behind other forges, refuse characters of four bytes, such as emoji."""
+    return beginning_of("".join(char if char <= "\uffff" else "?" for char in text), chars_max)

@@ -1,0 +1,126 @@
+"""Gitea, and Forgejo, which has the same API."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import aiohttp
+from pydantic import BaseModel
+
+from pistage.core.plans.git import PULL_REQUESTS, PullRequest
+from pistage.core.repositories.settings import Forge
+from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.master.repositories.forges.common import ForgeUser, RestRepository, fitted, opened
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
+from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+
+_STATES: Final = {
+    StatusState.PENDING: "pending",
+    StatusState.RUNNING: "pending",
+    StatusState.SUCCESS: "success",
+    StatusState.FAILURE: "failure",
+    StatusState.CANCELLED: "error",
+}
+#: `pull_request` would stand for comments, labels and reviews, too.
+_EVENTS: Final = ("push", "delete", "pull_request_only", "pull_request_sync")
+
+
+class _Found(BaseModel):
+    ok: bool
+
+
+class _Permissions(BaseModel):
+    push: bool = True
+
+
+class _About(ForgeItem):
+    empty: bool = False
+    mirror: bool = False
+    has_pull_requests: bool = True
+    permissions: _Permissions | None = None
+
+
+class _Side(BaseModel):
+    label: str = ""  # the branch; "" if there never was one
+    ref: str = ""  # the branch; `refs/pull/N/head` if there is none
+    sha: str = ""
+    repo: ForgeItem | None = None
+
+
+class _Pull(ForgeItem):
+    number: int
+    title: str = ""
+    user: ForgeUser | None = None
+    head: _Side
+    base: _Side
+
+    @property
+    def has_branch(self) -> bool:
+        """Whoever may read can push to `refs/for/main` (AGit). That head is in the same repository, on no branch."""
+        return bool(self.head.label) and not self.head.ref.startswith(PULL_REQUESTS)
+
+
+class GiteaApi:
+    """The `ForgeApi` of Gitea."""
+
+    def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
+        self._http = ForgeHttp(session, f"{forge.url}/api/v1", forge.authority)
+        self._url, self._credentials = forge.url, credentials
+
+    async def check(self) -> None:
+        await self._http.fetch(_Found, "/repos/search?limit=1", self._credentials.token)  # /user needs another scope
+
+    def repository(self, path: str) -> ForgeRepository:
+        return _Repository(self._http, f"/repos/{path}", f"{self._url}/{path}", self._credentials)
+
+
+class _Repository(RestRepository):
+    _PAGE_SIZE = ("limit", 50)
+    delivery_hint = (
+        "Gitea calls private and loopback addresses only if ALLOWED_HOST_LIST under [webhook] in its app.ini names them"
+    )
+
+    async def fetch_access(self) -> ForgeAccess:
+        about = await self._fetch_about()
+        return ForgeAccess(may_post=about.permissions is None or about.permissions.push, can_test=not about.empty)
+
+    async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
+        try:
+            pulls = await self._fetch_open(_Pull, "/pulls?state=open&sort=oldest")
+        except ForgeRefusalError as refusal:
+            if refusal.status != 404:
+                raise
+            about = await self._fetch_about()
+            if about.has_pull_requests and not (about.empty or about.mirror):
+                raise
+            return []
+        return [one for pull in pulls for one in self._opened(pull)]
+
+    async def post_status(self, status: CommitStatus) -> None:
+        texts = {"context": fitted(status.context, 255), "description": fitted(status.description, 255)}
+        body = {"state": _STATES[status.state], "target_url": status.url} | texts
+        await self._post(f"/statuses/{status.commit}", body)
+
+    async def add_hook(self, url: str, secret: str) -> str:
+        config = {"url": url, "content_type": "json", "secret": secret}
+        return await self._add_hook({"type": "gitea", "active": True, "events": _EVENTS, "config": config})
+
+    async def send_test(self, hook_id: str) -> None:
+        await self._post(f"/hooks/{hook_id}/tests")
+
+    async def _fetch_about(self) -> _About:
+        return await self._http.fetch(_About, self._path, await self._token())
+
+    def _opened(self, pull: _Pull) -> list[OpenPullRequest]:
+        head, base = pull.head, pull.base
+        about = PullRequest(
+            number=pull.number,
+            branch=head.ref if pull.has_branch else head.label,
+            base=base.ref,
+            is_fork=not (pull.has_branch and head.repo is not None and head.repo == base.repo),
+            title=pull.title,
+            author=pull.user.login if pull.user else "",
+            url=f"{self.url}/pulls/{pull.number}",
+        )
+        return opened(about, head.sha, f"refs/pull/{pull.number}/head")

@@ -1,0 +1,128 @@
+"""GitHub and GitHub Enterprise Server, with a token or as an App."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+import aiohttp
+from pydantic import BaseModel
+
+from pistage.core.plans.git import PullRequest
+from pistage.core.repositories.settings import Forge
+from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.master.repositories.forges.common import ForgeUser, RestRepository, fitted, opened
+from pistage.master.repositories.forges.github_app import GitHubApp
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem
+from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+
+_STATES: Final = {
+    StatusState.PENDING: "pending",
+    StatusState.RUNNING: "pending",
+    StatusState.SUCCESS: "success",
+    StatusState.FAILURE: "failure",
+    StatusState.CANCELLED: "error",
+}
+_EVENTS: Final = ("push", "pull_request")  # `push` also tells of tags, and of what is deleted
+
+
+class _Permissions(BaseModel):
+    push: bool = True
+
+
+class _About(ForgeItem):
+    permissions: _Permissions | None = None
+
+
+class _Side(BaseModel):
+    ref: str
+    sha: str
+    repo: ForgeItem | None = None  # None for a fork that was deleted
+
+
+class _Pull(ForgeItem):
+    number: int
+    title: str = ""
+    user: ForgeUser | None = None
+    head: _Side
+    base: _Side
+
+
+def api_url_of(url: str) -> str:
+    """Where the GitHub with this front page has its API."""
+    host = (urlsplit(url).hostname or "").removeprefix("www.")
+    return f"https://api.{host}" if host == "github.com" or host.endswith(".ghe.com") else f"{url}/api/v3"
+
+
+class GitHubApi:
+    """The `ForgeApi` of GitHub."""
+
+    def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
+        self._http = ForgeHttp(session, api_url_of(forge.url), forge.authority)
+        self._url, self._credentials = forge.url, credentials
+        self._app = GitHubApp(self._http, forge.app_id, credentials.app_key) if forge.app_id else None
+
+    async def check(self) -> None:
+        if self._app is None:
+            await self._http.fetch(ForgeItem, "/user", self._credentials.token)
+        else:
+            await self._app.check()
+
+    def repository(self, path: str) -> ForgeRepository:
+        return _Repository(self._http, path, self._url, self._credentials, self._app)
+
+
+class _Repository(RestRepository):
+    _GIT_USER = "x-access-token"
+    delivery_hint = "GitHub shows why under Settings, Webhooks, Recent Deliveries of the repository"
+
+    def __init__(
+        self, http: ForgeHttp, path: str, forge_url: str, credentials: ForgeCredentials, app: GitHubApp | None
+    ) -> None:
+        super().__init__(http, f"/repos/{path}", f"{forge_url}/{path}", credentials)
+        self._name, self._app = path, app
+
+    async def fetch_access(self) -> ForgeAccess:
+        if self._app is not None:
+            self._app.forget(self._name)  # it may have been installed anew, or given more rights
+        about = await self._http.fetch(_About, self._path, await self._token())
+        if self._app is not None:  # `permissions` are those of a user
+            return ForgeAccess(may_post=await self._app.may_post(self._name), can_test=True)
+        return ForgeAccess(may_post=about.permissions is None or about.permissions.push, can_test=True)
+
+    async def fetch_git_login(self) -> tuple[str, str]:
+        if self._app is None or self._credentials.clone_token:
+            return await super().fetch_git_login()
+        return self._GIT_USER, await self._app.fetch_token(self._name, is_for_git=True)
+
+    async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
+        pulls = await self._fetch_open(_Pull, "/pulls?state=open&sort=created&direction=asc")
+        return [one for pull in pulls for one in self._opened(pull)]
+
+    async def post_status(self, status: CommitStatus) -> None:
+        texts = {"context": fitted(status.context, 255), "description": fitted(status.description, 140)}
+        body = {"state": _STATES[status.state], "target_url": status.url or None} | texts
+        await self._post(f"/statuses/{status.commit}", body)
+
+    async def add_hook(self, url: str, secret: str) -> str:
+        config = {"url": url, "content_type": "json", "secret": secret}
+        return await self._add_hook({"name": "web", "active": True, "events": _EVENTS, "config": config})
+
+    async def send_test(self, hook_id: str) -> None:
+        await self._post(f"/hooks/{hook_id}/pings")
+
+    async def _token(self) -> str:
+        return self._credentials.token if self._app is None else await self._app.fetch_token(self._name)
+
+    def _opened(self, pull: _Pull) -> list[OpenPullRequest]:
+        about = PullRequest(
+            number=pull.number,
+            branch=pull.head.ref,
+            base=pull.base.ref,
+            is_fork=pull.head.repo is None or pull.head.repo != pull.base.repo,
+            title=pull.title,
+            author=pull.user.login if pull.user else "",
+            url=f"{self.url}/pull/{pull.number}",
+        )
+        return opened(about, pull.head.sha, f"refs/pull/{pull.number}/head")

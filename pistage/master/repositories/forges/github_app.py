@@ -1,0 +1,86 @@
+"""The tokens of a GitHub App. Each is for one repository, and lasts an hour."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from typing import Final
+
+import jwt
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from pydantic import BaseModel, Field
+
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
+
+_KEPT_S = 25 * 60.0  # so whoever gets a token has it for more than half an hour
+_DRIFT_S: Final = 60  # of clocks; GitHub takes no JWT from the future, and none that ends in over ten minutes
+_JWT_S: Final = 5 * 60
+_KEY_BITS_MIN: Final = 2048
+
+
+class _Token(BaseModel):
+    token: str = Field(pattern=r"^[!-~]+$", repr=False)
+    permissions: dict[str, str] = {}
+
+
+class GitHubApp:
+    """PistageError `invalid` if `key` is no private key of an App."""
+
+    def __init__(self, http: ForgeHttp, app_id: str, key: str) -> None:
+        self._http, self._app_id, self._key = http, app_id, _key_in(key)
+        self._tokens: dict[tuple[str, bool], tuple[float, _Token]] = {}
+        self._fetching: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def check(self) -> None:
+        """PistageError unless GitHub knows the App by this key."""
+        await self._http.fetch(ForgeItem, "/app", self._jwt())
+
+    async def fetch_token(self, path: str, *, is_for_git: bool = False) -> str:
+        """A token for a repository. That for Git can read its files, and do nothing else."""
+        return (await self._token(path, is_for_git=is_for_git)).token
+
+    async def may_post(self, path: str) -> bool:
+        """Whether the App may set statuses in a repository."""
+        return (await self._token(path, is_for_git=False)).permissions.get("statuses") == "write"
+
+    def forget(self, path: str) -> None:
+        """Use new tokens for a repository."""
+        for is_for_git in (False, True):
+            self._tokens.pop((path, is_for_git), None)
+
+    async def _token(self, path: str, *, is_for_git: bool) -> _Token:
+        async with self._fetching[path]:
+            known, now = self._tokens.get((path, is_for_git)), time.time()  # a monotonic clock stops in a suspend
+            if known is None or not 0 <= now - known[0] < _KEPT_S:
+                asked = {"repositories": [path.partition("/")[2]]}
+                body = asked | {"permissions": {"contents": "read"}} if is_for_git else asked
+                where = f"/app/installations/{await self._fetch_installation(path)}/access_tokens"
+                known = self._tokens[path, is_for_git] = now, await self._http.fetch(_Token, where, self._jwt(), body)
+            return known[1]
+
+    async def _fetch_installation(self, path: str) -> int:
+        try:
+            return (await self._http.fetch(ForgeItem, f"/repos/{path}/installation", self._jwt())).id
+        except ForgeRefusalError as refusal:
+            if refusal.status == 404:
+                refusal.hint = "see that the repository exists, and that the App is installed for it"
+            raise
+
+    def _jwt(self) -> str:
+        now = int(time.time())
+        return jwt.encode({"iat": now - _DRIFT_S, "exp": now + _JWT_S, "iss": self._app_id}, self._key, "RS256")
+
+
+def _key_in(text: str) -> RSAPrivateKey:
+    try:
+        key = load_pem_private_key(text.encode(), password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        key = None
+    if not isinstance(key, RSAPrivateKey) or key.key_size < _KEY_BITS_MIN:
+        hint = "it is the .pem file that the App's page makes under Private keys"
+        raise PistageError(Code.INVALID, "the key of the App is no private RSA key in PEM", hint=hint)
+    return key

@@ -1,0 +1,142 @@
+"""GitLab, which calls repositories projects, and pull requests merge requests."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import quote
+
+import aiohttp
+from pydantic import BaseModel
+
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
+from pistage.core.repositories.settings import Forge
+from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.master.repositories.forges.common import RestRepository, fitted, opened
+from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
+from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+
+_STATES: Final = {
+    StatusState.PENDING: "pending",
+    StatusState.RUNNING: "running",
+    StatusState.SUCCESS: "success",
+    StatusState.FAILURE: "failed",
+    StatusState.CANCELLED: "canceled",
+}
+_EVENTS: Final = ("push_events", "tag_push_events", "merge_requests_events")
+_DEVELOPER: Final = 30  # the least access level that sets statuses
+_CHARS_MAX: Final = 255  # of each text of a status
+
+
+class _Member(BaseModel):
+    access_level: int
+
+
+class _About(ForgeItem):
+    empty_repo: bool = False
+    merge_requests_access_level: str = "enabled"
+    permissions: dict[str, _Member | None] | None = None  # in the project and in its group; an administrator has none
+
+
+class _User(BaseModel):
+    username: str = ""
+
+
+class _Merge(ForgeItem):
+    iid: int
+    title: str = ""
+    author: _User | None = None
+    sha: str | None = None
+    source_branch: str
+    target_branch: str
+    source_project_id: int | None = None  # None for a fork that was deleted
+    target_project_id: int
+
+    @property
+    def is_fork(self) -> bool:
+        return self.source_project_id != self.target_project_id
+
+    @property
+    def git_ref(self) -> str:
+        return f"refs/merge-requests/{self.iid}/head"
+
+
+class GitLabApi:
+    """The `ForgeApi` of GitLab."""
+
+    def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
+        self._http = ForgeHttp(session, f"{forge.url}/api/v4", forge.authority)
+        self._url, self._credentials = forge.url, credentials
+
+    async def check(self) -> None:
+        await self._http.fetch(ForgeItem, "/user", self._credentials.token)
+
+    def repository(self, path: str) -> ForgeRepository:
+        return _Repository(self._http, f"/projects/{quote(path, safe='')}", f"{self._url}/{path}", self._credentials)
+
+
+class _Repository(RestRepository):
+    _GIT_USER = "oauth2"
+    delivery_hint = "GitLab calls private addresses only if its Admin area allows that under Network, Outbound requests"
+
+    def commit_url(self, commit: str) -> str:
+        return f"{self.url}/-/commit/{commit}"
+
+    async def fetch_access(self) -> ForgeAccess:
+        about = await self._fetch_about()
+        levels = [member.access_level for member in (about.permissions or {}).values() if member is not None]
+        return ForgeAccess(may_post=max(levels, default=_DEVELOPER) >= _DEVELOPER, can_test=not about.empty_repo)
+
+    async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
+        try:
+            merges = await self._fetch_open(_Merge, "/merge_requests?state=opened&order_by=created_at&sort=asc")
+        except ForgeRefusalError as refusal:
+            if refusal.status != 403 or (await self._fetch_about()).merge_requests_access_level != "disabled":
+                raise
+            return []
+        return [one for merge in merges for one in self._opened(merge)]
+
+    async def post_status(self, status: CommitStatus) -> None:
+        body = {
+            "state": _STATES[status.state],
+            "name": fitted(status.context, _CHARS_MAX),
+            "description": fitted(status.description, _CHARS_MAX),
+            "target_url": status.url if len(status.url) <= _CHARS_MAX else "",
+            "ref": await self._fetch_ref(status.ref),
+        }
+        try:
+            await self._post(f"/statuses/{status.commit}", {key: value for key, value in body.items() if value})
+        except ForgeRefusalError as refusal:
+            # Its answer to `pending` or `running` for a status that has come so far already.
+            if refusal.status != 400 or "Cannot transition status" not in refusal.said:
+                raise
+
+    async def add_hook(self, url: str, secret: str) -> str:
+        return await self._add_hook({"url": url, "token": secret} | dict.fromkeys(_EVENTS, True))
+
+    async def send_test(self, hook_id: str) -> None:
+        path = f"{self._path}/hooks/{hook_id}/test/push_events"
+        await self._http.send("POST", path, await self._token(), pauses=False)
+
+    async def _fetch_about(self) -> _About:
+        return await self._http.fetch(_About, self._path, await self._token())
+
+    async def _fetch_ref(self, ref: str) -> str:
+        """A status belongs to the pipeline of a ref. A merge request shows that of its branch, which a fork has not."""
+        if not ref.startswith(PULL_REQUESTS):
+            return ref.removeprefix(BRANCHES if ref.startswith(BRANCHES) else TAGS)
+        path = f"{self._path}/merge_requests/{ref.removeprefix(PULL_REQUESTS)}"
+        merge = await self._http.fetch(_Merge, path, await self._token())
+        return merge.git_ref if merge.is_fork else merge.source_branch
+
+    def _opened(self, merge: _Merge) -> list[OpenPullRequest]:
+        about = PullRequest(
+            number=merge.iid,
+            branch=merge.source_branch,
+            base=merge.target_branch,
+            is_fork=merge.is_fork,
+            title=merge.title,
+            author=merge.author.username if merge.author else "",
+            url=f"{self.url}/-/merge_requests/{merge.iid}",
+        )
+        return opened(about, merge.sha, merge.git_ref)

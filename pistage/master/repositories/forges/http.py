@@ -1,0 +1,273 @@
+"""Requests to the API of one forge: deadlines, bounded answers, pages and rate limits.
+
+Every request goes to the address that an operator has named. No redirect is followed, and no address in an answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from email.utils import mktime_tz, parsedate_tz
+from functools import cache
+from typing import Any, Final, TypeVar
+
+import aiohttp
+from pydantic import BaseModel, TypeAdapter, ValidationError
+from yarl import URL
+
+from pistage import __version__
+from pistage.client.aio import through_proxy
+from pistage.core import limits
+from pistage.core.values.text import beginning_of
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.interface import RateLimitedError
+
+_ANSWER_S = 20.0  # with the wait for its turn
+_ANSWER_BYTES_MAX = 32 * limits.MIB  # a hundred pull requests with the longest descriptions
+REQUESTS_AT_ONCE: Final = 8  # to one forge; others wait, within their time
+_PAUSE_S: Final = 60.0  # of a rate limit whose end is not told
+_PAUSE_MAX_S: Final = 3600.0
+_PAGES_KEPT: Final = 2 * limits.REPOSITORIES_MAX  # for conditional requests; the least recently used goes
+_SAID_CHARS_MAX: Final = 200
+
+
+class ForgeItem(BaseModel):
+    """An item of a list. Models of answers name only what is used."""
+
+    id: int
+
+
+T = TypeVar("T")
+Item = TypeVar("Item", bound=ForgeItem)
+
+
+class ForgeRefusalError(PistageError):
+    """The forge has answered with an error. `said` is its own text."""
+
+    def __init__(self, forge_url: str, what: str, status: int, said: str) -> None:
+        code, hint = _meaning_of(status)
+        super().__init__(code, f"{forge_url} answered {status} to {what}" + (said and f": {said}"), hint=hint)
+        self.status, self.said = status, said
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class _Page:
+    items: Sequence[Any]
+    etag: str
+    has_next: bool
+    total: float
+
+
+def forge_session() -> aiohttp.ClientSession:
+    """A session for all forges. It has no bound of its own, so that a slow forge holds up no other."""
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0),
+        headers={"Accept": "application/json", "User-Agent": f"pistage/{__version__}"},
+        cookie_jar=aiohttp.DummyCookieJar(),
+        middlewares=[through_proxy],
+    )
+
+
+def trusting(authority: str) -> ssl.SSLContext | bool:
+    """TLS that trusts the certificates in a PEM text; without one, the system's. PistageError `invalid`."""
+    try:
+        return ssl.create_default_context(cadata=authority) if authority else True
+    except (ssl.SSLError, ValueError, TypeError):
+        message = "the certificate authority is no certificate in PEM"
+        raise PistageError(Code.INVALID, message, hint="it begins with -----BEGIN CERTIFICATE-----") from None
+
+
+class ForgeHttp:
+    """The API at `url`. Paths are quoted already, and may have a query. Errors are those of `ForgeRepository`."""
+
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        url: str,
+        authority: str = "",
+        monotonic_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._session, self._url, self._tls, self._monotonic_s = session, url, trusting(authority), monotonic_s
+        self._origin = str(URL(url).origin())
+        self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)
+        self._paused_until = 0.0
+        self._pages: OrderedDict[str, _Page] = OrderedDict()
+
+    async def fetch(self, kind: type[T], path: str, token: str, body: object = None) -> T:
+        """GET, or with a `body` POST, for JSON of this kind."""
+        return self._parsed(kind, path, await self._ask("GET" if body is None else "POST", path, token, body))
+
+    async def send(self, method: str, path: str, token: str, body: object = None, *, pauses: bool = True) -> None:
+        """A request whose answer tells nothing more. A rate limit of this path alone `pauses` no other requests."""
+        await self._ask(method, path, token, body, pauses=pauses)
+
+    async def fetch_all(self, kind: type[Item], path: str, token: str, *, per_page: int, most: int) -> list[Item]:
+        """The items of all pages; `path` has a query that asks for `per_page`. PistageError `too_large` over `most`."""
+        pages: list[Sequence[Item]] = []
+        count, has_next = 0, True
+        while has_next:
+            page = await self._fetch_page(kind, f"{path}&page={len(pages) + 1}", token)
+            pages.append(page.items)
+            count += len(page.items)
+            if count > most:
+                raise PistageError(Code.TOO_LARGE, f"{self._origin} lists more than {most} at {_named(path)}")
+            has_next = bool(page.items) and (page.has_next or len(page.items) >= per_page or count < page.total)
+        # An item that left a page meanwhile has moved another one there from the next, and that one was not seen.
+        for number, items in enumerate(pages[:-1], 1):
+            again = await self._fetch_page(kind, f"{path}&page={number}", token)
+            if [item.id for item in again.items] != [item.id for item in items]:
+                raise PistageError(Code.UNAVAILABLE, f"the list at {_named(path)} changed while it was read")
+        return list({item.id: item for items in pages for item in items}.values())
+
+    async def _fetch_page(self, kind: type[Item], path: str, token: str) -> _Page:
+        """GitHub counts no request against its rate limit that it answers with 304."""
+        known = self._pages.get(path)
+        answer = await self._ask("GET", path, token, None, etag=known.etag if known else "")
+        if known is None or answer.status != 304:
+            listed: list[Item | None] = self._parsed(list[kind | None], path, answer)  # type: ignore[valid-type]  # a type at run time
+            known = _Page(
+                items=[item for item in listed if item is not None],
+                etag=answer.headers.get("ETag", ""),
+                has_next='rel="next"' in answer.headers.get("Link", ""),
+                total=_number_in(answer.headers, "X-Total-Count") or 0,
+            )
+        self._pages.pop(path, None)
+        if known.etag:
+            self._pages[path] = known
+        if len(self._pages) > _PAGES_KEPT:
+            self._pages.popitem(last=False)
+        return known
+
+    async def _ask(
+        self, method: str, path: str, token: str, body: object, *, etag: str = "", pauses: bool = True
+    ) -> _Answer:
+        headers = {"Authorization": f"Bearer {token}"} | ({"If-None-Match": etag} if etag else {})
+        url = URL(self._url + path, encoded=True)
+        try:
+            async with asyncio.timeout(_ANSWER_S), self._turns:
+                if (left_s := self._paused_until - self._monotonic_s()) > 0:
+                    raise self._limited(left_s)
+                async with self._session.request(
+                    method, url, headers=headers, json=body, ssl=self._tls, allow_redirects=False
+                ) as response:
+                    answer = _Answer(response.status, response.headers, await self._body_of(response))
+        except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
+            raise self._silence(error) from None
+        is_refused = answer.status >= 300 and not (etag and answer.status == 304)
+        said = _said_in(answer.body, token) if is_refused else ""
+        pause_s = _pause_after(answer, said)
+        if pause_s and pauses:
+            self._paused_until = max(self._paused_until, self._monotonic_s() + pause_s)
+        if pause_s and answer.status in {403, 429}:
+            raise self._limited(pause_s)
+        if is_refused:
+            raise ForgeRefusalError(self._origin, f"{method} {_named(path)}", answer.status, said)
+        return answer
+
+    async def _body_of(self, response: aiohttp.ClientResponse) -> bytes:
+        body = bytearray()
+        async for piece in response.content.iter_any():
+            body += piece
+            if len(body) > _ANSWER_BYTES_MAX:
+                message = f"{self._origin} answered with over {_ANSWER_BYTES_MAX / limits.MIB:g} MiB"
+                raise PistageError(Code.TOO_LARGE, message)
+        return bytes(body)
+
+    def _parsed(self, kind: type[T], path: str, answer: _Answer) -> T:
+        try:
+            parsed: T = _adapter_of(kind).validate_json(answer.body)  # type: ignore[arg-type]  # types are hashable
+        except ValidationError as error:
+            first = error.errors(include_url=False, include_input=False)[0]
+            problem = ": ".join([*map(str, first["loc"][-1:]), first["msg"]])
+            raise PistageError(
+                Code.UNAVAILABLE,
+                f"{self._origin} did not answer {_named(path)} as this kind of forge does: {problem}",
+                hint="see that the address is the forge's front page, and that no login page stands before it",
+            ) from None
+        return parsed
+
+    def _limited(self, wait_s: float) -> RateLimitedError:
+        return RateLimitedError(f"the rate limit of {self._origin} is used up", wait_s)
+
+    def _silence(self, error: Exception) -> PistageError:
+        """The text of the error itself may name a proxy, or quote the answer."""
+        reason, hint = "the connection broke, or what came was no HTTP", None
+        if isinstance(error, aiohttp.ClientConnectorCertificateError):
+            reason, hint = "its certificate is not trusted", "name its authority: pistage forge add --ca-file FILE"
+        elif isinstance(error, aiohttp.ClientConnectorError):
+            reason, hint = "its host could not be connected to", "the masters must reach it at this address"
+        elif isinstance(error, TimeoutError):
+            reason = f"no answer within {_ANSWER_S:g} s"
+        return PistageError(Code.UNAVAILABLE, f"{self._origin} does not answer: {reason}", hint=hint)
+
+
+@cache
+def _adapter_of(kind: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
+
+
+def _named(path: str) -> str:
+    return path.partition("?")[0]
+
+
+def _meaning_of(status: int) -> tuple[Code, str | None]:
+    """Never `unauthenticated` or `forbidden`: a client would take these to be about its own token."""
+    if status < 400:
+        return Code.CONFLICT, "redirects are not followed: has the forge or the repository another address now?"
+    if status == 401:
+        return Code.CONFLICT, "the credentials are wrong or have expired: give new ones with pistage forge add"
+    if status in {403, 404}:
+        hint = "see that it exists, and that the forge's token has the rights for it"
+        return Code.NOT_FOUND if status == 404 else Code.CONFLICT, hint
+    # GitLab answers 409 while another status of the commit is being set.
+    return Code.UNAVAILABLE if status >= 500 or status in {408, 409} else Code.CONFLICT, None
+
+
+def _said_in(body: bytes, token: str) -> str:
+    """What a forge says in the JSON of an error, as a short line. Gitea repeats a token that it does not know."""
+    try:
+        found = json.loads(body[: limits.MIB])
+    except (ValueError, RecursionError):
+        return ""
+    if not isinstance(found, dict):
+        return ""
+    parts = [found[key] for key in ("message", "error", "errors") if found.get(key)]
+    text = " ".join(part if isinstance(part, str) else json.dumps(part) for part in parts).replace(token, "***")
+    return "".join(char if char.isprintable() else " " for char in beginning_of(text, _SAID_CHARS_MAX))
+
+
+def _pause_after(answer: _Answer, said: str) -> float:
+    """For how long no request may follow this answer. GitHub's headers begin with `X-`, and GitLab's do not."""
+    headers, is_refused = answer.headers, answer.status in {403, 429}
+    pause_s = _number_in(headers, "Retry-After") if is_refused else None
+    if pause_s is None and _number_in(headers, "X-RateLimit-Remaining", "RateLimit-Remaining") == 0:
+        reset = _number_in(headers, "X-RateLimit-Reset", "RateLimit-Reset")
+        date = parsedate_tz(headers.get("Date", ""))  # the forge's clock need not agree with ours
+        pause_s = _PAUSE_S if reset is None else reset - _seconds_of(date)
+    if pause_s is None and (answer.status == 429 or (is_refused and "rate limit" in said.lower())):
+        pause_s = _PAUSE_S
+    return 0.0 if pause_s is None else min(max(pause_s, 1.0), _PAUSE_MAX_S)
+
+
+def _seconds_of(date: tuple[Any, ...] | None) -> float:
+    try:
+        return time.time() if date is None else mktime_tz(date)
+    except (ValueError, OverflowError):
+        return time.time()
+
+
+def _number_in(headers: Mapping[str, str], *names: str) -> float | None:
+    texts = (headers.get(name, "").strip() for name in names)
+    return next((float(text) for text in texts if text.isascii() and text.isdigit() and len(text) < 16), None)

@@ -1,0 +1,244 @@
+"""Adding and removing forges and repositories, and the deliveries of their hooks."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from pistage.master.api.repositories import hooks, setup
+from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.state.queries.repositories import repository_queries
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.gitlab import FakeGitLab
+from tests.support.forges.servers import CI, a_forge, a_master_of, add_repository, be_patient, route_of
+from tests.support.forges.site import READER, TOKEN
+from tests.support.git.server import a_git_server
+from tests.support.master import fakes
+from tests.support.master.fakes import Api, a_master
+from tests.support.master.people import a_project, a_user
+from tests.support.master.three_masters import three_masters
+
+PATH = "shop/prices"
+ROUTE = route_of(PATH)
+AT_FORGE = {"forge": "git", "path": PATH}
+
+
+@pytest.fixture
+async def forge(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeGitHub]:
+    be_patient(monkeypatch)
+    async with a_forge(FakeGitHub, tmp_path / "forge") as made:
+        await made.add_repository(PATH)
+        await made.push(PATH, {".pistage/ci.yaml": CI})
+        yield made
+
+
+@pytest.fixture
+async def api(forge: FakeGitHub, tmp_path: Path) -> AsyncIterator[Api]:
+    async with a_master_of(forge, tmp_path) as made:
+        yield made
+
+
+async def stored(api: Api, name: str = PATH) -> Any:
+    async with api.master.context.replica.reader.single() as snapshot:
+        return await repository_queries.named(snapshot, "default", name)
+
+
+async def test_requests_at_once_and_a_hook_that_was_left_make_one_hook(forge: FakeGitHub, api: Api) -> None:
+    url = f"{api.url}/hooks/repositories/{PATH}"
+    forge.repositories[PATH].hooks[1] = {"events": [], "config": {"url": url, "secret": "of a former time"}}
+    answers = await asyncio.gather(*(add_repository(api, PATH) for _ in range(3)))
+    assert sorted((one["is_new"], one["hook"]["has_arrived"]) for one in answers) == [(False, True)] * 2 + [
+        (True, True)
+    ]
+    assert [hook["events"] for hook in forge.repositories[PATH].hooks.values()] == [["push", "pull_request"]]
+
+
+async def test_a_repository_is_polled_until_a_delivery_has_arrived(
+    forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forge.delivers = False
+    with monkeypatch.context() as impatient:
+        impatient.setattr(hooks, "_DELIVERY_WAIT_S", 0.01)
+        added = await add_repository(api, PATH)
+    assert (added["hook"]["is_made"], added["hook"]["has_arrived"], added["poll_s"]) == (True, False, 30)
+    assert "Recent Deliveries" in added["hook"]["hint"]
+    forge.delivers = True
+    assert (await add_repository(api, PATH))["poll_s"] is None
+
+
+async def test_polling_takes_the_place_of_the_hook_and_the_rule_for_forks_stays(forge: FakeGitHub, api: Api) -> None:
+    await add_repository(api, PATH, forks="ignore")
+    added = await add_repository(api, PATH, poll_s=120)
+    assert (added["hook"], added["poll_s"], added["forks"], forge.repositories[PATH].hooks) == (None, 120, "ignore", {})
+
+
+async def test_a_token_that_only_reads_gets_polling_and_a_warning(forge: FakeGitHub, api: Api) -> None:
+    forge.may_write = False
+    added = await add_repository(api, PATH)
+    assert (added["hook"]["is_made"], added["poll_s"], added["branch"]) == (False, 30, "main")
+    assert "no statuses" in added["warnings"][0]
+
+
+async def test_the_hook_begins_with_the_public_url_and_names_its_project(tmp_path: Path) -> None:
+    async with a_forge(FakeGitLab, tmp_path / "forge") as gitlab:
+        await gitlab.add_repository(PATH)  # empty, so that nothing is sent to that URL
+        async with a_master_of(gitlab, tmp_path, public_url="https://ci.example.org/pistage") as api:
+            await a_project(api, "shop")
+            await api.call("PUT", "/api/v1/forges/git?project=shop", json=gitlab.body)
+            status, added = await api.call("PUT", f"{ROUTE}?project=shop", json=AT_FORGE)
+    assert (status, added["hook"]["is_public_url"], added["branch"], added["problem"]) == (201, True, None, "")
+    assert added["hook"]["url"] == "https://ci.example.org/pistage/hooks/repositories/shop/prices?project=shop"
+
+
+async def test_a_repository_is_removed_although_its_forge_hangs(
+    forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await add_repository(api, PATH)
+    released = asyncio.Event()
+
+    async def hang(_: web.Request) -> None:
+        await released.wait()
+
+    forge.interfere = hang
+    monkeypatch.setattr(setup, "_REMOVAL_S", 0.01)
+    status, removed = await api.call("DELETE", ROUTE)
+    released.set()
+    assert (status, "its hook is left" in removed["warnings"][0], await stored(api)) == (200, True, None)
+
+
+async def test_a_forge_that_is_down_is_no_reason_for_a_client_to_try_on(forge: FakeGitHub, api: Api) -> None:
+    async def fail(_: web.Request) -> web.Response:
+        return web.Response(status=503)
+
+    forge.interfere = fail
+    for path, body in (("/api/v1/forges/git", forge.body), (ROUTE, AT_FORGE)):
+        status, said = await api.call("PUT", path, json=body)
+        assert (status, "answered 503" in said["detail"]) == (409, True)
+    assert await stored(api) is None
+
+
+async def test_git_gets_the_clone_token_and_nobody_sees_a_token(forge: FakeGitHub, api: Api, tmp_path: Path) -> None:
+    assert (await api.call("PUT", "/api/v1/forges/git", json=forge.body | {"clone_token": READER}))[0] == 200
+    shown = [await add_repository(api, PATH)]
+    assert set(forge.git_logins) == {("x-access-token", READER)}
+    shown += [await api.call("GET", f"/api/v1/{path}") for path in ("forges", "secrets", "audit")]
+    (hook,) = forge.repositories[PATH].hooks.values()
+    files = [one for one in (tmp_path / "master").iterdir() if one.is_file() and ".db" in one.name]
+    kept = json.dumps(shown).encode() + await asyncio.to_thread(lambda: b"".join(one.read_bytes() for one in files))
+    assert PATH.encode() in kept
+    assert [one for one in (TOKEN, READER, hook["config"]["secret"]) if one.encode() in kept] == []
+
+
+async def test_no_name_and_no_credential_moves_to_another_address(forge: FakeGitHub, api: Api, tmp_path: Path) -> None:
+    await add_repository(api, PATH)
+    await forge.add_repository("shop/other")
+    status, said = await api.call("PUT", ROUTE, json=AT_FORGE | {"path": "shop/other"})
+    assert (status, "at another address" in said["detail"], forge.repositories["shop/other"].hooks) == (409, True, {})
+    async with a_forge(FakeGitHub, tmp_path / "other") as other:
+        status, said = await api.call("PUT", "/api/v1/forges/git", json=other.body)
+    assert (status, "cannot change" in said["detail"]) == (409, True)
+
+
+async def test_only_operators_name_addresses(forge: FakeGitHub, api: Api) -> None:
+    admin = await a_user(api, "ada", default="admin")
+    assert (await admin.call("PUT", route_of("tools"), json={"url": f"{forge.url}/{PATH}.git"}))[0] == 403
+    assert (await admin.call("PUT", ROUTE, json=AT_FORGE))[0] == 201
+
+
+async def test_what_is_wrong_is_refused_before_anything_is_asked(forge: FakeGitHub, api: Api) -> None:
+    forge.requests.clear()
+    url, app = f"{forge.url}/{PATH}.git", {"token": "", "app_id": "1", "app_key": "no key"}
+    forges = [
+        ({"url": forge.url.replace("//", "//ada:hunter2@")}, "without a login"),
+        ({"token": ""}, "either a token"),
+        ({"token": fakes.TOKEN}, "your token for this cluster"),
+        ({"token": "hunter2\r\nHost: x"}, "token"),
+        ({"authority": "no certificate"}, "PEM"),
+        (app, "no private RSA key"),
+        (app | {"kind": "gitea"}, "only GitHub"),
+    ]
+    repositories = [
+        ({}, "either a forge"),
+        (AT_FORGE | {"url": url}, "either a forge"),
+        (AT_FORGE | {"path": "shop/../user"}, "OWNER/REPOSITORY"),
+        (AT_FORGE | {"password": "hunter2"}, "the forge's credentials"),
+        ({"url": url, "password": "hunter2"}, "a login has"),
+        ({"url": url, "poll_s": 0.1}, "poll_s"),
+        ({"url": "git@example.org:tools.git"}, "must be https://"),
+    ]
+    asked = [("/api/v1/forges/git", forge.body | body, word) for body, word in forges]
+    asked += [(ROUTE, body, word) for body, word in repositories] + [(route_of("a b"), AT_FORGE, "cannot be the name")]
+    for path, body, word in asked:
+        status, said = await api.call("PUT", path, json=body)
+        assert (status, word in said["detail"], "hunter2" in str(said)) == (422, True, False), said
+    assert forge.requests == []
+
+
+async def test_without_a_cluster_key_only_a_repository_without_credentials_is_added(
+    forge: FakeGitHub, tmp_path: Path
+) -> None:
+    async with a_git_server(tmp_path / "git") as git, a_master(tmp_path / "plain") as api:
+        await asyncio.to_thread(lambda: git.repository("tools").commit({".pistage/ci.yaml": CI}))
+        status, said = await api.call("PUT", "/api/v1/forges/git", json=forge.body)
+        assert (status, "no cluster key" in said["detail"]) == (409, True)
+        for expected in (201, 200):
+            status, added = await api.call("PUT", route_of("tools"), json={"url": f"{git.url}/tools.git"})
+            assert (status, added["hook"], added["poll_s"], len(added["files"])) == (expected, None, 30, 1)
+
+
+async def test_only_a_signed_delivery_that_can_move_a_head_wakes_the_leader(
+    forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await add_repository(api, PATH)
+    (hook,) = forge.repositories[PATH].hooks.values()
+    url, secret, woken = hook["config"]["url"], hook["config"]["secret"], []
+    monkeypatch.setattr(api.master.context.watcher, "wake", lambda _, *said: woken.append(said))
+    push, pull, ada = {"X-GitHub-Event": "push"}, {"X-GitHub-Event": "pull_request"}, {"sender": {"login": "ada"}}
+    assert await forge.deliver(url, ada, push) == 401
+    assert await forge.deliver(url, ada, push, "another secret") == 403
+    assert await forge.deliver(f"{url}-none", ada, push, secret) == 403
+    assert await forge.deliver(f"{url}?project=none", ada, push, secret) == 403
+    assert await forge.deliver(url, ada | {"action": "labeled"}, pull, secret) == 202
+    assert woken == []
+    for payload, headers in ((ada, push), (ada | {"action": "opened"}, pull), ([1], push), ({"sender": 1}, {})):
+        assert await forge.deliver(url, payload, headers, secret) == 202
+    assert woken == [
+        ("delivery: push", "ada"),
+        ("delivery: pull_request", ""),
+        ("delivery: push", ""),
+        ("delivery", ""),
+    ]
+
+    await add_repository(api, PATH, poll_s=60)  # without a hook it has no secret, which is not an empty one
+    async with aiohttp.request("POST", url, headers={"X-Gitlab-Token": ""}) as answer:
+        assert answer.status == 403
+
+
+async def test_any_master_takes_a_delivery_to_the_leader(forge: FakeGitHub, tmp_path: Path) -> None:
+    make_key_file(tmp_path / "key")
+    async with three_masters(tmp_path, cluster_key_file=tmp_path / "key") as masters:
+        first = Api(masters.session, masters.urls[0])
+
+        async def insisting(path: str, body: Any) -> Any:
+            """As a client does, while the masters elect or learn of each other."""
+            async with asyncio.timeout(120):
+                while (answer := await first.call("PUT", path, json=body))[0] == 503:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            assert answer[0] in {200, 201}, answer
+            return answer[1]
+
+        await insisting("/api/v1/forges/git", forge.body)
+        await insisting(ROUTE, AT_FORGE)
+        (hook,) = forge.repositories[PATH].hooks.values()
+        async with masters.up[(await masters.leader()).url].context.replica.reader.single() as snapshot:
+            found = await repository_queries.named(snapshot, "default", PATH)
+        for url in masters.urls:
+            arrived = [master.context.delivery_signals.changed(found.id) for master in masters.up.values()]
+            async with asyncio.timeout(120):
+                while not any(one.is_set() for one in arrived):  # one that meets an election is dropped
+                    await forge.deliver(f"{url}/hooks/repositories/{PATH}", {}, {}, hook["config"]["secret"])

@@ -1,0 +1,262 @@
+"""Requests to a forge: pages, rate limits, bounds, and answers that are not what they should be."""
+
+import asyncio
+import random
+import ssl
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from pistage.core import limits
+from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges import github_app, http
+from pistage.master.repositories.forges.github import GitHubApi, api_url_of
+from pistage.master.repositories.forges.gitlab import GitLabApi
+from pistage.master.repositories.forges.http import REQUESTS_AT_ONCE, ForgeHttp, ForgeItem, forge_session
+from pistage.master.repositories.forges.interface import ForgeCredentials, ForgeRepository, RateLimitedError
+from tests.support.forges.github import APP_ID, FakeGitHub, FakeGitHubForApp, refusal
+from tests.support.forges.gitlab import FakeGitLab
+from tests.support.forges.servers import a_forge, be_patient
+from tests.support.forges.site import TOKEN, FakeForge, Pull
+from tests.support.master.secrets.vaults import certified
+from tests.support.waiting import until
+
+PATH = "shop/prices"
+NOON = {"Date": "Thu, 01 Jan 2026 12:00:00 GMT"}
+NOON_S = 1_767_268_800
+
+
+@dataclass
+class Clock:
+    now_s: float = 100.0
+
+
+@pytest.fixture
+async def session(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[aiohttp.ClientSession]:
+    be_patient(monkeypatch)
+    async with forge_session() as made:
+        yield made
+
+
+@pytest.fixture
+async def github(tmp_path: Path) -> AsyncIterator[FakeGitHub]:
+    async with a_forge(FakeGitHubForApp, tmp_path / "github") as forge:
+        await forge.add_repository(PATH)
+        yield forge
+
+
+def repository_at(forge: FakeForge, session: aiohttp.ClientSession, path: str = PATH) -> ForgeRepository:
+    kind = GitHubApi if forge.kind is ForgeKind.GITHUB else GitLabApi
+    return kind(session, Forge(kind=forge.kind, url=forge.url), ForgeCredentials(token=TOKEN)).repository(path)
+
+
+def open_pulls(forge: FakeForge, count: int) -> list[Pull]:
+    kept = forge.repositories[PATH]
+    kept.pulls[:] = [Pull(number, f"b{number}", "a" * 40, kept.id) for number in range(1, count + 1)]
+    return kept.pulls
+
+
+def always(forge: FakeForge, **answer: Any) -> None:
+    async def interfere(_: web.Request) -> web.Response:
+        return web.Response(**answer)
+
+    forge.interfere = interfere
+
+
+async def error_of(work: Any) -> PistageError:
+    with pytest.raises(PistageError) as caught:
+        await work
+    return caught.value
+
+
+async def test_all_pages_are_read_and_unchanged_ones_cost_nothing(github: FakeGitHub, session: Any) -> None:
+    repository = repository_at(github, session)
+    for count in (100, 101, 250):  # the first page stays the same when a second one comes
+        open_pulls(github, count)
+        assert [one.about.number for one in await repository.fetch_pull_requests()] == list(range(1, count + 1))
+    github.requests.clear()
+    assert len(await repository.fetch_pull_requests()) == 250
+    assert {status for *_, status in github.requests} == {304}
+
+
+async def test_a_list_that_shifts_between_two_pages_is_not_believed(github: FakeGitHub, session: Any) -> None:
+    pulls = open_pulls(github, 150)
+
+    async def close_the_first(request: web.Request) -> None:
+        if request.query["page"] == "2" and len(pulls) == 150:
+            del pulls[0]
+
+    github.interfere = close_the_first
+    repository = repository_at(github, session)
+    assert (await error_of(repository.fetch_pull_requests())).code is Code.UNAVAILABLE
+    assert len(await repository.fetch_pull_requests()) == 149
+
+
+async def test_too_many_pull_requests_are_refused(github: FakeGitHub, session: Any) -> None:
+    open_pulls(github, limits.PULL_REQUESTS_MAX + 1)
+    assert (await error_of(repository_at(github, session).fetch_pull_requests())).code is Code.TOO_LARGE
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "text", "wait_s"),
+    [
+        (403, {"X-RateLimit-Remaining": "0", "X-RateLimit-Reset": str(NOON_S + 900)} | NOON, "", 900),
+        (429, {"RateLimit-Remaining": "0", "RateLimit-Reset": str(NOON_S + 20)} | NOON, "", 20),
+        (403, {"Retry-After": "7", "X-RateLimit-Remaining": "4000"}, "", 7),
+        (403, {}, '{"message": "You have exceeded a secondary rate limit."}', 60),
+        (429, {"Retry-After": "soon"}, "", 60),
+        (429, {"Retry-After": "999999"}, "", 3600),
+    ],
+)
+async def test_no_request_is_sent_while_a_rate_limit_lasts(
+    github: FakeGitHub, session: Any, *, status: int, headers: dict[str, str], text: str, wait_s: float
+) -> None:
+    clock = Clock()
+    api = ForgeHttp(session, f"{github.url}/api/v3", monotonic_s=lambda: clock.now_s)
+    always(github, status=status, headers=headers, text=text)
+    for left_s in (wait_s, wait_s - 1):
+        error = await error_of(api.fetch(ForgeItem, "/user", TOKEN))
+        assert isinstance(error, RateLimitedError)
+        assert error.wait_s == left_s
+        github.interfere = None
+        clock.now_s += 1
+    assert len(github.requests) == 1
+    clock.now_s += wait_s
+    assert (await api.fetch(ForgeItem, "/user", TOKEN)).id == 1
+
+
+async def test_the_last_request_of_a_rate_limit_is_answered_and_the_next_is_not_sent(
+    github: FakeGitHub, session: Any
+) -> None:
+    api = ForgeHttp(session, f"{github.url}/api/v3", monotonic_s=lambda: 1.0)
+    always(github, text='{"id": 1}', headers={"X-RateLimit-Remaining": "0", "X-RateLimit-Reset": str(NOON_S)} | NOON)
+    await api.fetch(ForgeItem, "/user", TOKEN)
+    assert isinstance(await error_of(api.fetch(ForgeItem, "/user", TOKEN)), RateLimitedError)
+    assert len(github.requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "code"),
+    [(401, "conflict"), (403, "conflict"), (404, "not_found"), (409, "unavailable"), (502, "unavailable")],
+)
+async def test_a_refusal_says_whether_to_try_again_and_never_has_the_token(
+    github: FakeGitHub, session: Any, status: int, code: str
+) -> None:
+    always(github, status=status, text=refusal(status, f"{TOKEN} is\nunknown").text)
+    error = await error_of(repository_at(github, session).fetch_access())
+    assert (error.code, error.message.endswith("/repos/shop/prices: *** is unknown")) == (code, True)
+    assert not isinstance(error, RateLimitedError)
+
+
+async def test_a_redirect_is_not_followed(github: FakeGitHub, session: Any, tmp_path: Path) -> None:
+    async with a_forge(FakeGitHub, tmp_path / "other") as other:
+        always(github, status=301, headers={"Location": f"{other.url}/api/v3/user"})
+        error = await error_of(repository_at(github, session).fetch_access())
+        assert ("redirects are not followed" in str(error), other.requests) == (True, [])
+
+
+async def test_an_answer_has_a_limit(github: FakeGitHub, session: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "_ANSWER_BYTES_MAX", 1000)
+    always(github, text=" " * 1001)
+    assert (await error_of(repository_at(github, session).fetch_access())).code is Code.TOO_LARGE
+
+
+async def test_any_answer_is_a_result_or_an_error_of_ours(github: FakeGitHub, session: Any) -> None:
+    rng = random.Random(5)
+    pieces = ["[", "]", "{", "}", '"id"', '"message"', ":", ",", "1", "null", '"\\ud800"', "<html>", "[" * 5000]
+    values = ["", "0", "-1", "9" * 30, "x", "Thu, 01 Jan 99999999999 12:00:00 GMT", 'rel="next"']
+    names = ["Retry-After", "X-RateLimit-Remaining", "X-RateLimit-Reset", "Date", "X-Total-Count", "Link", "ETag"]
+    codes = set()
+    for _ in range(150):
+        text, headers = "".join(rng.choices(pieces, k=rng.randrange(5))), {one: rng.choice(values) for one in names}
+        always(github, status=rng.choice([200, 200, 304, 403, 429, 500]), text=text, headers=headers)
+        try:
+            assert await repository_at(github, session).fetch_pull_requests() == []
+        except PistageError as error:
+            codes.add(error.code)
+    assert codes == {Code.UNAVAILABLE, Code.CONFLICT}
+
+
+async def test_a_forge_that_hangs_holds_up_no_other_and_has_a_deadline(
+    github: FakeGitHub, session: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held, released = [], asyncio.Event()
+
+    async def hang(request: web.Request) -> None:
+        held.append(request)
+        await released.wait()
+
+    async with a_forge(FakeGitHub, tmp_path / "slow") as slow, asyncio.TaskGroup() as group:
+        await slow.add_repository(PATH)
+        slow.interfere, repository = hang, repository_at(slow, session)
+        for _ in range(3 * REQUESTS_AT_ONCE):
+            group.create_task(repository.fetch_access())
+        await until(lambda: len(held) >= REQUESTS_AT_ONCE)
+        assert (await repository_at(github, session).fetch_access()).may_post
+        monkeypatch.setattr(http, "_ANSWER_S", 0.01)
+        assert "no answer within" in (await error_of(repository.fetch_access())).message
+        assert len(held) == REQUESTS_AT_ONCE
+        released.set()
+
+
+async def test_a_forge_with_its_own_authority_is_trusted_by_that_alone(session: Any, tmp_path: Path) -> None:
+    authority = certified(tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "certificate")
+    async with a_forge(FakeGitHub, tmp_path / "github", ssl=tls) as forge:
+        error = await error_of(ForgeHttp(session, f"{forge.url}/api/v3").fetch(ForgeItem, "/user", TOKEN))
+        assert "--ca-file" in str(error)
+        trusting = ForgeHttp(session, f"{forge.url}/api/v3", authority.read_text())
+        assert (await trusting.fetch(ForgeItem, "/user", TOKEN)).id == 1
+
+
+def test_each_github_has_its_api_in_its_place() -> None:
+    pages = ("https://github.com", "https://shop.ghe.com", "https://git.example.org")
+    expected = ["https://api.github.com", "https://api.shop.ghe.com", "https://git.example.org/api/v3"]
+    assert [api_url_of(one) for one in pages] == expected
+
+
+async def test_git_gets_a_token_of_the_app_that_only_reads_that_repository(
+    github: FakeGitHub, session: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forge = Forge(kind=ForgeKind.GITHUB, url=github.url, app_id=APP_ID)
+    repository = GitHubApi(session, forge, ForgeCredentials(app_key=github.body["app_key"])).repository(PATH)
+    ((user, token),) = set(await asyncio.gather(*(repository.fetch_git_login() for _ in range(3))))
+    assert (user, github.issued) == (
+        "x-access-token",
+        {token: {"repositories": ["prices"], "permissions": {"contents": "read"}}},
+    )
+    monkeypatch.setattr(github_app, "_KEPT_S", 0.0)
+    assert (await repository.fetch_git_login())[1] != token
+
+
+async def test_gitlab_has_groups_in_groups_and_a_ref_for_each_status(session: Any, tmp_path: Path) -> None:
+    async with a_forge(FakeGitLab, tmp_path) as gitlab:
+        await gitlab.add_repository(path := "shop/web/prices")
+        repository, commit = repository_at(gitlab, session, path), await gitlab.push(path, {"a": "1"})
+        await gitlab.open_pull_request(path, "topic")
+        await gitlab.open_pull_request(path, "main", is_fork=True)
+        for ref in ("refs/heads/main", "refs/tags/v1", "refs/pull/1", "refs/pull/2"):
+            status = CommitStatus(commit=commit, context="c", state=StatusState.SUCCESS, description="d", ref=ref)
+            await repository.post_status(status)
+        refs = [one["ref"] for one in gitlab.repositories[path].statuses[commit]]
+        assert refs == ["main", "v1", "topic", "refs/merge-requests/2/head"]
+        gitlab.has_merge_requests = False
+        assert await repository.fetch_pull_requests() == []
+
+
+async def test_the_limit_of_gitlab_on_test_deliveries_pauses_nothing_else(session: Any, tmp_path: Path) -> None:
+    async with a_forge(FakeGitLab, tmp_path) as gitlab:
+        await gitlab.add_repository(PATH)
+        repository = repository_at(gitlab, session)
+        always(gitlab, status=429)
+        assert isinstance(await error_of(repository.send_test("1")), RateLimitedError)
+        gitlab.interfere = None
+        assert (await repository.fetch_access()).may_post

@@ -1,0 +1,53 @@
+"""The real Gitea as a `Site`."""
+
+from base64 import b64encode
+from collections.abc import Mapping
+
+from pistage.core.repositories.settings import ForgeKind
+from tests.support.gitea.server import Gitea
+
+
+class GiteaSite:
+    """The organization `shop` has the repositories. The masters are `bot`, whose token has a single scope."""
+
+    kind = ForgeKind.GITEA
+
+    def __init__(self, gitea: Gitea, token: str) -> None:
+        self.gitea, self.url, self.body = gitea, gitea.url, {"kind": "gitea", "url": gitea.url, "token": token}
+
+    @staticmethod
+    async def at(gitea: Gitea) -> "GiteaSite":
+        await gitea.add_organization("shop")
+        for name in ("bot", "bob"):
+            await gitea.add_user(name)
+        made = await gitea.call("POST", "/users/bot/tokens", {"name": "ci", "scopes": ["write:repository"]})
+        return GiteaSite(gitea, made["sha1"])
+
+    async def add_repository(self, path: str) -> None:
+        about = {"name": path.split("/")[1], "private": True, "default_branch": "main"}
+        await self.gitea.call("POST", "/orgs/shop/repos", about)
+        for name, permission in (("bot", "admin"), ("bob", "read")):
+            await self.gitea.call("PUT", f"/repos/{path}/collaborators/{name}", {"permission": permission})
+
+    async def push(self, path: str, files: Mapping[str, str], branch: str = "main") -> str:
+        new = [
+            {"operation": "create", "path": name, "content": b64encode(text.encode()).decode()}
+            for name, text in files.items()
+        ]
+        branches = await self.gitea.call("GET", f"/repos/{path}/branches") or []
+        is_known = any(one["name"] == branch for one in branches)
+        change = {"files": new, "message": "Change", "branch": branch if is_known else "main", "new_branch": branch}
+        return str((await self.gitea.call("POST", f"/repos/{path}/contents", change))["commit"]["sha"])
+
+    async def open_pull_request(self, path: str, branch: str, *, is_fork: bool = False) -> tuple[int, str]:
+        head = (await self.gitea.call("POST", f"/repos/{path}/forks?sudo=bob", {}))["full_name"] if is_fork else path
+        commit = await self.push(head, {f"{branch}.txt": branch}, branch)
+        pull = {"head": f"bob:{branch}" if is_fork else branch, "base": "main", "title": f"Merge {branch}"}
+        return (await self.gitea.call("POST", f"/repos/{path}/pulls?sudo=bob", pull))["number"], commit
+
+    async def delete_fork(self, path: str) -> None:
+        await self.gitea.call("DELETE", f"/repos/bob/{path.split('/')[1]}")
+
+    async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
+        listed = await self.gitea.call("GET", f"/repos/{path}/statuses/{commit}")
+        return {one["context"]: one | {"state": one["status"]} for one in sorted(listed, key=lambda one: one["id"])}

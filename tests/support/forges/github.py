@@ -1,0 +1,159 @@
+"""A GitHub Enterprise Server as far as the masters ask it, made from GitHub's documented answers and limits."""
+
+import time
+from functools import cache
+from typing import Any
+
+import jwt
+from aiohttp import web
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from pistage.core.repositories.settings import ForgeKind
+from tests.support.forges.site import TOKEN, FakeForge, Kept, Pull, page_of
+
+APP_ID = "4711"
+_GRANTED = {"contents": "read", "pull_requests": "read", "statuses": "write", "repository_hooks": "write"}
+
+
+@cache
+def app_key() -> rsa.RSAPrivateKey:
+    return rsa.generate_private_key(public_exponent=65537, key_size=2048)
+
+
+def refusal(status: int, message: str, *errors: str, **headers: str) -> web.Response:
+    more = {"errors": [{"code": "custom", "message": one} for one in errors]} if errors else {}
+    return web.json_response({"message": message, "status": str(status)} | more, status=status, headers=headers)
+
+
+class FakeGitHub(FakeForge):
+    """It takes the token of a user, and those that it has issued to the App."""
+
+    kind = ForgeKind.GITHUB
+    PULL_REF = "refs/pull/{}/head"
+
+    def __init__(self, *given: Any) -> None:
+        super().__init__(*given)
+        self.issued: dict[str, dict[str, Any]] = {}  # what each token of the App is for
+
+    def may_clone(self, path: str, password: str) -> bool:
+        return self._is_for(password, path, "contents") or super().may_clone(path, password)
+
+    async def tell(self, kept: Kept, event: str) -> list[int]:
+        payload = {"sender": {"login": "ada"}} | ({"action": "opened"} if event == "pull_request" else {})
+        configs = [hook["config"] for hook in kept.hooks.values() if event in {"ping", *hook["events"]}]
+        return [await self.deliver(one["url"], payload, {"X-GitHub-Event": event}, one["secret"]) for one in configs]
+
+    async def answer_api(self, request: web.Request, token: str) -> web.Response:
+        match parts := request.path.removeprefix("/api/v3/").split("/"):
+            case ["app", *_] | ["repos", _, _, "installation"]:
+                return await self._answer_app(request, parts) if _is_app(token) else refusal(401, "Bad JWT")
+            case _ if token != TOKEN and token not in self.issued:
+                return refusal(401, "Bad credentials")
+            case ["user"] if token == TOKEN:
+                return web.json_response({"login": "bot", "id": 1})
+            case ["repos", owner, name, *below] if kept := self.repositories.get(f"{owner}/{name}"):
+                needed = {"pulls": "pull_requests", "hooks": "repository_hooks", "statuses": "statuses"}
+                if token != TOKEN and not self._is_for(token, kept.path, needed[below[0]] if below else "contents"):
+                    return refusal(403, "Resource not accessible by integration")
+                return await self._answer_repository(request, kept, below, is_user=token == TOKEN)
+        return refusal(404, "Not Found")
+
+    async def _answer_app(self, request: web.Request, parts: list[str]) -> web.Response:
+        match parts:
+            case ["app"]:
+                return web.json_response({"id": int(APP_ID), "slug": "pistage", "permissions": _GRANTED})
+            case ["repos", owner, name, _] if f"{owner}/{name}" in self.repositories:
+                return web.json_response({"id": 7, "app_id": int(APP_ID)})
+            case ["app", "installations", "7", "access_tokens"] if request.method == "POST":
+                token = f"ghs_{next(self.ids)}"
+                self.issued[token] = {"permissions": _GRANTED} | await request.json()
+                return web.json_response({"token": token, "permissions": self.issued[token]["permissions"]}, status=201)
+        return refusal(404, "Not Found")
+
+    async def _answer_repository(
+        self, request: web.Request, kept: Kept, below: list[str], *, is_user: bool
+    ) -> web.Response:
+        match request.method, below:
+            case "GET", []:
+                rights = dict.fromkeys(("admin", "push"), self.may_write and is_user) | {"pull": is_user}
+                return web.json_response({"id": kept.id, "full_name": kept.path, "permissions": rights})
+            case "GET", ["pulls"]:
+                pulls = [_shown(kept, one) for one in kept.pulls]
+                return page_of(request, pulls if request.query.get("direction") == "asc" else pulls[::-1], 30)
+            case "POST", ["statuses", commit] if self.may_write:
+                return _set_status(kept, commit, await request.json())
+            case _, ["hooks", *more] if self.may_write:
+                return await self._answer_hooks(request, kept, more)
+        return refusal(404, "Not Found")
+
+    async def _answer_hooks(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:
+        match request.method, below:
+            case "GET", []:
+                hooks = [
+                    {"id": id_, "url": str(request.url), "config": one["config"]} for id_, one in kept.hooks.items()
+                ]
+                return page_of(request, hooks, 30)
+            case "POST", []:
+                sent, hook_id = await request.json(), next(self.ids)
+                if any(one["config"]["url"] == sent["config"]["url"] for one in kept.hooks.values()):
+                    return refusal(422, "Validation Failed", "Hook already exists on this repository")
+                kept.hooks[hook_id] = sent
+                await self.tell(kept, "ping")
+                return web.json_response({"id": hook_id}, status=201)
+            case "POST", [hook_id, "pings"] if int(hook_id) in kept.hooks:
+                await self.tell(kept, "ping")
+                return web.Response(status=204)
+            case "DELETE", [hook_id] if kept.hooks.pop(int(hook_id), None):
+                return web.Response(status=204)
+        return refusal(404, "Not Found")
+
+    def _is_for(self, token: str, path: str, permission: str) -> bool:
+        issued = self.issued.get(token)
+        return bool(
+            issued
+            and path.rsplit("/", maxsplit=1)[-1] in issued["repositories"]
+            and permission in issued["permissions"]
+        )
+
+
+class FakeGitHubForApp(FakeGitHub):
+    """The same, which is added with the key of the App."""
+
+    @property
+    def body(self) -> dict[str, str]:
+        key = app_key().private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()).decode()
+        return {"kind": self.kind, "url": self.url, "app_id": APP_ID, "app_key": key}
+
+
+def _is_app(token: str) -> bool:
+    try:
+        claims = jwt.decode(
+            token, app_key().public_key(), ["RS256"], issuer=APP_ID, options={"require": ["iat", "exp"]}
+        )
+    except jwt.InvalidTokenError:
+        return False
+    return bool(claims["exp"] <= time.time() + 600)
+
+
+def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
+    repository = None if pull.head_id is None else {"id": pull.head_id}
+    return {
+        "id": 9000 + pull.number,
+        "number": pull.number,
+        "title": f"Merge {pull.branch}",
+        "user": {"login": "bob"},
+        "head": {"ref": pull.branch, "sha": pull.commit, "repo": repository},
+        "base": {"ref": "main", "sha": "0" * 40, "repo": {"id": kept.id}},
+    }
+
+
+def _set_status(kept: Kept, commit: str, sent: dict[str, Any]) -> web.Response:
+    if sent["state"] not in {"error", "failure", "pending", "success"}:
+        return refusal(422, "Validation Failed", "state is not included in the list")
+    if len(sent["description"]) > 140:
+        return refusal(422, "Validation Failed", "description is too long (maximum is 140 characters)")
+    if max(sent["description"] + sent["context"]) > "\uffff":
+        return refusal(422, "Validation Failed", "description doesn't accept 4-byte Unicode")
+    kept.statuses.setdefault(commit, []).append(sent)
+    return web.json_response(sent, status=201)

@@ -1,0 +1,104 @@
+"""A GitLab as far as the masters ask it, made from its documented answers and limits."""
+
+import asyncio
+from typing import Any
+from urllib.parse import unquote
+
+from aiohttp import web
+
+from pistage.core.repositories.settings import ForgeKind
+from tests.support.forges.site import TOKEN, FakeForge, Kept, Pull, page_of
+
+_EVENTS = {"push": ("push_events", "Push Hook"), "pull_request": ("merge_requests_events", "Merge Request Hook")}
+
+
+def refusal(status: int, message: object) -> web.Response:
+    return web.json_response({"message": message}, status=status)
+
+
+class FakeGitLab(FakeForge):
+    """Its statuses have `context` beside `name`, as tests read them."""
+
+    kind = ForgeKind.GITLAB
+    PULL_REF = "refs/merge-requests/{}/head"
+    has_merge_requests = True
+
+    async def tell(self, kept: Kept, event: str) -> list[int]:
+        flag, name = _EVENTS[event]
+        payload = {"user_username": "ada"} if event == "push" else {"user": {"username": "bob"}}
+        hooks = [hook for hook in kept.hooks.values() if hook.get(flag)]
+        return [
+            await self.deliver(hook["url"], payload, {"X-Gitlab-Event": name, "X-Gitlab-Token": hook["token"]})
+            for hook in hooks
+        ]
+
+    async def answer_api(self, request: web.Request, token: str) -> web.Response:
+        if token != TOKEN:
+            return refusal(401, "401 Unauthorized")
+        match request.rel_url.raw_path.removeprefix("/api/v4/").split("/"):
+            case ["user"]:
+                return web.json_response({"id": 1, "username": "bot"})
+            case ["projects", path, *below] if kept := self.repositories.get(unquote(path)):
+                return await self._answer_project(request, kept, below)
+        return refusal(404, "404 Project Not Found")
+
+    async def _answer_project(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:
+        match request.method, below:
+            case "GET", []:
+                rights = {"project_access": None, "group_access": {"access_level": 40 if self.may_write else 20}}
+                merges = {"merge_requests_access_level": "enabled" if self.has_merge_requests else "disabled"}
+                return web.json_response({"id": kept.id, "empty_repo": kept.is_empty, "permissions": rights} | merges)
+            case "GET", ["merge_requests"] if self.has_merge_requests:
+                merges = [_shown(kept, one) for one in kept.pulls]
+                return page_of(request, merges if request.query.get("sort") == "asc" else merges[::-1], 20)
+            case "GET", ["merge_requests", iid]:
+                return web.json_response(_shown(kept, kept.pulls[int(iid) - 1]))
+            case "POST", ["statuses", commit] if self.may_write:
+                return await _set_status(kept, commit, await request.json())
+            case _, ["hooks", *more] if self.may_write:
+                return await self._answer_hooks(request, kept, more)
+        return refusal(403, "403 Forbidden")
+
+    async def _answer_hooks(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:
+        match request.method, below:
+            case "GET", []:
+                return page_of(request, [{"id": id_, "url": one["url"]} for id_, one in kept.hooks.items()], 20)
+            case "POST", []:
+                kept.hooks[hook_id := next(self.ids)] = await request.json()
+                return web.json_response({"id": hook_id}, status=201)
+            case "POST", [hook_id, "test", "push_events"] if int(hook_id) in kept.hooks:
+                is_taken = not kept.is_empty and any(200 <= one < 300 for one in await self.tell(kept, "push"))
+                return refusal(201, "201 Created") if is_taken else refusal(422, "Failed to open TCP connection")
+            case "DELETE", [hook_id] if kept.hooks.pop(int(hook_id), None):
+                return web.Response(status=204)
+        return refusal(404, "404 Not found")
+
+
+def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:
+    return {
+        "id": 9000 + pull.number,
+        "iid": pull.number,
+        "title": f"Merge {pull.branch}",
+        "author": {"username": "bob"},
+        "sha": pull.commit,
+        "source_branch": pull.branch,
+        "target_branch": "main",
+        "source_project_id": pull.head_id,
+        "target_project_id": kept.id,
+    }
+
+
+async def _set_status(kept: Kept, commit: str, sent: dict[str, Any]) -> web.Response:
+    if sent["state"] not in {"pending", "running", "success", "failed", "canceled", "skipped"}:
+        return web.json_response({"error": "state does not have a valid value"}, status=400)
+    if long := [key for key in ("name", "description", "target_url", "ref") if len(sent.get(key, "")) > 255]:
+        return refusal(400, {long[0]: ["is too long (maximum is 255 characters)"]})
+    if "ref" not in sent and not await asyncio.to_thread(kept.tree.git, "branch", "--contains", commit):
+        return refusal(404, "404 References for commit Not Found")
+    known = kept.statuses.setdefault(commit, [])
+    same = [one["state"] for one in known if (one["name"], one.get("ref")) == (sent["name"], sent.get("ref"))]
+    if same and (same[-1], sent["state"]) in {("pending", "pending"), ("running", "pending"), ("running", "running")}:
+        event = "enqueue" if sent["state"] == "pending" else "run"
+        return refusal(400, f"Cannot transition status via :{event} from :{same[-1]}")
+    known.append(sent | {"context": sent["name"]})
+    return web.json_response(sent, status=201)

@@ -1,0 +1,65 @@
+"""Starts forges for tests, and masters that know one."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from pistage.master.api.repositories import hooks, setup
+from pistage.master.repositories.forges import http
+from pistage.master.secrets.cluster_key import make_key_file
+from tests.support.forges.site import FakeForge, Site
+from tests.support.master.fakes import Api, a_master
+
+Fake = TypeVar("Fake", bound=FakeForge)
+CI = "name: CI\non: {push: [main], pull_request: true}\nimage: busybox\nrun: echo hello\n"
+
+
+@asynccontextmanager
+async def a_forge(kind: type[Fake], root: Path, **server: Any) -> AsyncIterator[Fake]:
+    """On loopback; `server` may have `ssl`."""
+    async with aiohttp.ClientSession() as session:
+        forge, application = kind(root, session), web.Application()
+        application.router.add_route("*", "/{path:.*}", forge.answer)
+        running = TestServer(application)
+        await running.start_server(**server)
+        try:
+            forge.url = str(running.make_url("")).rstrip("/")
+            yield forge
+        finally:
+            await running.close()
+
+
+@asynccontextmanager
+async def a_master_of(site: Site, directory: Path, **settings: Any) -> AsyncIterator[Api]:
+    """A master with a cluster key, which knows the forge as `git`."""
+    directory.mkdir(parents=True, exist_ok=True)
+    make_key_file(directory / "key")
+    async with a_master(directory / "master", cluster_key_file=directory / "key", **settings) as api:
+        status, said = await api.call("PUT", "/api/v1/forges/git", json=site.body)
+        assert status == 201, said
+        yield api
+
+
+def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Deadlines that a busy machine keeps."""
+    for module, names in ((http, "_ANSWER_S"), (hooks, "_DELIVERY_WAIT_S"), (setup, "_FORGE_S _ANSWER_S _REMOVAL_S")):
+        for name in names.split():
+            monkeypatch.setattr(module, name, 120.0)
+
+
+def route_of(name: str) -> str:
+    return f"/api/v1/repositories/{quote(name, safe='')}"
+
+
+async def add_repository(api: Api, path: str, **body: Any) -> dict[str, Any]:
+    """Add a repository of the forge `git`, and return the answer."""
+    status, added = await api.call("PUT", route_of(path), json={"forge": "git", "path": path} | body)
+    assert status in {200, 201}, added
+    return dict(added)

@@ -1,0 +1,181 @@
+"""What tests do at a forge as its users would, whether it is the real Gitea or a server made for them."""
+
+import asyncio
+import hashlib
+import hmac
+import json
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from typing import Any, Protocol
+
+import aiohttp
+from aiohttp import web
+
+from pistage.core.repositories.settings import ForgeKind
+from tests.support.git.server import GitServer, WorkingTree
+
+TOKEN = "a-token-of-the-forge"
+READER = "a-token-that-only-reads"
+
+
+class Site(Protocol):
+    """Its repositories are private. `body` is what adds it to a master."""
+
+    kind: ForgeKind
+    url: str
+    body: dict[str, str]
+
+    async def add_repository(self, path: str) -> None:
+        """An empty one, whose default branch will be `main`."""
+
+    async def push(self, path: str, files: Mapping[str, str], branch: str = "main") -> str:
+        """Commit new files to a branch, which begins at `main` if it is new. Returns the commit."""
+
+    async def open_pull_request(self, path: str, branch: str, *, is_fork: bool = False) -> tuple[int, str]:
+        """Of a new branch with one commit, by `bob`. Returns its number and that commit."""
+
+    async def delete_fork(self, path: str) -> None: ...
+
+    async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
+        """The newest of each context, with `state`, `description` and `target_url`."""
+
+
+@dataclass
+class Pull:
+    number: int
+    branch: str
+    commit: str
+    head_id: int | None  # of its repository
+
+
+@dataclass
+class Kept:
+    """A repository of a fake forge."""
+
+    id: int
+    path: str
+    tree: WorkingTree
+    is_empty: bool = True
+    pulls: list[Pull] = field(default_factory=list)
+    hooks: dict[int, dict[str, Any]] = field(default_factory=dict)
+    statuses: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # by commit, the newest last
+
+
+class FakeForge:
+    """The base of the fake GitHub and GitLab. An answer of `interfere` takes the place of the forge's own."""
+
+    kind: ForgeKind
+    PULL_REF: str
+
+    def __init__(self, root: Path, session: aiohttp.ClientSession) -> None:
+        self.url, self.git, self._session, self.ids = "", GitServer(root), session, count(1000)
+        self.repositories: dict[str, Kept] = {}
+        self.requests: list[tuple[str, str, int]] = []  # of the API: method, path and status
+        self.git_logins: list[tuple[str, str]] = []
+        self.interfere: Callable[[web.Request], Awaitable[web.Response | None]] | None = None
+        self.may_write = self.delivers = True
+
+    @property
+    def body(self) -> dict[str, str]:
+        return {"kind": self.kind, "url": self.url, "token": TOKEN}
+
+    async def add_repository(self, path: str) -> None:
+        tree = await asyncio.to_thread(self.git.repository, path)
+        self.repositories[path] = Kept(next(self.ids), path, tree)
+
+    async def push(self, path: str, files: Mapping[str, str], branch: str = "main") -> str:
+        kept = self.repositories[path]
+        commit = await asyncio.to_thread(_commit, kept, files, f"refs/heads/{branch}")
+        await self.tell(kept, "push")
+        return commit
+
+    async def open_pull_request(self, path: str, branch: str, *, is_fork: bool = False) -> tuple[int, str]:
+        kept = self.repositories[path]
+        number = len(kept.pulls) + 1
+        refs = [self.PULL_REF.format(number), *([] if is_fork else [f"refs/heads/{branch}"])]
+        commit = await asyncio.to_thread(_commit, kept, {f"{branch}.txt": branch}, *refs)
+        kept.pulls.append(Pull(number, branch, commit, kept.id + 500 if is_fork else kept.id))
+        await self.tell(kept, "pull_request")
+        return number, commit
+
+    async def delete_fork(self, path: str) -> None:
+        kept = self.repositories[path]
+        for pull in kept.pulls:
+            pull.head_id = pull.head_id if pull.head_id == kept.id else None
+
+    async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
+        return {one["context"]: one for one in self.repositories[path].statuses.get(commit, [])}
+
+    async def tell(self, kept: Kept, event: str) -> list[int]:
+        """Deliver an event to the hooks that ask for it, and return what they answered; 0 if nothing."""
+        raise NotImplementedError
+
+    async def answer_api(self, request: web.Request, token: str) -> web.Response:
+        raise NotImplementedError
+
+    def may_clone(self, path: str, password: str) -> bool:
+        return password in {TOKEN, READER}
+
+    async def deliver(self, url: str, payload: object, headers: Mapping[str, str], secret: str = "") -> int:
+        body = json.dumps(payload).encode()
+        signature = "sha256=" + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()
+        headers = {"Content-Type": "application/json", **headers} | (
+            {"X-Hub-Signature-256": signature} if secret else {}
+        )
+        if not self.delivers:
+            return 0
+        try:
+            async with self._session.post(url, data=body, headers=headers) as answer:
+                return answer.status
+        except aiohttp.ClientError:
+            return 0
+
+    async def answer(self, request: web.Request) -> web.Response:
+        scheme, _, given = request.headers.get("Authorization", "").partition(" ")
+        if not request.path.startswith("/api/"):
+            return await self._answer_git(request, given if scheme == "Basic" else "")
+        answer = None if self.interfere is None else await self.interfere(request)
+        if answer is None:
+            answer = await self.answer_api(request, given if scheme == "Bearer" else "")
+        self.requests.append((request.method, request.path_qs, answer.status))
+        return answer
+
+    async def _answer_git(self, request: web.Request, encoded: str) -> web.Response:
+        user, _, password = b64decode(encoded).decode().partition(":")
+        if not self.may_clone(request.path[1:].partition(".git/")[0], password):
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="git"'})
+        self.git_logins.append((user, password))
+        return await self.git.answer(request)
+
+
+def page_of(request: web.Request, items: list[Any], default_size: int) -> web.Response:
+    """A page as both forges make it: at most 100 items, a Link to the next, and 304 for the ETag of the same body."""
+    size, number = min(int(request.query.get("per_page", default_size)), 100), int(request.query.get("page", 1))
+    text = json.dumps(items[(number - 1) * size : number * size])
+    headers = {"ETag": f'W/"{hashlib.sha256(text.encode()).hexdigest()}"'}
+    if request.headers.get("If-None-Match") == headers["ETag"]:
+        return web.Response(status=304, headers=headers)
+    if number * size < len(items):
+        headers["Link"] = f'<{request.url.update_query(page=number + 1)}>; rel="next"'
+    return web.Response(text=text, content_type="application/json", headers=headers)
+
+
+def _commit(kept: Kept, files: Mapping[str, str], *refs: str) -> str:
+    """The commit is made apart, so that HEAD names `main` for whoever fetches meanwhile."""
+    tree = kept.tree
+    parents = tree.git("for-each-ref", "--format=%(objectname)", refs[0]) or (
+        "" if kept.is_empty else tree.git("rev-parse", "main")
+    )
+    tree.git("read-tree", parents or "--empty")
+    for name, text in files.items():
+        (tree.directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (tree.directory / name).write_text(text)
+    tree.git("add", *files)
+    commit = tree.git("commit-tree", "-m", "Change", *(["-p", parents] if parents else []), tree.git("write-tree"))
+    for ref in refs:
+        tree.git("update-ref", ref, commit)
+    kept.is_empty = False
+    return commit

@@ -24,17 +24,23 @@ WITH RECURSIVE file (path) AS (
   SELECT (SELECT MIN(git_file) FROM run INDEXED BY run_by_file
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file > path)
   FROM file WHERE path IS NOT NULL)
-SELECT path, COALESCE(
+SELECT COALESCE(
   (SELECT id FROM run INDEXED BY run_by_commit
    WHERE project = ?1 AND git_commit = ?4 AND git_file = path AND repository = ?2 AND git_ref = ?3
    ORDER BY id DESC LIMIT 1),
   (SELECT MAX(id) FROM run INDEXED BY run_by_file
-   WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path))
-FROM file WHERE path > '' ORDER BY path
+   WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path)) AS run_id
+FROM file WHERE path > ''
 """
 _OF_PULL_REQUEST: Final = """
-SELECT git_file, COALESCE(MAX(id) FILTER (WHERE git_commit = ?4), MAX(id)) FROM run INDEXED BY run_by_pull_request
-WHERE project = ?1 AND repository = ?2 AND pull_request = ?3 GROUP BY git_file ORDER BY git_file
+SELECT COALESCE(MAX(id) FILTER (WHERE git_commit = ?4), MAX(id)) AS run_id
+FROM run INDEXED BY run_by_pull_request
+WHERE project = ?1 AND repository = ?2 AND pull_request = ?3 GROUP BY git_file
+"""
+# Runs outlast their repository, and another may take its name.
+_OWN: Final = """
+SELECT git_file, run_id FROM ({newest}) CROSS JOIN run ON run.id = run_id
+WHERE repository_id = ?5 ORDER BY git_file
 """
 _DELIVERIES: Final = """
 SELECT number, at, cause, ref, commit_id, runs, reason FROM repository_event
@@ -70,7 +76,8 @@ async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[st
     ref = head["ref"]
     is_pull_request = ref.startswith(PULL_REQUESTS)
     sql, key = (_OF_PULL_REQUEST, int(ref.removeprefix(PULL_REQUESTS))) if is_pull_request else (_OF_REF, ref)
-    rows = await snapshot.rows(sql, (repository["project"], repository["name"], key, head["commit_id"]))
+    given = (repository["project"], repository["name"], key, head["commit_id"], repository["id"])
+    rows = await snapshot.rows(_OWN.format(newest=sql), given)
     files = None if head["files"] is None else json.loads(head["files"])
     return {file: run_id for file, run_id in rows if files is None or file in files}
 

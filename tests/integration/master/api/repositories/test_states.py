@@ -130,6 +130,14 @@ async def test_a_branch_has_the_newest_run_of_each_file_that_it_still_has(api: A
     assert await shown() == ("cancelled", [newest])
 
 
+async def test_a_repository_that_takes_the_name_of_another_has_none_of_its_runs(api: Api) -> None:
+    await queued(api, a_push())
+    await propose(api, c.DeleteRepository(project="default", name=NAME))
+    await a_repository(api)
+    await move(api, c.HeadMove(ref="refs/heads/main", before="", after=NEXT))
+    assert (await read(api, PRICES))["head"]["runs"] == []
+
+
 async def test_heads_come_by_kind_and_in_pages(api: Api) -> None:
     await move(api, *(c.HeadMove(ref=f"refs/tags/v{number}", before="", after=NEXT) for number in range(3)))
     run_id = await queued(api, a_pull_request(4))

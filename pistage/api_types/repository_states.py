@@ -28,6 +28,16 @@ class RepositoryHead(TypedDict, total=False):
     badge: BranchBadge | None
 
 
+class UnpostedStatus(TypedDict, total=False):
+    """The status of a head's commit that the forge has not taken."""
+
+    commit: str
+    context: str
+    run: str
+    problem: str  # of the last try
+    is_given_up: bool
+
+
 class RepositoryState(TypedDict, total=False):
     """A repository, and one of its branches."""
 
@@ -42,6 +52,7 @@ class RepositoryState(TypedDict, total=False):
     default_branch: str
     was_read: bool  # ever
     problem: str  # why it could not be read at the last try
+    unposted: list[UnpostedStatus]  # the newest five
     head: RepositoryHead | None
 
 

@@ -5,7 +5,7 @@ import { may } from '../access.js'
 import { h } from '../dom.js'
 import { finder } from '../finder.js'
 import { upTo } from '../listed.js'
-import { CHANGES, commitOfHead, problemOf, runsOf, stateOf } from '../repositories/heads.js'
+import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../repositories/heads.js'
 import { address, link } from '../router.js'
 import { table } from '../table.js'
 import { time } from '../time.js'
@@ -47,11 +47,11 @@ export function open(place, frame) {
   }
 }
 
-/** @param {{name: string, problem: string, was_read: boolean, head: import('../repositories/heads.js').Head?}} one */
+/** @param {{name: string, problem: string, was_read: boolean, unposted: any[], head: import('../repositories/heads.js').Head?}} one */
 const row = (one) => h('tr', { key: one.name },
   h('td', {}, stateOf(one.head)),
   h('td', { class: 'name' }, link(address(['repositories', one.name]), h('bdi', {}, one.name)), ' ',
-    one.head && h('span', { class: 'label' }, one.head.name), problemOf(one)),
+    one.head && h('span', { class: 'label' }, one.head.name), problemOf(one), one.unposted.slice(0, 1).map(unposted)),
   h('td', {}, one.head && commitOfHead(one.head)),
   h('td', {}, one.head && runsOf(one.head)),
   h('td', {}, one.head && time(one.head.moved_at)))

@@ -7,7 +7,7 @@ import { h, inParts } from '../dom.js'
 import { inText } from '../marks.js'
 import { withCode } from '../notices.js'
 import { once } from '../once.js'
-import { CHANGES, commitOfHead, problemOf, runsOf, stateOf } from '../repositories/heads.js'
+import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../repositories/heads.js'
 import { address, base, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
 import { outside, pullLink } from '../run/git.js'
@@ -75,6 +75,7 @@ export function open({ path: [, name] }, frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), link(address('runs', { repository: name }), 'Its runs', { class: 'button' })),
         problemOf(repository),
+        repository.unposted.map(unposted),
         headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),
         repository.forge && headPart('Open pull requests', 'pull_request', 'Pull request'),
         headPart('Tags', 'tag', 'Tag'),

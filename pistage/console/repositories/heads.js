@@ -1,7 +1,7 @@
 // @ts-check
 // Branches, tags and pull requests with their runs, as both pages of repositories show them.
 
-import { h } from '../dom.js'
+import { h, inParts } from '../dom.js'
 import { address, link } from '../router.js'
 import { commitLink } from '../run/git.js'
 import { stateMark } from '../states.js'
@@ -30,6 +30,11 @@ export const stateOf = (head) => (head?.state ? stateMark(head.state) : h('span'
 export const problemOf = ({ problem, was_read: wasRead }) => (problem
   ? h('p', { class: 'is-failed' }, 'It cannot be read: ', h('bdi', {}, problem))
   : !wasRead && h('p', { class: 'quiet' }, 'It has not been read yet.'))
+
+/** @param {{commit: string, context: string, run: string, problem: string, is_given_up: boolean}} status */
+export const unposted = ({ commit, context, run, problem, is_given_up: isGivenUp }) => h('p', { key: run, class: isGivenUp ? 'is-failed' : 'is-waiting' },
+  inParts`The status ${context} of `, link(address(['runs', run]), commitLink({ commit })),
+  isGivenUp ? ' was given up: ' : ' is not posted yet: ', h('bdi', {}, problem))
 
 /** The short commit, with its message and its link if a run tells them. @param {{commit: string, runs: Run[]}} head */
 export function commitOfHead({ commit, runs }) {

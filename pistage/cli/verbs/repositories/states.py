@@ -37,7 +37,7 @@ def list_repositories(*, fmt: str, config: Config[ClientConfig]) -> None:
         "STATE": lambda one: _state_of(one["head"]),
         "COMMIT": lambda one: _short(one["head"]) if one["head"] else "-",
         "EVENTS": _events_of,
-        "PROBLEM": _problem_of,
+        "PROBLEM": lambda one: _problem_of(one) or next(map(_unposted, one["unposted"]), ""),
     }
     stdio.print_items(found, columns, fmt=fmt, name="name")
     if not found and fmt == "table":
@@ -84,6 +84,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     yield line(repository["name"])
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
+    for status in repository["unposted"]:
+        yield terminal.styled(f"  status   {line(_unposted(status))}", fg="red" if status["is_given_up"] else "yellow")
     if head:
         state = terminal.styled(_state_of(head), fg=stdio.STATE_COLOURS.get(head["state"]))
         yield f"  branch   {line(head['name'])}  {state}  {line(_runs_of(head))}".rstrip()
@@ -97,6 +99,11 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
 
 def _problem_of(repository: Any) -> str:
     return str(repository["problem"] or ("" if repository["was_read"] else "not read yet"))
+
+
+def _unposted(status: Any) -> str:
+    outcome = "was given up" if status["is_given_up"] else "is not posted yet"
+    return f"{status['context']} of {_short(status)} {outcome}: {status['problem']}"
 
 
 def _events_of(repository: Any) -> str:

@@ -89,6 +89,7 @@ CREATE TABLE commit_status (
   PRIMARY KEY (repository_id, commit_id, context)
 ) WITHOUT ROWID;
 CREATE INDEX commit_status_by_run ON commit_status (run_id);
+CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
 CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
 CREATE TABLE former_user (
   name TEXT PRIMARY KEY

@@ -25,6 +25,7 @@ from pistage.master.state.timestamps import rfc3339
 HEAD_KINDS: Final = {"branch": BRANCHES, "tag": TAGS, "pull_request": PULL_REQUESTS}
 _WORST_FIRST: Final = (State.FAILED, State.LOST, State.RUNNING, State.QUEUED, State.CANCELLED, State.SUCCEEDED)
 _KEY_CHARS: Final = 32
+_UNPOSTED_MAX: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,7 @@ class RepositoryView:
         row = self.row
         settings: Repository = codec.from_json(Repository, row["spec"])
         head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
+        unposted = await head_queries.unposted_statuses(self.snapshot, row["id"], _UNPOSTED_MAX)
         return {
             "name": row["name"],
             "url": settings.url,
@@ -53,6 +55,7 @@ class RepositoryView:
             "default_branch": row["default_branch"],
             "was_read": bool(row["has_heads"]),
             "problem": row["problem"],
+            "unposted": [_unposted(status) for status in unposted],
             "head": None if head is None else (await self.heads([head]))[0],
         }
 
@@ -102,6 +105,11 @@ def badge_key(repository_id: str, branch: str) -> str:
     return hmac.new(repository_id.encode(), f"badge {branch}".encode(errors="replace"), "sha256").hexdigest()[
         :_KEY_CHARS
     ]
+
+
+def _unposted(status: Row) -> dict[str, Any]:
+    about = {"commit": status["commit_id"], "context": status["context"], "run": status["run_id"]}
+    return about | {"problem": status["problem"], "is_given_up": bool(status["is_final"])}
 
 
 def _named(ref: str) -> dict[str, Any]:

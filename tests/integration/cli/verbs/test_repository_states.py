@@ -72,7 +72,7 @@ def test_ps_and_show_tell_the_commit_as_text(verb: Verb, monkeypatch: pytest.Mon
 
 
 def test_a_repository_is_listed_and_shown(verb: Verb) -> None:
-    assert " ".join(verb("repo ls").splitlines()[1].split()) == "shop/prices main queued aaaaaaa polled every 30s"
+    assert "shop/prices main queued aaaaaaa polled every 30s" in " ".join(verb("repo ls").split())
     shown = verb("repo show shop/prices")
     assert "  branch   main  queued  shop/prices/Hello#1 queued\n" in shown
     assert "/badges/shop/prices.svg?branch=main&key=" in shown

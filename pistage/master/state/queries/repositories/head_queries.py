@@ -42,6 +42,11 @@ _OWN: Final = """
 SELECT git_file, run_id FROM ({newest}) CROSS JOIN run ON run.id = run_id
 WHERE repository_id = ?5 ORDER BY git_file
 """
+_UNPOSTED: Final = """
+SELECT commit_id, context, run_id, is_final, problem FROM commit_status INDEXED BY commit_status_failing
+WHERE repository_id = ?1 AND problem != '' AND commit_id IN (SELECT commit_id FROM head WHERE repository_id = ?1)
+ORDER BY run_id DESC LIMIT ?2
+"""
 _DELIVERIES: Final = """
 SELECT number, at, cause, ref, commit_id, runs, reason FROM repository_event
 WHERE repository_id = ? AND number < ? ORDER BY number DESC LIMIT ?
@@ -86,6 +91,11 @@ async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[str]:
     """The states of these runs."""
     sql = "SELECT state FROM run WHERE id IN (SELECT value FROM json_each(?))"
     return [state for (state,) in await snapshot.rows(sql, (json.dumps(run_ids),))]
+
+
+async def unposted_statuses(snapshot: Snapshot, repository_id: str, count: int) -> list[Row]:
+    """The newest statuses whose last try has failed, of commits that are heads."""
+    return await snapshot.rows(_UNPOSTED, (repository_id, count))
 
 
 async def deliveries(snapshot: Snapshot, repository_id: str, before: int, count: int) -> list[Row]:

@@ -96,6 +96,8 @@ async def ask_everything(api: Api, run_id: str, methods: set[str]) -> dict[str, 
             status, said = await api.call(route.method, path, **NEEDED.get(template, {}))
             if isinstance(said, dict):
                 said.pop("applied_index", None)
+                for one in [said, *said.get("items", [])] if "/repositories" in template else []:
+                    one.pop("problem", None)  # the leader notes that by itself, at any time
             answers[f"{route.method} {template}"] = status, said
     return answers
 

@@ -1,5 +1,6 @@
 """Runs of commits in lists, the heads and deliveries of repositories, and badges."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.master.api.repositories.badges import badge_image
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.master.fakes import HELLO_YAML, Api, a_master
@@ -162,6 +164,24 @@ async def test_a_delivery_has_its_runs_or_says_why_there_are_none(api: Api) -> N
         ("topic", [run_id], ""),
         ("main", [], "its runs were removed"),
     ]
+
+
+async def test_a_status_that_the_forge_has_not_taken_is_shown_while_its_commit_is_a_head(api: Api) -> None:
+    forge = Forge(kind=ForgeKind.GITEA, url="http://127.0.0.1:9")  # nothing listens there
+    await propose(api, c.PutForge(project="default", owner="cluster", name="git", forge=forge))
+    await a_repository(api, forge="git", path=NAME)
+    run_id = await queued(api, a_push())
+
+    async def unposted() -> Any:
+        await propose(api, c.RecordStatus(run_id=run_id, problem="refused", is_final=True))  # over the leader's own try
+        return (await read(api, PRICES))["unposted"]
+
+    async with asyncio.timeout(60):
+        while not (found := await unposted()):
+            pass
+    assert [(one["run"], one["context"]) for one in found] == [(run_id, "pistage/ci")]
+    await move(api, c.HeadMove(ref="refs/heads/main", before="a" * 40, after=NEXT))
+    assert await unposted() == []
 
 
 async def test_a_key_opens_the_badge_of_one_branch_and_a_public_project_needs_none(api: Api) -> None:

@@ -68,8 +68,8 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
         return ""
     if any(path.is_relative_to(place) for place in _PLACES_OF_PEOPLE):
         return f"if {path.parent} is a directory of your machine, give it to the step by 'volumes' or --mount"
-    is_first = next(task.steps()).id == step.id
-    if is_first and path.is_relative_to(_WORKSPACE) and not task.files and step.cache is None:
+    is_empty = next(task.steps()).id == step.id and not task.files and task.checkout is None and step.cache is None
+    if is_empty and path.is_relative_to(_WORKSPACE):
         return f"{_WORKSPACE} is empty at first: clone your files into it, or mount them (pistage run --mount .:/src)"
     return ""
 

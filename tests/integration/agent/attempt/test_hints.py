@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from pistage.agent.attempt.hints import of_missing_file
+from pistage.core.plans.git import Checkout
 from pistage.core.plans.plan import Mount
 from tests.support.agent.fake_master import script, task
 
@@ -69,6 +70,7 @@ def test_the_first_step_of_a_task_is_told_that_its_workspace_is_empty() -> None:
     step = script("./build.sh")
     said = "/bin/sh: 1: ./build.sh: not found\n"
     assert of_missing_file(task(step), step, said).startswith("/workspace is empty at first")
+    assert of_missing_file(task(step, checkout=Checkout()), step, said) == ""
     own = replace(step, workdir="/src")
     assert of_missing_file(task(own), own, said) == ""
 

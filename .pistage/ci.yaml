@@ -8,7 +8,9 @@ uses:
     reports: {junit: junit.xml}
     steps:
       - name: install
-        cache: {paths: [.venv], key: venv-3.13, files: [pyproject.toml, requirements-dev.txt]}
+        # What is downloaded, since a virtual environment works only at the path where it was made.
+        env: {PIP_CACHE_DIR: .venv-cache/pip, UV_CACHE_DIR: .venv-cache/uv}
+        cache: {paths: [.venv-cache], key: packages, files: [pyproject.toml, requirements-dev.txt]}
         run: scripts/venv dev
       - name: lint
         cache: {paths: [.mypy_cache, .ruff_cache], key: lint, files: [requirements-dev.txt]}

@@ -47,4 +47,4 @@ def _reason(secret: str) -> str:
 def _warning(secret: str, task: Task) -> Finding:
     message = f"{_reason(secret)}, so the steps that need it are skipped, as in '{task.name}'"
     hint = None if secret.startswith(ID_TOKEN) else f"to run them here: pistage secret set {secret} --server ''"
-    return Finding(severity="warning", code="no-secret", path="secrets", message=message, hint=hint)
+    return Finding(severity="warning", code="no-secret", path="secrets", message=message, hint=hint, line=0, column=0)

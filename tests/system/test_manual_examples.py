@@ -138,6 +138,7 @@ def test_every_command_exists_and_takes_its_arguments(
     monkeypatch.chdir(tmp_path)
     for one in EXAMPLES:
         if one.file:
+            Path(one.file).parent.mkdir(exist_ok=True)
             Path(one.file).write_text(one.text, encoding="utf-8")
     for words in command_lines(example.text):
         parse(cli, words)

@@ -15,8 +15,8 @@ from pistage.master.web import http
 
 _DELIVERY_WAIT_S = 10.0
 _TRUST_HINT: Final = (
-    "the forge must trust the masters' certificate: give it the output of `pistage cluster authority --pem` "
-    "(Gitea: in the file that SSL_CERT_FILE names), or set public_url to a proxy that it trusts"
+    "the forge must trust the masters' certificate: give it the output of `pistage cluster authority --pem FILE`, "
+    "FILE being the cluster key (Gitea reads it from SSL_CERT_FILE), or set public_url to a proxy that it trusts"
 )
 
 

@@ -45,7 +45,7 @@ class RunStanding:
 
 def context_of(git: GitFacts) -> str:
     """The name of a file's status. Pushes and pull requests share it, so that a forge can require it of both."""
-    name = f"pistage/{PurePosixPath(git.file).stem}" if git.file else "pistage"
+    name = f"Pistage/{PurePosixPath(git.file).stem}" if git.file else "Pistage"
     return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE} else name
 
 

@@ -49,7 +49,7 @@ class Team:
         login = f"//{'bob' if owner == 'bob' else ADMINISTRATOR}:{PASSWORD}@"
         self.tree.git("push", "-q", f"{self.gitea.url.replace('//', login)}/{owner}/prices.git", *what)
 
-    async def status(self, commit: str, *states: str, context: str = "pistage/ci", words: str = "") -> dict[str, Any]:
+    async def status(self, commit: str, *states: str, context: str = "Pistage/ci", words: str = "") -> dict[str, Any]:
         """The newest status of a commit, once it is in one of these states and has these words."""
 
         async def newest() -> dict[str, Any] | None:
@@ -86,7 +86,7 @@ async def test_each_event_has_its_run_and_its_status_once_while_leaders_are_kill
         await set_up(team)
         commits = [await a_push(team, text), *await a_pull_request(team, text), await a_fork(team, text)]
         team.push(f"{commits[0]}:refs/tags/v1", ":topic")
-        await team.status(commits[0], "success", context="pistage/ci (tag)")
+        await team.status(commits[0], "success", context="Pistage/ci (tag)")
 
         team.tree.git("switch", "main")
         team.tree.git("commit", "--amend", "-m", "Forced")

@@ -125,7 +125,7 @@ async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_re
     async with a_watched(tmp_path, repository_max=200_000) as watched:
         tree, start = watched.tree, watched.tree.git("rev-parse", "HEAD")
 
-        async def is_refused(files: dict[str, str | bytes], words: str, context: str = "pistage") -> None:
+        async def is_refused(files: dict[str, str | bytes], words: str, context: str = "Pistage") -> None:
             commit = tree.commit(files)
             try:
                 await watched.look()
@@ -136,7 +136,7 @@ async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_re
             assert words in status.description
             tree.git("reset", "--hard", start)
 
-        await is_refused({FILE: a_file() + "  other: {imag: x}\n"}, f"{FILE}:5", "pistage/ci")
+        await is_refused({FILE: a_file() + "  other: {imag: x}\n"}, f"{FILE}:5", "Pistage/ci")
         await is_refused({f".pistage/{n}.yml": "" for n in range(limits.COMMIT_FILES_MAX)}, "101 definitions")
         await is_refused({".pistage/data.yaml": "#" * limits.COMMIT_FILES_BYTES_MAX}, "data.yaml")
         (tree.directory / ".pistage/link.yaml").symlink_to("ci.yaml")

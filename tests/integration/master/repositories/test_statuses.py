@@ -39,7 +39,7 @@ async def test_a_status_follows_the_run_through_a_cancel_and_a_retry(tmp_path: P
             await agent.finish(assign)
             await says(watched, "success #2 succeeded in")
         statuses = watched.forge.statuses
-        assert {(one.commit, one.context) for one in statuses} == {(commit, "pistage/ci")}
+        assert {(one.commit, one.context) for one in statuses} == {(commit, "Pistage/ci")}
         assert (len(statuses), statuses[-1].url) == (5, f"https://ci.example.org/runs/{again['id']}")
 
 
@@ -69,4 +69,4 @@ async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_
         watched.forge.open(2, "main", commit, is_fork=True)
         assert len(await watched.look()) == 3
         told = dict(await watched.rows("SELECT context, run_id FROM commit_status"))
-        assert (sorted(told), told["pistage/ci"]) == (["pistage/ci", "pistage/ci (tag)"], run_id)
+        assert (sorted(told), told["Pistage/ci"]) == (["Pistage/ci", "Pistage/ci (tag)"], run_id)

@@ -113,7 +113,7 @@ async def takes_every_status_twice(site: Site, forge: ForgeApi) -> None:
     fork = (await repository.fetch_pull_requests())[1]
     status = CommitStatus(
         commit=fork.commit,
-        context="pistage/ci",
+        context="Pistage/ci",
         state=StatusState.PENDING,
         description="\N{ROCKET} " + "long " * 100,
         url="https://ci.example.org/runs/1",
@@ -122,10 +122,10 @@ async def takes_every_status_twice(site: Site, forge: ForgeApi) -> None:
     for state, word in zip(StatusState, WORDS[site.kind].split(), strict=True):
         for _ in range(2):
             await repository.post_status(replace(status, state=state))
-        shown = (await site.statuses("shop/parts", fork.commit))["pistage/ci"]
+        shown = (await site.statuses("shop/parts", fork.commit))["Pistage/ci"]
         assert (shown["state"], shown["target_url"], shown["description"][:6]) == (word, status.url, "? long")
-    await repository.post_status(replace(status, context="pistage/docs", url=""))
-    assert (await site.statuses("shop/parts", fork.commit)).keys() == {"pistage/ci", "pistage/docs"}
+    await repository.post_status(replace(status, context="Pistage/docs", url=""))
+    assert (await site.statuses("shop/parts", fork.commit)).keys() == {"Pistage/ci", "Pistage/docs"}
 
 
 async def runs_a_push(site: Site, forge: ForgeApi, api: Api) -> None:

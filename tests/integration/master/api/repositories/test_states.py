@@ -179,7 +179,7 @@ async def test_a_status_that_the_forge_has_not_taken_is_shown_while_its_commit_i
     async with asyncio.timeout(60):
         while not (found := await unposted()):
             pass
-    assert [(one["run"], one["context"]) for one in found] == [(run_id, "pistage/ci")]
+    assert [(one["run"], one["context"]) for one in found] == [(run_id, "Pistage/ci")]
     await move(api, c.HeadMove(ref="refs/heads/main", before="a" * 40, after=NEXT))
     assert await unposted() == []
 

@@ -38,6 +38,8 @@ class Schedule(_With, total=False):
     name: str
     project: str
     definition: str | None
+    repository: str | None  # whose `file` has set it
+    file: str | None
     action: str | None
     start_node: str | None
     owner: str
@@ -109,6 +111,8 @@ class AfterRun(TypedDict, total=False):
 
     pipeline: str
     state: str
+    branches: NotRequired[list[str]]  # these two if it follows others than the default branch of a repository
+    tags: NotRequired[list[str]]
 
 
 class FollowedRun(TypedDict, total=False):

@@ -92,11 +92,14 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         queue: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
+        git: Mapping[str, str | int | None] | None = None,
     ) -> Page:
-        """Fetch one page of runs, newest first."""
-        return await self._page(
-            "/runs", {"state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
-        )
+        """Fetch one page of runs, newest first. `git` may have repository, branch, tag, commit, pull_request, event."""
+        asked = {"state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
+        page = await self._page("/runs", {**(git or {}), **asked})
+        if any(value is not None for value in (git or {}).values()) and any("git" not in run for run in page["items"]):
+            return {**page, "items": [], "next": None}  # an older master ignores these filters, and has no such runs
+        return page
 
     async def fetch_why(self, run: str, *, task: str | None = None) -> Why:
         """Explain the state of the run's tasks that have not succeeded, or of the one named."""
@@ -213,14 +216,21 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         await self._delete(_artifact_path(run, task, name))
 
     async def fetch_caches(
-        self, *, pipeline: str | None = None, limit: int | None = None, cursor: str | None = None
+        self,
+        *,
+        pipeline: str | None = None,
+        limit: int | None = None,
+        cursor: str | None = None,
+        repository: str | None = None,
+        ref: str | None = None,
     ) -> Page:
-        """Fetch one page of caches, in the order of their pipelines."""
-        return await self._page("/caches", {"pipeline": pipeline, "limit": limit, "cursor": cursor})
+        """Fetch one page of caches, in the order of their pipelines. A `ref` is such as `refs/heads/main`."""
+        whose = {"pipeline": pipeline, "repository": repository, "ref": ref}
+        return await self._page("/caches", whose | {"limit": limit, "cursor": cursor})
 
-    async def remove_caches(self, pipeline: str, *, key: str | None = None) -> int:
-        """Remove the caches of a pipeline, or those of one key; returns how many there were."""
-        parameters = {} if key is None else {"key": key}
+    async def remove_caches(self, pipeline: str, *, key: str | None = None, ref: str | None = None) -> int:
+        """Remove the caches of a pipeline, or those of one key or ref; returns how many there were."""
+        parameters = {name: value for name, value in (("key", key), ("ref", ref)) if value is not None}
         request = Request(method="DELETE", path=f"{API}/caches/{quoted(pipeline)}", parameters=parameters)
         return int((await self._transport.fetch_json(request))["removed"])
 
@@ -283,7 +293,7 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         return await self._page("/secrets", {"limit": limit, "cursor": cursor})
 
     async def put_secret(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Set a secret: {value, actions, agents, untrusted, approved_by}, of which absent keys stay as they are."""
+        """Set a secret: {value, actions, repositories, …} as the route takes them. Absent keys stay as they are."""
         return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
 
     async def delete_secret(self, name: str) -> None:

@@ -271,6 +271,7 @@ class MasterConfig(_Section):
         1024**3, description="output kept of one run; beyond that, only the end of what each step prints is kept"
     )
     step_log_max: Bytes = Field(1024**3, description="output kept of one step; beyond that, only the end is kept")
+    repository_max: Bytes = Field(2 * 1024**3, description="the largest Git repository that a master reads, packed")
     log_replicas: int = Field(
         2, ge=1, le=9, description="how many masters have output before it is acknowledged; the same on every master"
     )
@@ -395,7 +396,9 @@ class AgentConfig(_Section):
     drain_timeout: Wait = Field(
         30.0, description="how long an agent waits for its running tasks after SIGTERM; it takes no new ones"
     )
-    pull_timeout: Seconds = Field(1800.0, description="how long a pull may take")
+    pull_timeout: Seconds = Field(
+        1800.0, description="how long the pull of an image, or a fetch for a checkout, may take"
+    )
     registry_mirrors: Annotated[Labels, AfterValidator(_checked_mirrors)] = Field(
         default_factory=dict,
         description="URLs at which the agent itself asks about images, instead of their registries and with their"
@@ -411,6 +414,9 @@ class AgentConfig(_Section):
     )
     cache_max: Bytes = Field(
         10 * 1024**3, description="disk space for caches of tasks that stay on this machine, so that they come quickly"
+    )
+    mirror_max: Bytes = Field(
+        20 * 1024**3, gt=0, description="disk space for mirrors of repositories; no checkout may be larger"
     )
     output_codec: Literal["none", "zlib", "zstd"] = Field(
         "none", description="compression of output on its way to the masters, for agents with slow connections"

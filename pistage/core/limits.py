@@ -38,6 +38,9 @@ PARAMETERS_SPREAD_BYTES_MAX: Final = 4 * MIB  # of all steps of a task, which an
 FINDINGS_MAX: Final = 100  # people fix about ten at a time
 INPUTS_MAX: Final = 100  # of a definition; a form with more is unusable
 INPUT_OPTIONS_MAX: Final = 200  # of one input; more options need a search
+FILTER_PATTERNS_MAX: Final = 100  # in one list of branches, tags or paths
+FILTER_PATTERN_CHARS_MAX: Final = 256
+CHECKOUT_DEPTH_MAX: Final = 1_000_000
 INPUT_PATTERN_BYTES_MAX: Final = 1_000
 INPUT_PATTERN_MEMORY_BYTES_MAX: Final = 256 * KIB  # of the compiled pattern; compiling takes at most 1 ms then
 INPUT_VALUE_BYTES_MAX: Final = 64 * KIB  # a value is also an environment variable, for which Linux allows 128 KiB
@@ -234,3 +237,17 @@ UNCOMMITTED_BYTES_MAX: Final = 64 * MIB  # beyond that requests get 503 with Ret
 APPLY_BATCH_MAX: Final = 256
 PEER_MESSAGE_BYTES_MAX: Final = 16 * MIB  # an append of 1 MiB, or of one entry that is larger
 PEER_QUEUE_BYTES_MAX: Final = 32 * MIB  # beyond that messages to the master are dropped, and Raft repeats them
+
+# --- repositories ------------------------------------------------------------------------------------------------
+
+FORGES_MAX: Final = 100  # of a project
+REPOSITORIES_MAX: Final = 5_000  # of the cluster
+REPOSITORY_SCHEDULES_MAX: Final = 100  # in the files of each
+REPOSITORY_EVENTS_KEPT: Final = 100  # of each
+PULL_REQUESTS_MAX: Final = 2_000  # that are open in a repository
+COMMIT_FILES_MAX: Final = 100  # definitions in a commit
+COMMIT_FILES_BYTES_MAX: Final = 2 * MIB  # of all of them
+COMMIT_MESSAGE_CHARS_MAX: Final = 4_000  # the rest is cut off
+CHANGED_PATHS_MAX: Final = 10_000  # with more, every `paths` fits
+HEADS_MAX: Final = 50_000  # branches and tags of a repository
+EVENTS_A_MINUTE_MAX: Final = 120  # that make runs, of a repository; its forks have as many again

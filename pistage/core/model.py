@@ -70,7 +70,11 @@ class Feature(StrEnum):
     PLUGINS = "plugins"  # the variables that images read which were made as plugins of other tools
     SECRETS = "secrets"
     KEPT_PASSWORDS = "kept_passwords"  # of registries, by the names of secrets
+    VARIABLES = "variables"  # that steps hand to later ones
     INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
+    FACTS = "facts"  # the variables of a run's commit, and its address
+    CHECKOUT = "checkout"  # only with the program git
+    LFS = "lfs"  # only with git-lfs
 
 
 class Trait(StrEnum):
@@ -90,15 +94,16 @@ class Starter(StrEnum):
     SCHEDULE = "schedule"
     WEBHOOK = "webhook"
     RUN = "run"  # the end of another
+    REPOSITORY = "repository"  # a push, a tag or a pull request
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trigger:
     """What started a run.
 
-    `name` is that of the schedule or webhook, or `name#42` of the run that ended. `nominal` is the time of the schedule
-    that the run is for. `run_id` is the run that was retried or that ended. `depth` counts runs that started each other
-    by their ends.
+    `name` is that of the schedule, webhook or repository, or `name#42` of the run that ended. `nominal` is the time of
+    the schedule that the run is for. `run_id` is the run that was retried or that ended. `depth` counts runs that
+    started each other by their ends.
     """
 
     kind: Starter = Starter.API

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -62,6 +62,10 @@ from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
+from pistage.master.repositories.looks import LookParts
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.status_poster import StatusPoster
+from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
@@ -107,6 +111,14 @@ class _AccessParts(TypedDict):
     audit: AuditTrail
 
 
+class _TriggerParts(TypedDict):
+    cron_trigger: CronTrigger
+    after_runs_trigger: AfterRunsTrigger
+    inbox: Inbox
+    remotes: Remotes
+    watcher: Watcher
+
+
 class Master:
     """`async with Master(settings, token=token) as master:` serves at `master.url` until the block ends.
 
@@ -116,8 +128,9 @@ class Master:
     error.
     """
 
-    def __init__(self, settings: MasterConfig, *, token: str | None) -> None:
+    def __init__(self, settings: MasterConfig, *, token: str | None, takes_working_trees: bool = False) -> None:
         self._settings = settings
+        self._takes_working_trees = takes_working_trees  # no setting: only `pistage run` and `dev` may
         self._token = token
         self._certificates: MasterCertificates | None = None
         self._identity_provider: IdentityProvider | None = None
@@ -280,6 +293,31 @@ class Master:
             "audit": AuditTrail(replica, peers),
         }
 
+    def _trigger_parts(
+        self, stack: AsyncExitStack, replica: Replica, planner: Planner, secrets: SecretStore
+    ) -> _TriggerParts:
+        settings = self._settings
+        refuse_full_disk = partial(refuse_unless_space, settings)
+        stack.push_async_callback((remotes := Remotes(replica, secrets)).close)
+        looks = LookParts(
+            replica=replica,
+            planner=planner,
+            remotes=remotes,
+            mirrors=settings.data_dir / "mirrors",
+            mirror_bytes_max=settings.repository_max,
+            refuse_unless_space=refuse_full_disk,
+        )
+        return {
+            "cron_trigger": CronTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
+            "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
+            "inbox": Inbox(settings.data_dir / "inbox"),
+            "remotes": remotes,
+            "watcher": Watcher(looks, StatusPoster(replica, remotes, self._url_of_run)),
+        }
+
+    def _url_of_run(self, project: str, run_id: str) -> str:
+        return (self._settings.public_url or self.url) + http.in_project(f"/runs/{run_id}", project)
+
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
         settings, logs = self._settings, self._settings.data_dir / "logs"
         stack.callback((output_store := OutputStore(logs, _output_limits(settings))).close)
@@ -293,13 +331,12 @@ class Master:
         files = FileStorage(settings, replica, peers, clock.earliest_ms)
         stack.callback(files.close)
         agents, own_files = AgentCredentials(replica, self._token), OwnFiles(replica, files.blocks, self._token)
-        sessions = _sessions(settings, replica, replication, agents, own_files)
+        sessions = _sessions(settings, replica, replication, agents, own_files, url_of_run=self._url_of_run)
         dispatcher = Dispatcher(replica, sessions, output_store)
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
         credentials, given_values = Credentials(replica, secrets), GivenValues(replica, secrets)
-        planner = _planner(settings, replica, given_values)
-        refuse_full_disk = partial(refuse_unless_space, settings)
+        planner = _planner(settings, replica, given_values, takes_working_trees=self._takes_working_trees)
         return ApiContext(
             settings=settings,
             has_token=self._token is not None,
@@ -314,11 +351,9 @@ class Master:
             failure_detector=FailureDetector(replica, sessions, lease_s=settings.lease),
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
-            cron_trigger=CronTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
-            after_runs_trigger=AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             resolver=Resolver(replica),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
-            inbox=Inbox(settings.data_dir / "inbox"),
+            **self._trigger_parts(stack, replica, planner, secrets),
             **self._access_parts(replica, peers, clock),
             secrets=secrets,
             id_tokens=self._id_token_signer(replica, secrets),
@@ -363,7 +398,13 @@ def _replication(
 
 
 def _sessions(
-    settings: MasterConfig, replica: Replica, replication: OutputReplication, agents: AgentCredentials, files: OwnFiles
+    settings: MasterConfig,
+    replica: Replica,
+    replication: OutputReplication,
+    agents: AgentCredentials,
+    files: OwnFiles,
+    *,
+    url_of_run: Callable[[str, str], str],
 ) -> Sessions:
     return Sessions(
         replica,
@@ -372,6 +413,7 @@ def _sessions(
         lease_s=settings.lease,
         credentials=agents,
         own_files=files,
+        url_of_run=url_of_run,
     )
 
 
@@ -380,13 +422,16 @@ def _archiver(settings: MasterConfig, replica: Replica, store: OutputStore, repl
     return Archiver(replica, store, store.directory, url=url, after_s=after_s, replication=replication)
 
 
-def _planner(settings: MasterConfig, replica: Replica, given_values: GivenValues) -> Planner:
+def _planner(
+    settings: MasterConfig, replica: Replica, given_values: GivenValues, *, takes_working_trees: bool
+) -> Planner:
     return Planner(
         lambda: replica.reader.path,
         languages_of(settings),
         settings.default_image,
         may_share=lambda: replica.command_version > versions.FIRST,
         given=given_values,
+        takes_working_trees=takes_working_trees,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
     )
 
@@ -416,7 +461,7 @@ def _with_provider(stack: AsyncExitStack, context: ApiContext, provider: Identit
 async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> None:
     await stack.enter_async_context(running(context.output_remover.serve(), context.archiver.serve()))
     await stack.enter_async_context(
-        running(context.sealer.serve(), context.files.sweeper.serve(), context.audit.serve())
+        running(context.sealer.serve(), context.files.sweeper.serve(), context.audit.serve(), context.watcher.sweep())
     )
     await stack.enter_async_context(running(context.inbox.serve(context.delivery_runs.make_run_on_leader)))
     stack.push_async_callback(context.inbox.until_empty, _DELIVERIES_WAIT_S)  # runs after the server has stopped
@@ -460,6 +505,7 @@ async def _lead(context: ApiContext) -> None:
             context.files.retention.serve(),
             context.cron_trigger.serve(),
             context.after_runs_trigger.serve(),
+            context.watcher.lead(),
             context.resolver.serve(),
             context.approval_timeouts.serve(),
             context.notifier.serve(),

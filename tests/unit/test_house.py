@@ -30,10 +30,23 @@ MAY_IMPORT: dict[str, set[str]] = {
     "files": {"core", "errors"},
     "config": {"files", "core", "errors"},
     "background": set(),
+    "git": {"wire", "core", "errors"},
     "api_types": {"core", "errors"},
     "client": {"api_types", "wire", "core", "errors"},
-    "agent": {"client", "config", "wire", "core", "errors", "background"},
-    "master": {"api_types", "client", "config", "wire", "core", "errors", "background", "raft", "predefined", "files"},
+    "agent": {"client", "config", "git", "wire", "core", "errors", "background"},
+    "master": {
+        "api_types",
+        "client",
+        "config",
+        "git",
+        "wire",
+        "core",
+        "errors",
+        "background",
+        "raft",
+        "predefined",
+        "files",
+    },
     "cli": {
         "master",
         "agent",
@@ -41,6 +54,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "client",
         "config",
         "files",
+        "git",
         "wire",
         "core",
         "errors",
@@ -57,7 +71,7 @@ _MASTER_STATE = {"web", "state"}
 _MASTER_GROUP = _MASTER_STATE | {"group"}
 _MASTER_SECRETS = _MASTER_GROUP | {"secrets"}
 _MASTER_ALL = _MASTER_SECRETS | {"tls", "access", "logins", "planning", "output", "files", "triggers", "agents", "api"}
-_MASTER_ALL |= {"audit"}
+_MASTER_ALL |= {"audit", "repositories"}
 _CLI_SHARED = {
     "arguments",
     "screen",
@@ -71,6 +85,7 @@ _CLI_SHARED = {
     "group_status",
     "references",
     "run_follower",
+    "tree_runs",
 }
 INSIDE: dict[str, dict[str, set[str]]] = {
     "master": {
@@ -87,6 +102,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "output": _MASTER_GROUP,
         "files": _MASTER_GROUP | {"output"},
         "triggers": _MASTER_GROUP | {"planning"},
+        "repositories": _MASTER_SECRETS | {"planning"},
         "agents": _MASTER_GROUP | {"files", "output"},
         "api": _MASTER_ALL | {"sso"},
         "recovery": _MASTER_GROUP | {"output"},

@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 
-from pistage.agent.attempt import environment, hints, results
+from pistage.agent.attempt import checkout, environment, hints, results
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.secrets import AttemptSecrets
 from pistage.agent.attempt.stop import NO_CASES, Brake, Cases, Stop, StopConditions, StoppedError
+from pistage.agent.attempt.variables import HandedVariables
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox, OutputRefusedError, StreamKey
@@ -52,6 +53,7 @@ class StepRunner:
         self._assign = entry.assign
         self._executor = executor
         self._outputs_left = outputs
+        self._variables = HandedVariables(entry, executor, secrets.title_of)
         self._caches = caches
         self._secrets = secrets
         self._outbox = outbox
@@ -108,6 +110,10 @@ class StepRunner:
     def has_ended(self, node: Node) -> bool:
         """Whether all steps of `node` have finished."""
         return all(step.id in self._finished for step in _steps_of(node))
+
+    def is_due(self, node: Node) -> bool:
+        """Whether a step of `node` has neither finished nor is skipped by the plan."""
+        return any(step.id not in self._finished and step.skip_reason is None for step in _steps_of(node))
 
     def resume_stop(self) -> None:
         """Continue a stop that an earlier agent process had begun. Masters repeat theirs, with the time left."""
@@ -174,11 +180,12 @@ class StepRunner:
         return result
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
-        """The result, once the outputs are collected; a failure if a successful step left some that cannot be read."""
+        """The result, once outputs and variables are collected; a failure if a successful step left wrong ones."""
         if result.state is State.LOST:
             return result
         try:
             await self._outputs_left.collect(step)
+            await self._variables.collect(step, self.masks)
         except ExecutionError as failure:
             if result.state is State.SUCCEEDED:
                 return results.failed(failure.failure, failure.reason)
@@ -269,7 +276,12 @@ class StepRunner:
 
     def _command_of(self, step: Step, key: str, *, script: str | None = None) -> StepCommand:
         env = environment.step_environment(
-            self._assign, step, self._agent_name, now_ms=now_ms(), has_failed=bool(self._failures)
+            self._assign,
+            step,
+            self._agent_name,
+            now_ms=now_ms(),
+            has_failed=bool(self._failures),
+            handed=self._variables.for_step(step),
         )
         return StepCommand(
             key=key,
@@ -283,6 +295,7 @@ class StepRunner:
             workdir=step.workdir,
             user=step.user,
             is_resumed=step.id in self._resumed,
+            variables_of=step.id if self._assign.task.hands_on_variables else "",
         )
 
     def _deadline(self, step: Step) -> float | None:
@@ -367,13 +380,14 @@ class StepRunner:
         return started
 
     async def _report_started(self, step: Step, running: Running) -> None:
+        notes = ("" if self._started else checkout.note_of(self._entry), self._caches.note_of(step))
         started = StepStarted(
             at=now_ms(),
             attempt_id=self._assign.attempt_id,
             fence=self._assign.fence,
             step=step.id,
             container=running.container,
-            note=self._caches.note_of(step),
+            note="; ".join(filter(None, notes)),
         )
         self._started[step.id] = started
         await self._report(started)

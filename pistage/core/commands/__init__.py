@@ -88,6 +88,21 @@ from pistage.core.commands.masters import (
 from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTry
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand
+from pistage.core.commands.repositories import (
+    BeginHeads,
+    DeleteForge,
+    DeleteRepository,
+    FileSchedule,
+    FollowSchedules,
+    HeadCommand,
+    MoveHeads,
+    NoteRepository,
+    PutForge,
+    PutRepository,
+    RecordStatus,
+    RepositoryCommand,
+    SetupCommand,
+)
 from pistage.core.commands.retention import (
     ArchiveOutput,
     DeleteRetention,
@@ -147,6 +162,7 @@ from pistage.core.commands.triggers import (
     TriggerCommand,
     WebhookCommand,
 )
+from pistage.core.repositories.moves import FileRun, HeadMove
 
 Command = Annotated[
     MasterCommand
@@ -161,6 +177,7 @@ Command = Annotated[
     | RetentionCommand
     | ScheduleCommand
     | TriggerCommand
+    | RepositoryCommand
     | NoticeCommand
     | AgentCommand
     | AttemptCommand
@@ -196,6 +213,7 @@ __all__ = [
     "AuditCommand",
     "AuditEntry",
     "AuditOutcome",
+    "BeginHeads",
     "CacheKey",
     "CacheStored",
     "CancelRun",
@@ -206,8 +224,10 @@ __all__ = [
     "DecideApproval",
     "DeleteAction",
     "DeleteAfter",
+    "DeleteForge",
     "DeleteQueue",
     "DeleteReceiver",
+    "DeleteRepository",
     "DeleteRetention",
     "DeleteSchedule",
     "DeleteSecret",
@@ -219,16 +239,21 @@ __all__ = [
     "ExpireApprovals",
     "ExpireTask",
     "FileCommand",
+    "FileRun",
+    "FileSchedule",
     "Finished",
     "Fire",
     "FireAfters",
     "FirePlan",
     "FireSchedules",
+    "FollowSchedules",
     "ForgetArchive",
     "ForgetAudit",
     "ForgetGiven",
     "ForgetLog",
     "FoundCluster",
+    "HeadCommand",
+    "HeadMove",
     "InviteAgents",
     "KeepGiven",
     "Leg",
@@ -238,19 +263,23 @@ __all__ = [
     "LoseAgent",
     "MakeLoginLink",
     "MasterCommand",
+    "MoveHeads",
     "NameAgent",
     "NewRun",
     "NewSchedule",
+    "NoteRepository",
     "NoticeCommand",
     "PauseLosses",
     "PinRun",
     "ProjectCommand",
     "PutAction",
     "PutAfter",
+    "PutForge",
     "PutMember",
     "PutProject",
     "PutQueue",
     "PutReceiver",
+    "PutRepository",
     "PutRetention",
     "PutSchedules",
     "PutSecret",
@@ -259,6 +288,7 @@ __all__ = [
     "RaiseVersion",
     "RecordAudit",
     "RecordEvents",
+    "RecordStatus",
     "RecordTry",
     "RefreshCredentials",
     "RefreshLogins",
@@ -273,6 +303,7 @@ __all__ = [
     "RemoveRuns",
     "RemoveUser",
     "ReplaceTexts",
+    "RepositoryCommand",
     "Resolution",
     "ResolveTasks",
     "RetentionCommand",
@@ -289,6 +320,7 @@ __all__ = [
     "SetOperator",
     "SetPassword",
     "SetRunPriority",
+    "SetupCommand",
     "StepFinished",
     "StepStarted",
     "StoredText",

@@ -56,6 +56,7 @@ from pistage.core.commands import (
     RemoveCaches,
     RemoveRuns,
     ReplaceTexts,
+    RepositoryCommand,
     ResolveTasks,
     RevokeAgent,
     RevokeInvitation,
@@ -83,6 +84,8 @@ STRANGERS_SINCE: Final = 4
 BOUND_TICKETS_SINCE: Final = 4
 #: From this version on, agents can ask for a lease of their own, refuse traits, and say what attempts wait for.
 OFFERS_SINCE: Final = 4
+#: From this version on, runs can be of commits.
+REPOSITORIES_SINCE: Final = 4
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = (
     dict.fromkeys(
@@ -112,12 +115,13 @@ SINCE: Final[dict[type, int]] = (
     | dict.fromkeys((DecideApproval, ExpireApprovals), APPROVALS_SINCE)
     | dict.fromkeys((RevokeInvitation, NameAgent, AdoptAdmissions, ConfirmRestore, AssignAgent, SetPassword), 4)
     | dict.fromkeys(get_args(AccountCommand | ProjectCommand | SyncSsoUser), 4)
+    | dict.fromkeys(get_args(RepositoryCommand), REPOSITORIES_SINCE)
 )
 
 
 def version_of(command: Command) -> int:
     """The version that a master must know to apply the command."""
-    if any(_is_of_version_4(task) for plan in _plans_in(command) for task in plan.tasks):
+    if any(plan.git is not None or any(map(_is_of_version_4, plan.tasks)) for plan in _plans_in(command)):
         return 4
     if _uses_fields_of_version_4(command) or _speaks_of_approvals(command):
         return 4
@@ -126,13 +130,17 @@ def version_of(command: Command) -> int:
     return max(SINCE.get(type(command), FIRST), 2 if _uses_fields_of_version_2(command) else FIRST)
 
 
-def _uses_fields_of_version_4(command: Command) -> bool:
+def _uses_fields_of_version_4(command: Command) -> bool:  # noqa: PLR0911 - one arm a command
     """Whether a field that masters of version 3 would ignore has another value than its default."""
     match command:
         case SubmitRun(is_untrusted=True) | DeliverWebhook(pull_request=int()):
             return True
         case UseCaches(keys=keys) | RemoveCaches(keys=keys):
-            return any(key.stranger or key.action for key in keys)
+            return any(key.stranger or key.action or key.repository_id for key in keys)
+        case PutSecret(rule=rule):
+            return bool(rule.repositories or rule.branches or rule.tags)
+        case PutAfter(rule=kept):
+            return any(after.branches or after.tags for after in kept.afters)
         case InviteAgents():
             return any((command.token, command.maker, command.name, command.labels, command.projects))
         case RecordEvents(events=events):
@@ -192,7 +200,7 @@ def _uses_fields_of_version_2(command: Command) -> bool:  # noqa: PLR0911 - one 
 
 
 def _is_of_version_4(task: Task) -> bool:
-    return has_inner_secrets(task) or any(one.text.has_structure for one in task.late)
+    return task.names_env or has_inner_secrets(task) or any(one.text.has_structure for one in task.late)
 
 
 def _is_of_version_2(task: Task) -> bool:

@@ -199,6 +199,14 @@ CREATE TABLE run (
   output_dropped_reason TEXT NOT NULL,
   is_untrusted INTEGER, -- 1: it, and what comes after it, is of a stranger
   stranger TEXT, -- which: untrusted runs share caches and concurrency groups only with those of the same
+  needs_approval INTEGER, -- 1: it is of a fork, and nothing of it happens until its first task is approved
+  repository_id TEXT, -- whose secrets, caches and concurrency groups it has; one that is added again has another id
+  repository TEXT, -- this and the next five are of the GitFacts in its plan; NULL without these
+  git_event TEXT,
+  git_file TEXT,
+  git_ref TEXT,
+  git_commit TEXT,
+  pull_request INTEGER,
   created_at INTEGER NOT NULL,
   started_at INTEGER,
   finished_at INTEGER,
@@ -212,6 +220,13 @@ CREATE INDEX run_by_project ON run (project, id, name, queue, owner, started_by)
 CREATE INDEX run_by_project_and_state ON run (project, state, id);
 CREATE INDEX run_by_name ON run (project, name, id);
 CREATE INDEX run_by_group ON run (concurrency, state, id) WHERE concurrency IS NOT NULL;
+CREATE INDEX run_by_event ON run (project, git_event, state, id) WHERE git_event IS NOT NULL;
+CREATE INDEX run_by_repository ON run (project, repository, git_event, state, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref ON run (project, repository, git_ref, git_event, state, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, state, id) WHERE git_ref IS NOT NULL;
+CREATE INDEX run_by_file ON run (project, repository, git_ref, git_file, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
+CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
 CREATE INDEX run_in_queue ON run (queue) WHERE state = 'running';
 CREATE UNIQUE INDEX run_by_number ON run (project, name, number);
 -- The last two are the same in each of its rows; with them SQLite can answer from the index alone.
@@ -355,6 +370,8 @@ CREATE TABLE cache (
   is_untrusted INTEGER NOT NULL, -- 1: written by runs that are not trusted
   stranger TEXT NOT NULL, -- of those runs; '' for trusted ones
   action TEXT NOT NULL, -- the SHA-256 of the registered action that alone uses it; '' for the pipeline's own
+  repository_id TEXT NOT NULL, -- this and the next are of the runs that store it; '' unless they are of a repository
+  git_ref TEXT NOT NULL,
   key TEXT NOT NULL,
   files_hash TEXT NOT NULL, -- a digest of its paths, a colon, and the hash of the files that it names
   run_id TEXT NOT NULL, -- that stored it
@@ -363,9 +380,10 @@ CREATE TABLE cache (
   size INTEGER NOT NULL,
   at INTEGER NOT NULL,
   used_at INTEGER NOT NULL, -- or some hours earlier
-  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, key, files_hash)
+  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash)
 ) WITHOUT ROWID;
 CREATE INDEX cache_by_use ON cache (used_at);
+CREATE INDEX cache_by_ref ON cache (repository_id, git_ref);
 
 -- What the reports of an attempt's tests say.
 CREATE TABLE test_report (
@@ -435,11 +453,20 @@ CREATE TABLE schedule (
   spec TEXT NOT NULL, -- JSON of the Schedule
   action TEXT, -- what is run, if that is not the source
   start_node TEXT,
-  sha256 TEXT NOT NULL, -- of the source
+  repository_id TEXT, -- whose `file` has it; NULL if somebody set it
+  file TEXT,
+  sha256 TEXT NOT NULL, -- of the source, unless that is a `file`
   source TEXT NOT NULL
 );
 CREATE UNIQUE INDEX schedule_by_name ON schedule (project, name);
 CREATE INDEX schedule_by_definition ON schedule (project, definition);
+CREATE INDEX schedule_by_repository ON schedule (repository_id) WHERE repository_id IS NOT NULL;
+
+-- The newest commit on the default branch of each repository that has schedules.
+CREATE TABLE scheduled_commit (
+  repository_id TEXT PRIMARY KEY,
+  spec TEXT NOT NULL -- JSON of the StoredCommit
+);
 
 -- What became of the latest times of schedules; of times that were missed, one row for neighbours.
 CREATE TABLE fire (
@@ -481,6 +508,73 @@ CREATE TABLE webhook_delivery (
   PRIMARY KEY (webhook_id, key)
 ) WITHOUT ROWID;
 CREATE INDEX webhook_delivery_by_age ON webhook_delivery (until);
+
+-- Servers of repositories with an API. Their credentials are secrets.
+CREATE TABLE forge (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  owner TEXT NOT NULL,
+  at INTEGER NOT NULL, -- of its last change
+  spec TEXT NOT NULL, -- JSON of the Forge
+  PRIMARY KEY (project, name)
+);
+
+-- Git repositories whose events start runs.
+CREATE TABLE repository (
+  id TEXT PRIMARY KEY,
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  forge TEXT NOT NULL, -- '' without one
+  owner TEXT NOT NULL,
+  fence INTEGER NOT NULL, -- the log index of its last change
+  created_at INTEGER NOT NULL,
+  at INTEGER NOT NULL, -- of its last change
+  default_branch TEXT NOT NULL,
+  has_heads INTEGER NOT NULL, -- 0 until its heads are noted, which makes no runs
+  problem TEXT NOT NULL, -- why it could not be read at the last try
+  spec TEXT NOT NULL -- JSON of the Repository
+);
+CREATE UNIQUE INDEX repository_by_name ON repository (project, name);
+
+-- Its branches, tags and open pull requests, at the commits whose runs are made.
+CREATE TABLE head (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL, -- refs/heads/NAME, refs/tags/NAME or refs/pull/NUMBER
+  commit_id TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  pull_request TEXT, -- JSON of the PullRequest
+  files TEXT, -- JSON list of the files of the commit that events may start; NULL if they were not read
+  PRIMARY KEY (repository_id, ref)
+) WITHOUT ROWID;
+
+-- The latest moves of its heads, and deliveries that moved none.
+CREATE TABLE repository_event (
+  repository_id TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  cause TEXT NOT NULL, -- how the masters came to look
+  ref TEXT NOT NULL, -- '' if no head has moved
+  commit_id TEXT NOT NULL, -- '' if the head is gone
+  runs TEXT NOT NULL, -- JSON list of ids
+  reason TEXT NOT NULL, -- why files made no run
+  PRIMARY KEY (repository_id, number)
+) WITHOUT ROWID;
+
+-- Which run each status at a forge is of, and what the forge was told of it.
+CREATE TABLE commit_status (
+  repository_id TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  context TEXT NOT NULL,
+  run_id TEXT NOT NULL,
+  rank INTEGER NOT NULL, -- no run of a lower one takes its place
+  is_final INTEGER NOT NULL, -- 1: the end of the run is posted, or was given up
+  posted TEXT NOT NULL, -- its state and description
+  problem TEXT NOT NULL, -- of the last try
+  PRIMARY KEY (repository_id, commit_id, context)
+) WITHOUT ROWID;
+CREATE INDEX commit_status_by_run ON commit_status (run_id);
+CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
+CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
 
 -- Definitions that are run when runs of others have ended.
 CREATE TABLE after_rule (

@@ -34,6 +34,8 @@ from pistage.master.output.sealer import Sealer
 from pistage.master.output.store import OutputStore
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.id_tokens import IdTokenSigner
@@ -70,6 +72,8 @@ class ApiContext(Masters):
     audit: AuditTrail
     approval_timeouts: ApprovalTimeouts
     inbox: Inbox
+    remotes: Remotes
+    watcher: Watcher
     directory: Directory
     gate: ClientGate
     logins: Logins
@@ -93,6 +97,7 @@ class ApiContext(Masters):
     planner: Planner
     feed: ClusterFeed
     run_signals: Signals  # by run id, for changes of its state
+    delivery_signals: Signals = field(default_factory=Signals, kw_only=True)  # by repository id, on the leader
     identity_provider: IdentityProvider | None = None  # of single sign-on
 
     @property

@@ -16,6 +16,7 @@ from pistage.master.api import declaration
 from pistage.master.api.access.admissions import AdmissionHandlers
 from pistage.master.api.access.approvals import ApprovalHandlers
 from pistage.master.api.access.audit import AuditHandlers
+from pistage.master.api.access.checkouts import CheckoutHandlers
 from pistage.master.api.access.logins import LoginHandlers
 from pistage.master.api.access.members import MemberHandlers
 from pistage.master.api.access.projects import ProjectHandlers
@@ -44,6 +45,11 @@ from pistage.master.api.output.routes import OutputHandlers
 from pistage.master.api.output.search import SearchHandlers
 from pistage.master.api.query_checks import with_query_check
 from pistage.master.api.read_consistency import linearizable_read
+from pistage.master.api.repositories.badges import BadgeHandlers
+from pistage.master.api.repositories.deliveries import ForgeDeliveryHandlers
+from pistage.master.api.repositories.forges import ForgeHandlers
+from pistage.master.api.repositories.setup import RepositorySetupHandlers
+from pistage.master.api.repositories.states import RepositoryStateHandlers
 from pistage.master.api.runs.actions import ActionHandlers
 from pistage.master.api.runs.events import EventHandlers
 from pistage.master.api.runs.retention import RetentionHandlers
@@ -81,9 +87,16 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),
     "Definitions and actions": (ActionHandlers,),
     "Triggers": (ScheduleHandlers, WebhookHandlers, HookHandlers, AfterHandlers),
+    "Repositories": (
+        ForgeHandlers,
+        RepositorySetupHandlers,
+        RepositoryStateHandlers,
+        ForgeDeliveryHandlers,
+        BadgeHandlers,
+    ),
     "Notices": (NoticeHandlers,),
     "Projects": (ProjectHandlers,),
-    "Secrets and identity": (SecretHandlers, AgentSecretHandlers, RegistryHandlers, IssuerHandlers),
+    "Secrets and identity": (SecretHandlers, AgentSecretHandlers, RegistryHandlers, CheckoutHandlers, IssuerHandlers),
     "Users, members and tokens": (UserHandlers, MemberHandlers, TokenHandlers),
     "Audit": (AuditHandlers,),
     "Queues and retention": (QueueHandlers, RetentionHandlers),

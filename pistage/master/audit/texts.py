@@ -30,10 +30,12 @@ NAMED_ACTIONS: Final = {
     "DELETE /api/v1/session": "logout",
     "GET /api/v1/cluster/snapshot": BACKUP_ACTION,
     "POST /hooks/{name}": DELIVERY_ACTION,
+    "POST /hooks/repositories/{name}": "repositories.deliver",
     "POST /agent/v1/join": "agents.join",
     "POST /raft/v1/join": "masters.join",
     "POST /agent/v1/secrets": SECRET_GIVEN_ACTION,
     "POST /agent/v1/registries": SECRET_GIVEN_ACTION,
+    "POST /agent/v1/checkouts": SECRET_GIVEN_ACTION,
 }
 _VERBS: Final = {"GET": "read", "PUT": "set", "DELETE": "remove"}
 #: The placeholders of paths that name a thing. Others may hold a ticket or a code.
@@ -53,6 +55,9 @@ _SHOWN: Final = {
     "secret.version": "version",
     "rule.actions": "actions",
     "rule.approved_by": "approved_by",
+    "rule.repositories": "repositories",
+    "rule.branches": "branches",
+    "rule.tags": "tags",
     "rule.allows_untrusted": "untrusted",
     "agent_id": "agent",
     "agents_max": "agents",
@@ -71,6 +76,9 @@ _SHOWN: Final = {
     "is_purged": "purge",
     "projects": "projects",
     "is_approved": "approved",
+    "forge.url": "url",
+    "repository.url": "url",
+    "repository.forks": "forks",
 }
 
 

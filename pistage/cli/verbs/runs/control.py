@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,7 +14,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import moments, options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import commits, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
 
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
 _NAME_WIDTH_MIN = 12
+_REF_WIDTH_MAX = 20
+_BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 
 
 @click.command(
@@ -34,6 +36,20 @@ _NAME_WIDTH_MIN = 12
 @click.option("--state", metavar="STATE", shell_complete=completion.complete_state, help="Only runs in this state.")
 @click.option("--name", metavar="NAME", help="Only runs of this name.")
 @click.option("--queue", metavar="NAME", shell_complete=completion.complete_queue, help="Only runs of this queue.")
+@click.option(
+    "--repo",
+    "repository",
+    metavar="NAME",
+    shell_complete=completion.complete_repository,
+    help="Only runs of this repository.",
+)
+@click.option("--branch", metavar="NAME", help="Only runs of this branch.")
+@click.option("--tag", metavar="NAME", help="Only runs of this tag.")
+@click.option("--commit", metavar="PREFIX", help="Only runs of the commit that begins with these 4 or more digits.")
+@click.option("--pull-request", type=click.IntRange(1), metavar="NUMBER", help="Only runs of this pull request.")
+@click.option(
+    "--event", type=click.Choice(["push", "tag", "pull_request", "schedule", "local"]), help="Only runs of this event."
+)
 @click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="How many runs.")
 @click.option("--cursor", metavar="CURSOR", help="Continue where the last page ended.")
 @stdio.format_option("table", "wide", "json", "yaml", "name")
@@ -47,25 +63,16 @@ def ps_verb(
     cursor: str | None,
     fmt: str,
     config: Config[ClientConfig],
+    **git: str | int | None,
 ) -> None:
     async def fetch() -> Page:
         async with connect(config) as connection:
-            return await connection.client.fetch_runs(state=state, name=name, queue=queue, limit=limit, cursor=cursor)
+            return await connection.client.fetch_runs(
+                state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git
+            )
 
     page = signals.run(fetch())
-    columns: dict[str, stdio.Cell] = {
-        "RUN": lambda run: _title_within(run, math.inf if fmt == "wide" else terminal.columns() - _BESIDE_RUN),
-        "STATE": stdio.state_of,
-        "ELAPSED": stdio.elapsed_of,
-        "CREATED": stdio.age_of("created_at"),
-    }
-    if fmt == "wide" or not sys.stdout.isatty():
-        columns |= {
-            "QUEUE": _place_of,
-            "OWNER": lambda run: str(run.get("owner") or "-"),
-            "ID": lambda run: str(run["id"]),
-        }
-    columns["REASON"] = lambda run: str(run.get("reason") or awaited_approvals(run))
+    columns = _columns_of(page["items"], is_wide=fmt == "wide" or not sys.stdout.isatty())
     stdio.print_items(page["items"], columns, fmt="table" if fmt == "wide" else fmt)
     if page.get("next"):
         stdio.say(f"more runs: --cursor {page['next']}")
@@ -143,6 +150,43 @@ def priority_verb(run: str, priority: int, config: Config[ClientConfig]) -> None
     stdio.say(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
 
 
+def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
+    """The columns of `ps`. Unless it `is_wide` they fit the terminal."""
+
+    def ref(run: Any) -> str:
+        text = terminal.one_line(commits.ref_of(run.get("git")))
+        return text if is_wide else terminal.fitted(text, _REF_WIDTH_MAX)
+
+    has_commits = any(run.get("git") for run in runs)
+    beside = _BESIDE_RUN + (max(terminal.width(ref(run)) for run in runs) + 2 if has_commits else 0)
+    columns: dict[str, stdio.Cell] = {
+        "RUN": lambda run: _title_within(run, math.inf if is_wide else terminal.columns() - beside),
+        "STATE": stdio.state_of,
+        "ELAPSED": stdio.elapsed_of,
+        "CREATED": stdio.age_of("created_at"),
+    }
+    if is_wide:
+        columns |= {
+            "QUEUE": _place_of,
+            "OWNER": lambda run: str(run.get("owner") or "-"),
+            "ID": lambda run: str(run["id"]),
+        }
+    if not has_commits:
+        return columns | {"REASON": _reason_of}
+    if is_wide:
+        return columns | {"REF": ref, "COMMIT": lambda run: commits.commit_of(run.get("git")), "REASON": _reason_of}
+    return columns | {"REF": ref, "COMMIT: REASON": _commit_and_reason_of}
+
+
+def _reason_of(run: Any) -> str:
+    return str(run.get("reason") or awaited_approvals(run))
+
+
+def _commit_and_reason_of(run: Any) -> str:
+    commit, reason = commits.commit_of(run["git"]) if run.get("git") else "", _reason_of(run)
+    return f"{terminal.fitted(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
+
+
 def _print_run(run: Run, fmt: str) -> None:
     match fmt:
         case "table":
@@ -158,6 +202,7 @@ def _described(run: Run) -> Iterator[str]:
     yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
     if run.get("is_cancelling"):
         yield terminal.styled(f"  cancel   being cancelled{cleaning(run)}", fg="yellow")
+    yield from commits.git_lines(run.get("git"))
     yield f"  id       {run['id']}"
     yield f"  owner    {terminal.one_line(run.get('owner') or '-')}"
     yield f"  created  {run.get('created_at')}"
@@ -193,6 +238,8 @@ def _started(run: Run) -> str:
             return f"by schedule {name} for {moments.second_of(by['nominal'] or '')}"
         case "webhook":
             return f"by webhook {name}"
+        case "repository":
+            return f"by {terminal.one_line(commits.event_of(run.get('git'), name))}"
         case "run":
             return f"by the end of {name}"
         case "retry":

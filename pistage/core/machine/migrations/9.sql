@@ -14,6 +14,83 @@ CREATE TABLE user (
 );
 ALTER TABLE login ADD COLUMN is_invited INTEGER NOT NULL DEFAULT 0;
 CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
+ALTER TABLE run ADD COLUMN repository TEXT;
+ALTER TABLE run ADD COLUMN git_event TEXT;
+ALTER TABLE run ADD COLUMN git_file TEXT;
+ALTER TABLE run ADD COLUMN git_ref TEXT;
+ALTER TABLE run ADD COLUMN git_commit TEXT;
+ALTER TABLE run ADD COLUMN pull_request INTEGER;
+CREATE INDEX run_by_event ON run (project, git_event, state, id) WHERE git_event IS NOT NULL;
+CREATE INDEX run_by_repository ON run (project, repository, git_event, state, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref ON run (project, repository, git_ref, git_event, state, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, state, id) WHERE git_ref IS NOT NULL;
+CREATE INDEX run_by_file ON run (project, repository, git_ref, git_file, id) WHERE repository IS NOT NULL;
+CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
+CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
+ALTER TABLE schedule ADD COLUMN repository_id TEXT;
+ALTER TABLE schedule ADD COLUMN file TEXT;
+CREATE INDEX schedule_by_repository ON schedule (repository_id) WHERE repository_id IS NOT NULL;
+CREATE TABLE scheduled_commit (
+  repository_id TEXT PRIMARY KEY,
+  spec TEXT NOT NULL
+);
+CREATE TABLE forge (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  owner TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  spec TEXT NOT NULL,
+  PRIMARY KEY (project, name)
+);
+CREATE TABLE repository (
+  id TEXT PRIMARY KEY,
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  forge TEXT NOT NULL,
+  owner TEXT NOT NULL,
+  fence INTEGER NOT NULL,
+  created_at INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  default_branch TEXT NOT NULL,
+  has_heads INTEGER NOT NULL,
+  problem TEXT NOT NULL,
+  spec TEXT NOT NULL
+);
+CREATE UNIQUE INDEX repository_by_name ON repository (project, name);
+CREATE TABLE head (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  pull_request TEXT,
+  files TEXT,
+  PRIMARY KEY (repository_id, ref)
+) WITHOUT ROWID;
+CREATE TABLE repository_event (
+  repository_id TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  cause TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  runs TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  PRIMARY KEY (repository_id, number)
+) WITHOUT ROWID;
+CREATE TABLE commit_status (
+  repository_id TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  context TEXT NOT NULL,
+  run_id TEXT NOT NULL,
+  rank INTEGER NOT NULL,
+  is_final INTEGER NOT NULL,
+  posted TEXT NOT NULL,
+  problem TEXT NOT NULL,
+  PRIMARY KEY (repository_id, commit_id, context)
+) WITHOUT ROWID;
+CREATE INDEX commit_status_by_run ON commit_status (run_id);
+CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
+CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
 CREATE TABLE former_user (
   name TEXT PRIMARY KEY
 ) WITHOUT ROWID;
@@ -75,6 +152,8 @@ CREATE INDEX audit_by_action ON audit (action, at);
 CREATE INDEX audit_by_outcome ON audit (outcome, at) WHERE outcome != 'done';
 ALTER TABLE run ADD COLUMN stranger TEXT;
 ALTER TABLE run ADD COLUMN earlier_owners TEXT;
+ALTER TABLE run ADD COLUMN needs_approval INTEGER;
+ALTER TABLE run ADD COLUMN repository_id TEXT;
 ALTER TABLE delivery ADD COLUMN approval INTEGER;
 CREATE TABLE approval (
   run_id TEXT NOT NULL,
@@ -102,6 +181,8 @@ CREATE TABLE cache (
   is_untrusted INTEGER NOT NULL,
   stranger TEXT NOT NULL,
   action TEXT NOT NULL,
+  repository_id TEXT NOT NULL,
+  git_ref TEXT NOT NULL,
   key TEXT NOT NULL,
   files_hash TEXT NOT NULL,
   run_id TEXT NOT NULL,
@@ -110,12 +191,14 @@ CREATE TABLE cache (
   size INTEGER NOT NULL,
   at INTEGER NOT NULL,
   used_at INTEGER NOT NULL,
-  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, key, files_hash)
+  PRIMARY KEY (project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash)
 ) WITHOUT ROWID;
 INSERT INTO cache
-SELECT project, pipeline, is_untrusted, '', '', key, files_hash, run_id, bundle, files, size, at, used_at FROM former_cache;
+SELECT project, pipeline, is_untrusted, '', '', '', '', key, files_hash, run_id, bundle, files, size, at, used_at
+FROM former_cache;
 DROP TABLE former_cache;
 CREATE INDEX cache_by_use ON cache (used_at);
+CREATE INDEX cache_by_ref ON cache (repository_id, git_ref);
 ALTER TABLE agent_invitation ADD COLUMN token TEXT;
 ALTER TABLE agent_invitation ADD COLUMN maker TEXT;
 ALTER TABLE agent_invitation ADD COLUMN name TEXT;

@@ -15,15 +15,17 @@ from pistage.core import commands as c
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
-from pistage.core.machine import meta, notices
+from pistage.core.machine import commit_statuses, meta, notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
+from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs import strangers
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
 from pistage.core.model import State, Trigger, check_transition
+from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Plan, Task, When
 from pistage.errors import Code, PistageError
 
@@ -32,9 +34,11 @@ _FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
 _INSERT_RUN = """
 INSERT INTO run (id, project, name, number, owner, started_by, schedule_id, nominal, state, reason, priority, queue,
                  concurrency, concurrency_limit, notes, is_pinned, output_dropped_reason, created_at, finished_at,
-                 output_bytes, is_untrusted, stranger, plan, source)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?)
+                 output_bytes, is_untrusted, stranger, repository, git_event, git_file, git_ref, git_commit,
+                 pull_request, plan, source)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
+_MARK_RUN = "UPDATE run SET repository_id = ?, needs_approval = ? WHERE id = ?"
 _INSERT_TASK = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
                   demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
@@ -66,11 +70,13 @@ class Origin:
     schedule_id: str | None = None
     is_untrusted: bool = False
     stranger: str | None = None  # of an untrusted run, if it is known
+    needs_approval: bool = False  # of a fork: the first task of its plan stands for that
+    repository_id: str | None = None  # unless it is given, `make_runs` finds it by the facts
 
     @property
     def group_space(self) -> str:
         """Among which runs the name of a concurrency group counts."""
-        return strangers.group_space(self.project, self.stranger)
+        return strangers.group_space(self.project, self.stranger, self.repository_id)
 
     def priority_of(self, plan: Plan) -> int:
         """The priority that a run begins with: a stranger cannot ask for one."""
@@ -130,26 +136,30 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
 
     Drafts must come from `draft_of` in the same transaction.
     """
-    if runs:  # untrusted ones are made one by one
+    if runs:  # untrusted ones are made one by one, and so are those of commits
         stranger = strangers.stranger_of(tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0])
-        origin = replace(origin, stranger=stranger)
+        repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
+        origin = replace(origin, stranger=stranger, repository_id=repository_id)
     groups.refuse_if_full(tx, origin.group_space, [draft.concurrency for _, draft in runs])
     made = _numbered(tx, origin.project, runs)
     tx.db.executemany(_INSERT_RUN, [_run_row(origin, tx.at, *one) for one in made])
+    if origin.repository_id is not None:
+        tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
     tx.db.executemany(_INSERT_TASK, [(run_id, *task) for run_id, _, draft in made for task in draft.tasks])
     for run_id, number, draft in made:
         tx.changes.extend([TaskQueued(_waiting(origin, tx.at, run_id, draft, task)) for task in draft.queued])
         tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
         for kind, fields in draft.events:
             tx.record_text(run_id, kind, fields)
+        commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
         tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
         if draft.state.is_terminal:
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
             mark_due_afters(tx, run_id)
             notices.run_ended(tx, run_id)
     if made:
-        newest = f"{made[-1][2].name}#{made[-1][1]}"
-        groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest)
+        newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
+        groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
     return [(run_id, number) for run_id, number, _ in made]
 
 
@@ -218,8 +228,15 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     group = (groups.stored_group(origin.group_space, draft.concurrency), _limit_of(draft.concurrency))
     output_bytes = None if draft.finished_at is None else 0
     trust = (1 if origin.is_untrusted else None, origin.stranger)
-    end = (at, draft.finished_at, output_bytes, *trust, draft.head, origin.source)
+    end = (at, draft.finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
     return (*head, *started_by, draft.state, plan.refusal, origin.priority_of(plan), plan.queue, *group, *end)
+
+
+def _git_columns(git: GitFacts | None) -> tuple[object, ...]:
+    if git is None:
+        return (None,) * 6
+    number = None if git.pull_request is None else git.pull_request.number
+    return git.repository, git.event, git.file, git.ref, git.commit, number
 
 
 def _waiting(origin: Origin, at: int, run_id: str, draft: Draft, task: _Queued) -> WaitingTask:

@@ -12,6 +12,7 @@ from pistage.core.machine.runs.legs import SPEC
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.wire.git import CheckoutRequest
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
@@ -106,7 +107,7 @@ async def held_by(snapshot: Snapshot, agent_id: str) -> list[Row]:
 
 
 async def asking_attempt(
-    snapshot: Snapshot, request: SecretsRequest | RegistryLoginRequest, agent_id: str | None
+    snapshot: Snapshot, request: SecretsRequest | RegistryLoginRequest | CheckoutRequest, agent_id: str | None
 ) -> Row:
     """The attempt for which an agent asks for a secret, with its run, task and agent.
 
@@ -126,6 +127,9 @@ WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY a
 _ASKING: Final = f"""
 SELECT attempt.state, run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name,
   agent.info, agent.name AS agent_name, attempt.id AS attempt_id,
+  run.repository_id, run.repository, run.git_ref AS ref, run.git_commit AS "commit",
+  EXISTS (SELECT 1 FROM repository WHERE id = run.repository_id) AS has_repository,
+  IIF(run.repository_id IS NULL, NULL, json_extract(run.plan, '$.git')) AS git,
   (SELECT labels FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS granted,
   {SPEC} AS spec,
   (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late

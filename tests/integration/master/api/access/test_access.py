@@ -36,8 +36,10 @@ OPEN = {
     "POST /agent/v1/join",
     "GET /api/v1/sso/login",
     "GET /api/v1/sso/callback",
+    "GET /badges/{name}.svg",
     "POST /hooks/{name}",
     "POST /hooks/{name}/",
+    "POST /hooks/repositories/{name}",
     *(f"GET {page}" for page in PAGES),
 }
 BY_SESSION = (

@@ -5,6 +5,7 @@ import hashlib
 import hmac
 import json
 import re
+from dataclasses import replace
 from pathlib import Path
 
 from jsonschema import Draft202012Validator
@@ -13,6 +14,8 @@ from pistage import wire
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
 from pistage.wire.invitations import JOIN_PATH, invitation_in
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.servers import CI, a_forge, route_of
 from tests.support.master.api.browsers import a_browser
 from tests.support.master.approvals import waiting
 from tests.support.master.audit import assert_changes_have_rows
@@ -21,6 +24,7 @@ from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.bundles import a_run_with, store_bundle
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
+from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 from tests.support.master.sso.fake_provider import a_provider
 from tests.support.master.sso.logins import a_master_for, callback_of
 
@@ -79,7 +83,9 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
         async with api.session.get(f"{api.url}/api/v1/events") as events:  # it has no end
             assert events.content_type == "text/event-stream"
             api.exchanges.seen.add("GET /api/v1/events")
+        await add_and_remove_a_repository(api, tmp_path / "forge")
         await look_after_the_cluster(api, agent.id)
+        await look_at_a_repository(api, plain)
         await log_in_as_a_user(api, plain)
         await forget(api)
         await assert_changes_have_rows(api, values=(TOKEN, "hunter2", "a secret", "print(1)", receiver.url))
@@ -90,6 +96,21 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
             for method in item.keys() - {"parameters"}
         }
         assert {one for one in known - api.exchanges.seen if not INNER.match(one)} == set()
+
+
+async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
+    async with a_forge(FakeGitHub, directory) as forge:
+        await forge.add_repository("shop/parts")
+        await forge.push("shop/parts", {".pistage/ci.yaml": CI + "retyr: 1\n"})
+        await ask(api, "PUT", "/api/v1/forges/git", json=forge.body)
+        await ask(api, "GET", "/api/v1/forges")
+        await ask(api, "PUT", route_of("parts"), json={"forge": "git", "path": "shop/parts"})
+        (hook,) = forge.repositories["shop/parts"].hooks.values()
+        await ask(
+            api, "POST", "/hooks/repositories/parts", json={}, headers={"X-Gitlab-Token": hook["config"]["secret"]}
+        )
+        await ask(api, "DELETE", route_of("parts"))
+        await ask(api, "DELETE", "/api/v1/forges/git")
 
 
 async def log_in_by_provider(exchanges: Exchanges, directory: Path) -> None:
@@ -197,6 +218,18 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
     await ask(api, "GET", "/api/v1/registries")
     await ask(api, "PUT", "/api/v1/retention/Hello", json={"age_s": 60.0, "runs_max": 10})
     await ask(api, "GET", "/api/v1/retention")
+
+
+async def look_at_a_repository(api: CheckedApi, plain: Api) -> None:
+    await a_repository(plain, "seen")
+    run_id = await a_run_of(plain, a_push(repository="seen"), HELLO_YAML)
+    await a_run_of(plain, replace(a_pull_request(), repository="seen"), HELLO_YAML)
+    shown = await ask(api, "GET", "/api/v1/repositories/seen?branch=main")
+    await ask(api, "GET", shown["head"]["badge"]["path"])
+    for path in ("", "/seen/heads", "/seen/heads?kind=pull_request", "/seen/deliveries?limit=1"):
+        await ask(api, "GET", f"/api/v1/repositories{path}")
+    for path in ("runs?repository=seen&event=push", f"runs/{run_id}/source", f"pipelines?like={run_id}"):
+        await ask(api, "GET", f"/api/v1/{path}")
 
 
 async def run_and_read(api: CheckedApi, run_id: str) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import pytest
 
 from pistage.core.definition import document_name
 from tests.support import program
-from tests.support.e2e.fleets import all_ended, attempts_of
+from tests.support.e2e.fleets import a_fleet, all_ended, attempts_of
 from tests.support.e2e.processes import a_cluster, output_of, until
 from tests.support.kubernetes.agents import flags_in, template_file, with_directory
 from tests.support.kubernetes.cluster import Cluster, Namespace
@@ -28,6 +29,9 @@ CLONING = (
     "build-inherits-image",
     "build-and-lint",
 )
+_BEAT = 'echo "$PISTAGE_ATTEMPT" >>"/beats/$PISTAGE_TASK"; sleep 0.1'
+#: The first attempt goes on for ever.
+BEATS = f'while [ "$PISTAGE_ATTEMPT" = 1 ]; do {_BEAT}; done; for n in $(seq 20); do {_BEAT}; done; echo done'
 
 
 async def register(api: Api, name: str, text: bytes | None = None) -> None:
@@ -97,10 +101,8 @@ async def test_a_task_whose_node_is_killed_or_cut_off_runs_again_and_never_twice
     beats = tmp_path / "beats"
     beats.mkdir()
     beats.chmod(0o777)
-    beat = 'echo "$PISTAGE_ATTEMPT" >>"/beats/$PISTAGE_TASK"; sleep 0.1'
-    text = f'while [ "$PISTAGE_ATTEMPT" = 1 ]; do {beat}; done; for n in $(seq 20); do {beat}; done; echo done'
     where = {"killed": "doomed", "cut": "apart", "deleted": "apart"}
-    uses = {name: {"agent": label, "run": text} for name, label in where.items()}
+    uses = {name: {"agent": label, "run": BEATS} for name, label in where.items()}
 
     def beats_of(name: str) -> list[str]:
         return (beats / name).read_text().split() if (beats / name).exists() else []
@@ -132,6 +134,35 @@ async def test_a_task_whose_node_is_killed_or_cut_off_runs_again_and_never_twice
                 assert await output_of(api, run_id, task=name) == b"done\n"
             assert len(attempts_of(run)) == 6
             await namespace.until("pods", lambda found: not found)
+
+
+@pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_promises.py")
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+async def test_the_pod_of_an_agent_that_is_gone_has_ended_its_step_before_another_agent_gets_the_task(
+    kubernetes: Cluster, tmp_path: Path, fault: signal.Signals
+) -> None:
+    beats = tmp_path / "beats"
+    beats.mkdir()
+    beats.chmod(0o777)
+    async with (
+        kubernetes.namespace(tmp_path, security="privileged") as namespace,
+        a_fleet(tmp_path, master_flags=("--lease", "5s")) as (fleet, api),
+    ):
+        template = template_file(tmp_path, with_directory(beats, "/beats"))
+        flags = flags_in(namespace, kubernetes_template=template, kubernetes_lease=30)
+        fleet.start_agent(*flags, name="first", runtime="kubernetes")
+        run = await api.submit(json.dumps({"name": "Beats", "image": "busybox", "uses": {"main": {"run": BEATS}}}))
+        await until((beats / "main").exists)
+        fleet.running["first"].send_signal(fault)
+        fleet.start_agent(*flags, name="second", runtime="kubernetes")
+        (run,) = await all_ended(api, [run["id"]])
+        fleet.kill("first")
+    assert [(one["state"], one["agent_name"]) for one in attempts_of(run)] == [
+        ("lost", "first"),
+        ("succeeded", "second"),
+    ]
+    seen = (beats / "main").read_text().split()
+    assert seen == ["1"] * seen.count("1") + ["2"] * 20
 
 
 async def test_doctor_checks_rights_and_admission_and_a_run_needs_no_server(

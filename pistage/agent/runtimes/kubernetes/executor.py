@@ -36,7 +36,7 @@ from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
 from pistage.wire import Assign
 
-_POD: Final = "pod:running"  # note: its uid, the length of its lease, and its containers
+_POD: Final = "pod:running"  # note: its uid, the length of its lease, and its level of security
 _STARTED: Final = "exec:"  # note, before the key of a command
 _COMPLAINTS_S: Final = 30.0
 
@@ -58,7 +58,10 @@ class KubernetesExecutor:
         self._assign = assign
         self._notebook = notebook
         self._name = specs.pod_name(assign)
-        self._containers = {one.name: one for one in specs.containers_of(assign.task, site.settings)}
+        noted, settings = notebook.read(_POD), site.settings
+        if noted is not None:  # its users are as they were when it was made
+            settings = settings.model_copy(update={"kubernetes_security": noted[2]})
+        self._containers = {one.name: one for one in specs.containers_of(assign.task, settings)}
         logins = AttemptLogins(assign, fetch_login)
         self._placement = PodPlacement(site, assign, notebook, logins, template)
         self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template))
@@ -66,11 +69,11 @@ class KubernetesExecutor:
         self._furnished: set[str] = set()  # containers that have their directories
         self._is_closed = False
         self._running: AttemptPod | None = None
-        if notebook.read(_POD) is not None:
+        if noted is not None:
             self._hold(used=list(self._containers))
 
     def _hold(self, *, used: Sequence[str] = ()) -> None:
-        uid, lease_s = self._notebook.read(_POD)
+        uid, lease_s, _ = self._notebook.read(_POD)
         self._running = AttemptPod(
             self._site,
             self._name,
@@ -91,7 +94,8 @@ class KubernetesExecutor:
         if self._running is not None:
             return False
         state = await self._placement.place(tell)
-        self._notebook.write(_POD, [state.uid, self._site.settings.kubernetes_lease])
+        settings = self._site.settings
+        self._notebook.write(_POD, [state.uid, settings.kubernetes_lease, settings.kubernetes_security])
         await self._notebook.flush()  # else a later agent process could run the steps again, in a new pod
         self._hold()
         return True

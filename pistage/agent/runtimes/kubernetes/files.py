@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from pistage.core.plans.plan import FailureClass
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _PIECE_BYTES: Final = 256 * limits.KIB
+_READS_AGAIN: Final = 3
 _UNCONFIRMED_BYTES: Final = 8 * limits.MIB
 _UNCONFIRMED_ORDERS: Final = 3_000
 
@@ -77,7 +78,7 @@ class PodTree(ListedTree):
         async with self._pod.linked(self._container) as link:
             await link.turn_into("who", before=self._become)
             text = b""
-            while not text.endswith(b"\0"):
+            while not text.endswith(b"\0") and len(text) < _PIECE_BYTES:
                 text += (await link.read_out()).data
         return os.fsdecode(text[:-1].split(b" ", 2)[-1]) or "/"
 
@@ -147,23 +148,21 @@ class PodTree(ListedTree):
 
     async def small_files(self) -> dict[str, bytes]:
         """The plain files at its top, as `output_files` reads those of a directory."""
-        while True:
-            found = await self.find(Selection(["*"]))
-            files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
-            output_files.refuse_if_too_many(len(files))
-            files = [replace(one, size=min(one.size, output_files.FILE_BYTES_MAX), is_growing=True) for one in files]
-            if sum(one.size for one in files) > output_files.TAR_BYTES_MAX:
-                raise output_files.too_large()
-            filled = [one for one in files if one.size]
-            try:
-                contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
-            except FileChangedError:
-                if await self.find(Selection(["*"])) == found:
-                    raise
-                continue  # a step beside it is writing there
-            return {one.path: b"" for one in files} | {
-                one.path: data for one, data in zip(filled, contents, strict=True)
-            }
+        for _ in range(_READS_AGAIN):
+            with suppress(FileChangedError):  # a step beside it is writing there
+                return await self._small_files()
+        return await self._small_files()
+
+    async def _small_files(self) -> dict[str, bytes]:
+        found = await self.find(Selection(["*"]))
+        files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
+        output_files.refuse_if_too_many(len(files))
+        most = output_files.FILE_BYTES_MAX
+        filled = [replace(one, size=min(one.size, most), is_growing=True) for one in files if one.size]
+        if sum(one.size for one in filled) > output_files.TAR_BYTES_MAX:
+            raise output_files.too_large()
+        contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
+        return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
 
 
 class _ContentCutter:

@@ -14,6 +14,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 _KINDS: Final = {0o100000: FileKind.FILE, 0o040000: FileKind.DIRECTORY, 0o120000: FileKind.LINK}
 _WORDS_MAX: Final = 1_000  # paths in one command
+_ROW_BYTES_MAX: Final = 65_536
 _GROWING: Final = 1_000_000_000  # as in files.c
 
 
@@ -104,6 +105,8 @@ class ListedTree(ABC):
                 if message.stream == STDERR:
                     raise self.broken(f"it says: {message.data[:200].decode('utf-8', 'replace')}")
                 *rows, rest = (rest + message.data).split(b"\0")
+                if len(rest) > _ROW_BYTES_MAX:
+                    break
                 for row in rows:
                     if target_of is not None:
                         yield self._entry(target_of, row)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pistage.core.model import State
-from pistage.core.plans.plan import Mount, RegistryAuth, Resources, Volume
+from pistage.core.plans.plan import Block, Mount, RegistryAuth, Resources, Volume
 from tests.support.agent.agent_process import agent_process
 from tests.support.agent.fake_master import FakeMaster, info_of, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent
@@ -67,6 +67,17 @@ async def test_a_pod_ends_its_steps_when_its_agent_is_away_and_keeps_what_they_p
     result = (await master.finished(assign)).result
     assert (result.state, "heard nothing from the agent" in result.reason) == (State.LOST, True), result.reason
     assert master.stdout(assign.attempt_id) == b"on\nlater\n"
+
+
+async def test_a_command_without_a_trailer_has_no_result_and_takes_all_of_its_pod_along(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace
+) -> None:
+    await start_agent(**settings_in(restricted))
+    deaf = script("trap '' TERM; touch on; sleep 1000", id="2", context="c2")
+    killer = script("until [ -e on ]; do sleep 0.1; done; kill -9 $PPID")
+    end = await master.run(task(Block(kind="parallel", children=(killer, deaf)), shares_workspace=True))
+    assert end.result.reason.startswith("what ran it has ended without its result")
+    assert {one.result.state for one in master.steps_of(end.attempt_id).values()} == {State.LOST}
 
 
 async def test_nothing_is_left_of_an_agent_that_never_comes_back(

@@ -226,6 +226,17 @@ async def test_of_many_agents_that_lack_the_same_a_few_are_named(page: Page) -> 
     assert lines[-1].endswith(", m19 and 980 more: has no room.")
 
 
+async def test_an_attempt_that_waits_for_a_place_says_for_what(page: Page) -> None:
+    await page.goto("/runs")
+    (line,) = await page.evaluate("""async () => {
+      const { explain } = await import('/console/run/words.js')
+      const running = { agent_name: 'cluster', attempt: 1, is_accepted: true, since: new Date().toISOString() }
+      return explain({ state: 'running', running, reason: 'no node can take its pod', attempts: [] })
+    }""")
+    assert line.startswith("Has been waiting on ")
+    assert line.endswith(". No node can take its pod.")
+
+
 async def test_a_task_is_said_to_have_printed_nothing_only_if_no_step_did(cluster: Served, page: Page) -> None:
     for first, last, shown in (
         ("echo built", "true", "built"),

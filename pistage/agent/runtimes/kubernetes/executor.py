@@ -33,6 +33,7 @@ from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
+from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
 from pistage.wire import Assign
 
@@ -132,10 +133,9 @@ class KubernetesExecutor:
             before += file_orders(paths[name], content.encode())
         is_complete = command.script is not None or command.entrypoint is not None
         image = ImageConfiguration(digest="") if is_complete else await self._image(container)
-        outputs = {output_files.VARIABLE: output_files.DIRECTORY} if self._assign.task.outputs else {}
         await running.start(
             words_of(command, image.entrypoint, image.command),
-            {**command.env, **paths, **outputs},
+            {**output_files.with_directories(self._assign.task, command).env, **paths},
             workdir=command.workdir,
             stdin=command.input,
             before=before,
@@ -156,7 +156,9 @@ class KubernetesExecutor:
         workdirs = dict.fromkeys(step.workdir for step in steps)
         return [
             order(PodOrder.DIRECTORIES, owner, *workdirs, "--", *volumes),
-            order(PodOrder.DIRECTORIES, DirectoryOwner.SEVERAL, output_files.DIRECTORY),
+            order(
+                PodOrder.DIRECTORIES, DirectoryOwner.SEVERAL, *output_files.directories_of(self._assign.task, context)
+            ),
         ]
 
     async def _image(self, container: specs.PodContainer) -> ImageConfiguration:
@@ -177,7 +179,11 @@ class KubernetesExecutor:
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
         """See `Executor`."""
-        return await PodTree(self._pod(), context.id, top=output_files.DIRECTORY).small_files()
+        return await PodTree(self._pod(), context.id, top=output_files.DIRECTORY).small_files(output_files.VARIABLE)
+
+    async def variables(self, step: Step) -> Mapping[str, bytes]:
+        """See `Executor`."""
+        return await PodTree(self._pod(), step.context, top=output_files.variables_directory(step.id)).small_files(ENV)
 
     async def workspace(self) -> FileTree:
         """See `Executor`: as the first step sees it, whose container lives as long as the pod."""

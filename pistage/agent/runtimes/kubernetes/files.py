@@ -146,21 +146,21 @@ class PodTree(ListedTree):
     def _mode(self, entry: BundleEntry) -> bytes:
         return order(PodOrder.MODE, f"{self._top}/{entry.path}", entry.mode, *divmod(max(0, entry.mtime_ns), 10**9))
 
-    async def small_files(self) -> dict[str, bytes]:
-        """The plain files at its top, as `output_files` reads those of a directory."""
+    async def small_files(self, variable: str) -> dict[str, bytes]:
+        """The plain files at its top, as `output_files` reads those of the directory that steps know as `variable`."""
         for _ in range(_READS_AGAIN):
             with suppress(FileChangedError):  # a step beside it is writing there
-                return await self._small_files()
-        return await self._small_files()
+                return await self._small_files(variable)
+        return await self._small_files(variable)
 
-    async def _small_files(self) -> dict[str, bytes]:
+    async def _small_files(self, variable: str) -> dict[str, bytes]:
         found = await self.find(Selection(["*"]))
         files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
-        output_files.refuse_if_too_many(len(files))
+        output_files.refuse_if_too_many(len(files), variable)
         most = output_files.FILE_BYTES_MAX
         filled = [replace(one, size=min(one.size, most), is_growing=True) for one in files if one.size]
         if sum(one.size for one in filled) > output_files.TAR_BYTES_MAX:
-            raise output_files.too_large()
+            raise output_files.too_large(variable)
         contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
         return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
 

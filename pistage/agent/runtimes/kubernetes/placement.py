@@ -30,8 +30,9 @@ _REASONS_OFTEN: Final = 10  # then one in `_EVENTS_MAX_S`: each is a command of 
 _NOT_PULLED: Final = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
 _THROTTLED: Final = "pull QPS exceeded"
 _NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError", "CreateContainerConfigError"})
+_LEAVING: Final = "is still being removed"
 #: In the messages of refusals that pass by themselves.
-_PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account")
+_PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account", _LEAVING)
 
 
 class PodPlacement:
@@ -48,6 +49,7 @@ class PodPlacement:
         self._name = specs.pod_name(assign)
         self._containers = specs.containers_of(assign.task, site.settings)
         self._auths: list[tuple[str, RegistryAuth]] = []
+        self._made_logins: set[str] = set()
         self._throttled: set[str] = set()  # containers
         self._tell: TellWaiting | None = None
         self._told = ("", 0, 0.0)  # the last reason, how many there were, and when
@@ -109,16 +111,31 @@ class PodPlacement:
         logins = self._login_names(len(self._auths))
         pod = specs.pod_of(assign, site.settings, self._template, owner, logins=logins)
         for claim in specs.own_claims(assign):
-            site.claims.setdefault(assign.run_id, set()).add(claim)
-            await self._api.create("persistentvolumeclaims", specs.claim_of(claim, assign, owner, site.settings))
+            await self._ensure_claim(claim, owner)
         for name, (registry, auth) in zip(logins, self._auths, strict=True):
-            await self._api.create("secrets", specs.login_of(name, registry, auth, owner))
+            if name not in self._made_logins:
+                await self._api.create("secrets", specs.login_of(name, registry, auth, owner))
+                self._made_logins.add(name)
         if site.watch.follow(self._name).state is not None:
             return  # an earlier try has made it, and a quota would count it twice
         made = await self._api.create("pods", pod) or await self._api.fetch("pods", self._name)
         if made is None:
             raise KubernetesGoneError("its pod was there, and is gone")
         site.watch.note_created(made)
+
+    async def _ensure_claim(self, name: str, owner: specs.ObjectOwner) -> None:
+        """It is looked for first: a full quota refuses a request before Kubernetes sees that its name is taken."""
+        known = self._site.claims.setdefault(self._assign.run_id, {})
+        was_made = known.setdefault(name, False)
+        found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
+        if not found or "deletionTimestamp" in found[0]["metadata"]:
+            if was_made:  # in a new one the task might succeed on nothing
+                reason = f"the claim {name} was deleted, with what earlier tasks left in it: start the run again"
+                raise ExecutionError(FailureClass.FAILURE, reason)
+            if found:
+                raise KubernetesError(HTTPStatus.CONFLICT, f"an earlier claim {name} {_LEAVING}")
+            await self._api.create(specs.CLAIMS, specs.claim_of(name, self._assign, owner, self._site.settings))
+        known[name] = True
 
     def _login_names(self, count: int) -> Sequence[str]:
         return [f"{self._name}-{at}" for at in range(count)]

@@ -31,7 +31,6 @@ log = logging.getLogger(__name__)
 _RETRY_S: Final = 2.0
 _TEND_EVERY_S: Final = 30.0
 _CLOSING_S: Final = 3.0
-_CLAIMS: Final = "persistentvolumeclaims"
 
 
 class KubernetesRuntime:
@@ -134,7 +133,7 @@ class KubernetesRuntime:
             if site is not None and all(pod.is_deleted for pod in site.watch.pods.values()):
                 with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
                     async with asyncio.timeout(_CLOSING_S):
-                        kept = await self._api.listed(_CLAIMS, labelSelector=site.selector)
+                        kept = await self._api.listed(specs.CLAIMS, labelSelector=site.selector)
                         kept += await self._api.listed("pods", labelSelector=site.selector)
                         if all("deletionTimestamp" in one["metadata"] for one in kept):
                             await site.anchor.remove()
@@ -180,12 +179,15 @@ class KubernetesRuntime:
             for name, pod in list(site.watch.pods.items()):
                 if pod.cluster_id == cluster_id and pod.attempt_id not in attempts:
                     await self._api.delete("pods", name, grace_s=1)
-            for claim in await self._api.listed(_CLAIMS, labelSelector=f"{site.selector},{LABEL}cluster={cluster_id}"):
+            for claim in await self._api.listed(
+                specs.CLAIMS, labelSelector=f"{site.selector},{LABEL}cluster={cluster_id}"
+            ):
                 name, run_id = claim["metadata"]["name"], claim["metadata"]["labels"].get(f"{LABEL}run", "")
                 if run_id in runs:
-                    site.claims.setdefault(run_id, set()).add(name)
+                    site.claims.setdefault(run_id, {}).setdefault(name, "deletionTimestamp" not in claim["metadata"])
                 else:
-                    await self._api.delete(_CLAIMS, name)
+                    site.claims.pop(run_id, None)
+                    await self._api.delete(specs.CLAIMS, name)
         self._is_swept = True
 
     async def release(self, run_id: str) -> None:
@@ -193,5 +195,5 @@ class KubernetesRuntime:
         if self._site is not None:
             with translated_errors():
                 for name in sorted(self._site.claims.get(run_id, ())):
-                    await self._api.delete(_CLAIMS, name)
+                    await self._api.delete(specs.CLAIMS, name)
             self._site.claims.pop(run_id, None)

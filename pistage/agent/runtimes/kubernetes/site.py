@@ -40,7 +40,7 @@ class PodSite:
         self.watch = PodWatch(api, self.selector)
         self.anchor = Anchor(api, agent_id, keep_s=settings.kubernetes_abandon_after)
         self.pending = asyncio.Semaphore(settings.kubernetes_pending_max)
-        self.claims: dict[str, set[str]] = {}  # by run
+        self.claims: dict[str, dict[str, bool]] = {}  # by run and name: whether it has certainly been made
         self._background = background
         self._execs: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 

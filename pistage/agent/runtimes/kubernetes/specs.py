@@ -34,6 +34,7 @@ from pistage.wire import Assign
 
 PROGRAM: Final = "/.pistage-program/supervisor"
 SPOOLS: Final = "/.pistage"
+CLAIMS: Final = "persistentvolumeclaims"
 RESTRICTED: Final[Manifest] = {
     "runAsNonRoot": True,
     "allowPrivilegeEscalation": False,

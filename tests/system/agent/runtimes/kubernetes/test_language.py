@@ -198,6 +198,24 @@ async def test_a_volume_is_a_claim_that_the_tasks_of_a_run_share_until_it_ends(
     await all_deleted(restricted, agent.agent_id)
 
 
+async def test_a_claim_counts_once_against_a_quota_and_is_not_replaced_by_an_empty_one(
+    master: FakeMaster, start_agent: StartAgent, namespace: Namespace
+) -> None:
+    await namespace.kubectl("create", "quota", "one", "--hard=persistentvolumeclaims=1")
+    await namespace.until("resourcequotas", lambda found: found[0]["status"].get("used"))
+    await start_agent(**settings_in(namespace))
+    of_run = {"run_id": new_id(), "volumes": (Volume(name="data"),)}
+    work = with_contexts(task(script("true")), mounts=(Mount(kind="volume", source="data", target="/data"),))
+    succeeded(await master.run(work, **of_run))
+    second = await master.assign(work, **of_run)
+    await master.until(lambda: master.end_of(second) is not None or "exceeded quota" in repr(master.events))
+    assert "exceeded quota" not in repr(master.events)
+    succeeded(await master.finished(second))
+    await namespace.kubectl("delete", "persistentvolumeclaims", "--all", "--wait=false")
+    result = (await master.run(work, **of_run)).result
+    assert (result.state, "was deleted, with what earlier tasks left" in result.reason) == (State.FAILED, True), result
+
+
 async def test_requirements_are_installed_in_the_pod(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:

@@ -110,7 +110,7 @@ class PodPlacement:
             raise KubernetesGoneError("the agent has no Job there yet")
         logins = self._login_names(len(self._auths))
         pod = specs.pod_of(assign, site.settings, self._template, owner, logins=logins)
-        for claim in specs.own_claims(assign):
+        for claim in specs.own_claims(assign, owner.agent_id):
             await self._ensure_claim(claim, owner)
         for name, (registry, auth) in zip(logins, self._auths, strict=True):
             if name not in self._made_logins:

@@ -150,8 +150,12 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
     return found + [PodContainer(name=f"s{at}", image=one.image, auth=one.auth) for at, one in enumerate(task.services)]
 
 
-def claims_of(assign: Assign) -> dict[str, str]:
-    """The claim of each volume that the task mounts; ExecutionError `refused` for one that no task may have."""
+def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
+    """The claim of each volume that the task mounts; ExecutionError `refused` for one that no task may have.
+
+    Agents may share a namespace, and each removes its own claims, so these have its mark.
+    """
+    own = f"{_OURS}{assign.run_id}-{agent_id[-8:]}".lower()
     mounted = {one.source for context in assign.task.contexts for one in context.mounts if one.kind == "volume"}
     claims = {}
     for at, volume in enumerate(assign.volumes):
@@ -161,15 +165,15 @@ def claims_of(assign: Assign) -> dict[str, str]:
             raise _refused(f"the volume {volume.name} belongs to another run")
         if volume.is_external and not _CLAIM.fullmatch(volume.name):
             raise _refused(f"{volume.name!r} is not the name of a claim")
-        claims[volume.name] = volume.name if volume.is_external else f"{_OURS}{assign.run_id.lower()}-{at}"
+        claims[volume.name] = volume.name if volume.is_external else f"{own}-{at}"
     if undeclared := mounted - claims.keys():
         raise _refused(f"the plan declares no volume {min(undeclared)!r}")
     return claims
 
 
-def own_claims(assign: Assign) -> list[str]:
+def own_claims(assign: Assign, agent_id: str) -> list[str]:
     """Those of them that are made for the run."""
-    return [claim for claim in claims_of(assign).values() if claim.startswith(_OURS)]
+    return [claim for claim in claims_of(assign, agent_id).values() if claim.startswith(_OURS)]
 
 
 def claim_of(name: str, assign: Assign, owner: ObjectOwner, settings: AgentConfig) -> Manifest:
@@ -198,10 +202,11 @@ def pod_of(
     assign: Assign, settings: AgentConfig, template: Manifest, owner: ObjectOwner, *, logins: Sequence[str] = ()
 ) -> Manifest:
     """The pod of an attempt. `template` is the operator's for its task; `logins` are names of Secrets."""
-    task, claims = assign.task, claims_of(assign)
+    task, claims = assign.task, claims_of(assign, owner.agent_id)
     architecture = architecture_of(settings, template)
     base = merged(merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}}), template)
-    base = merged(_for_own_claims(assign, settings), base)
+    if own_claims(assign, owner.agent_id):
+        base = merged(_for_own_claims(assign, settings), base)
     spec = dict(base["spec"])
     (model,) = spec.pop("containers", None) or [{}]
     sources = {one["name"]: one for one in spec.pop("volumes", ())}
@@ -237,8 +242,6 @@ def pod_of(
 
 def _for_own_claims(assign: Assign, settings: AgentConfig) -> Manifest:
     """Every user can write to a new volume, and pods that have it at the same time share its node."""
-    if not own_claims(assign):
-        return {}
     spec: Manifest = {"securityContext": {"fsGroup": settings.kubernetes_user, "fsGroupChangePolicy": "OnRootMismatch"}}
     if settings.kubernetes_volume_access != "ReadWriteOnce":
         return {"spec": spec}

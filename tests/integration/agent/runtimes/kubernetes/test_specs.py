@@ -16,6 +16,7 @@ from pistage.agent.runtimes.kubernetes.template import template_in
 from pistage.config import AgentConfig
 from pistage.core.model import Capacity
 from pistage.core.plans.plan import Constraint, Context, Mount, Resources, Service, Task, Volume
+from pistage.wire import new_id
 from tests.support.agent.fake_master import an_assign, script, task
 
 OWNER = specs.ObjectOwner(agent_id="A", job="job", uid="uid", program="program")
@@ -114,6 +115,13 @@ def test_pods_with_a_volume_of_their_run_share_a_node_unless_it_may_be_on_many()
     assert "podAffinity" in pod_of(work, volumes=(Volume(name="v"),))["spec"]["affinity"]
     assert "affinity" not in pod_of(work, settings=many, volumes=(Volume(name="v"),))["spec"]
     assert "fsGroup" not in json.dumps(pod_of(work, volumes=(Volume(name="v", is_external=True),)))
+
+
+def test_a_run_that_goes_on_with_another_agent_does_not_get_the_claim_that_the_first_will_remove() -> None:
+    context = Context(id="c1", image="i", mounts=(Mount(kind="volume", source="v", target="/v"),))
+    assign = an_assign(task(script("x"), contexts=(context,)), volumes=(Volume(name="v"),))
+    (first,), (second,) = (specs.own_claims(assign, new_id()) for _ in range(2))
+    assert first != second
 
 
 def test_quantities_are_read_exactly_and_other_texts_are_none() -> None:

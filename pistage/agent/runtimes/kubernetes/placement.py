@@ -29,7 +29,10 @@ _EVENTS_MAX_S: Final = 60.0
 _REASONS_OFTEN: Final = 10  # then one in `_EVENTS_MAX_S`: each is a command of the masters' log
 _NOT_PULLED: Final = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"})
 _THROTTLED: Final = "pull QPS exceeded"
-_NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError", "CreateContainerConfigError"})
+_NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError"})
+#: The kubelet tries again. No definition is the cause: it is a Secret of the template, or a node that is new or busy.
+_NOT_CONFIGURED: Final = "CreateContainerConfigError"
+_NODE_IS_SLOW: Final = ("deadline exceeded", "reserve container name", "name is reserved")
 _LEAVING: Final = "is still being removed"
 #: In the messages of refusals that pass by themselves.
 _PASSING: Final = ("exceeded quota", "status unknown for quota", "error looking up service account", _LEAVING)
@@ -191,7 +194,7 @@ class PodPlacement:
                     said = mask_password(said, auth)
                 failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {said}")
                 raise self._logins.explained(failure)
-            if known is not None and (known.ended or known.waits in _NOT_STARTED):
+            if known is not None and (known.ended or (known.waits in _NOT_STARTED and not _is_put_off(known))):
                 reason = (
                     f"the container of image {container.image} could not be started: {known.message or known.ended}"
                 )
@@ -206,8 +209,10 @@ class PodPlacement:
         return name in self._throttled
 
     async def _reason_in_events(self, state: PodState) -> str:
-        """A pod's status says only that its containers are being created."""
+        """A pod's status mostly says only that its containers are being created."""
         starting = f"its pod is starting on the node {state.node}"
+        if put_off := next(filter(_is_put_off, state.containers.values()), None):
+            return f"{starting}: {put_off.message}"
         try:
             events = await self._api.listed("events", fieldSelector=f"involvedObject.uid={state.uid}")
         except (KubernetesError, KubernetesGoneError):
@@ -218,3 +223,8 @@ class PodPlacement:
             reversed(telling), key=lambda one: one.get("lastTimestamp") or one.get("eventTime") or "", default={}
         )
         return starting if last.get("reason", "Pulled") == "Pulled" else f"{starting}: {last.get('message', '')}"
+
+
+def _is_put_off(container: ContainerState) -> bool:
+    is_slow = container.waits == "CreateContainerError" and any(part in container.message for part in _NODE_IS_SLOW)
+    return is_slow or container.waits == _NOT_CONFIGURED

@@ -57,6 +57,17 @@ async def test_a_pull_that_the_kubelet_puts_off_is_waited_for_and_one_that_fails
         await placed(*THROTTLED, ContainerState(waits="ErrImagePull", message="not found"))
 
 
+async def test_a_node_that_is_new_or_busy_is_waited_for_and_a_container_that_cannot_be_made_is_not() -> None:
+    passing = (
+        ContainerState(waits="CreateContainerConfigError", message="services have not yet been read at least once"),
+        ContainerState(waits="CreateContainerError", message="context deadline exceeded"),
+        ContainerState(waits="CreateContainerError", message='failed to reserve container name "c1"'),
+    )
+    assert (await placed(*passing, ContainerState(is_running=True))).node == "n1"
+    with pytest.raises(ExecutionError, match="could not be started: no users found"):
+        await placed(*passing, ContainerState(waits="CreateContainerError", message="no users found"))
+
+
 async def test_a_pod_is_lost_if_its_node_never_takes_it_up() -> None:
     with pytest.raises(ExecutionError, match="the node n1 has not taken up its pod") as failure:
         await placed(None, kubernetes_lease=0.01, pull_timeout=0.1)

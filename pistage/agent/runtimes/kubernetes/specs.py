@@ -328,8 +328,9 @@ def _resources(
         "memory": Fraction(reserved.memory_bytes or _MEMORY_BYTES_LEAST),
     }
     found = {}
-    for container in containers:
-        own = container.context.resources if container.context else Resources()
+    sizes = [(one, one.context.resources if one.context else Resources()) for one in containers]
+    # Those with limits first: a LimitRange gives the others a small one, and refuses a request above it.
+    for container, own in sorted(sizes, key=lambda size: (not size[1].memory_bytes, not size[1].cpus_milli)):
         asked = {"cpu": own.cpus_milli and f"{own.cpus_milli}m", "memory": own.memory_bytes}
         asked[settings.kubernetes_gpu_resource] = own.gpus
         bounds = dict(model.get("limits") or {}) | {name: str(amount) for name, amount in asked.items() if amount}

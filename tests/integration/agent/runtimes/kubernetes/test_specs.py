@@ -63,6 +63,14 @@ def test_requests_add_up_to_the_reservation_and_stay_within_limits() -> None:
         assert all(amount_of(one["requests"]["cpu"]) <= amount_of(one["limits"].get("cpu", 99)) for one in found)
 
 
+def test_a_reservation_is_requested_by_the_container_that_has_asked_for_it() -> None:
+    large = Resources(cpus_milli=4000, memory_bytes=2**32)
+    contexts = (Context(id="c1", image="i"), Context(id="c2", image="i", resources=large))
+    pod = pod_of(task(script("x"), script("x", id="2", context="c2"), contexts=contexts, resources=large))
+    requests = [one["resources"]["requests"] for one in pod["spec"]["containers"]]
+    assert requests == [{"cpu": "0m", "memory": "0"}, {"cpu": "4000m", "memory": str(2**32)}]
+
+
 TEMPLATE = {
     "pod": {
         "metadata": {"annotations": {"linkerd.io/inject": "enabled"}, "labels": {"pistage/agent": "other"}},

@@ -37,7 +37,7 @@ from tests.support.kubernetes.agents import (
     template_file,
     waits_for,
 )
-from tests.support.kubernetes.cluster import Namespace
+from tests.support.kubernetes.cluster import Namespace, SpareApiServer
 
 pytestmark = pytest.mark.kubernetes
 
@@ -146,8 +146,12 @@ async def test_variables_and_words_arrive_unchanged_at_any_size_and_are_in_no_sp
     await master.finished(assign)
 
 
-async def test_a_watch_that_has_expired_is_an_error_though_it_is_answered_with_200(restricted: Namespace) -> None:
-    api = KubernetesApi(find_access(AgentConfig(kubeconfig=restricted.kubeconfig), {}))
+async def test_a_watch_that_has_expired_is_an_error_though_it_is_answered_with_200(
+    restricted: Namespace, spare_api_server: SpareApiServer, tmp_path: Path
+) -> None:
+    """A server knows no versions from before its start. The cluster's first one may still know them all."""
+    kubeconfig = restricted.write_kubeconfig(tmp_path / "kubeconfig", spare_api_server.url)
+    api = KubernetesApi(find_access(AgentConfig(kubeconfig=kubeconfig), {}))
     try:
         with pytest.raises(KubernetesError) as refusal:
             _ = [change async for change in api.watch("pods", {"resourceVersion": "1"})]

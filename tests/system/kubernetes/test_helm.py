@@ -40,6 +40,7 @@ async def test_the_chart_gives_the_agent_its_rights_away_from_the_cluster_key(ku
     assert [(*rule["apiGroups"], *rule["resources"], tuple(rule["verbs"])) for rule in role["rules"]] == list(RIGHTS)
     assert (role["metadata"]["namespace"], made["Secret/pistage"]["metadata"]["namespace"]) == ("ci-tasks", "ci")
     assert made["Namespace/ci-tasks"]["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
+    assert made["Namespace/ci-tasks"]["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
     (agent,) = made["StatefulSet/pistage-agent"]["spec"]["template"]["spec"]["containers"]
     assert "cluster-key" not in json.dumps(agent)
     about = yaml.safe_load((CHART / "Chart.yaml").read_text())

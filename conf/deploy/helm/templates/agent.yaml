@@ -20,6 +20,8 @@ metadata:
   labels:
     {{- $labels | nindent 4 }}
     pod-security.kubernetes.io/enforce: {{ $agent.settings.kubernetes_security | default "restricted" | quote }}
+  annotations:
+    helm.sh/resource-policy: keep # it may have claims, Secrets and quotas that are not the chart's
 ---
 {{- end }}
 apiVersion: v1

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.background import together
 from tests.support.agent.checkouts import CheckingOut, CheckoutServer
 from tests.support.git.server import WorkingTree
 from tests.support.master.repositories import a_pull_request
@@ -119,6 +120,18 @@ async def test_a_mirror_outlasts_a_server_that_is_away_and_a_cancel(
     server.login = None
     (await check_out(second)).check(second)
     assert server.sent < 10_000
+
+
+async def test_a_fetch_ends_once_the_mirror_is_too_large(tmp_path: Path, server: CheckoutServer) -> None:
+    check_out, asked = CheckingOut(tmp_path, server.remote(), mirror_max="100Ki"), server.stall()
+
+    async def grow() -> None:
+        await asked.wait()
+        (check_out.mirrors[0] / "git" / "objects" / "pack" / "tmp_pack").write_bytes(LARGE)
+
+    with pytest.raises(ExecutionError, match="which is mirror_max of the agent"):
+        await together(grow(), check_out("a" * 40))
+    assert not any(check_out.mirrors[0].iterdir())
 
 
 async def test_mirrors_go_by_age_and_by_size_and_those_of_strangers_first(

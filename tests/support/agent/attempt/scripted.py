@@ -39,6 +39,9 @@ class Machine:
     async def complaints(self) -> tuple[str, ...]:
         return ()
 
+    async def variables(self, _: object) -> dict[str, bytes]:
+        return {}
+
     def retire(self, context: Context) -> None:
         pass
 

@@ -16,10 +16,10 @@ from pistage.master.repositories.remotes import RepositoryCredentials
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
+from tests.support.git.server import a_git_server
 from tests.support.master.fakes import Api, a_master, an_agent
-from tests.support.master.repositories import NAME, NOWHERE, a_pull_request, a_push, a_repository, a_run_of
+from tests.support.master.repositories import NAME, a_pull_request, a_push, a_repository, a_run_of
 
-LIBRARY, FOREIGN = (NOWHERE.replace("prices", name) for name in ("library", "foreign"))
 EVERY = tuple(Feature)
 OF_EARLIER = tuple(set(Feature) - {Feature.FACTS, Feature.CHECKOUT, Feature.LFS})
 
@@ -33,12 +33,19 @@ async def a_run(api: Api, checkout: str = "{submodules: true}", git: GitFacts | 
 
 
 @pytest.fixture
-async def api(tmp_path: Path) -> AsyncIterator[Api]:
+async def server(tmp_path: Path) -> AsyncIterator[str]:
+    """It has no repository, so the leader's looks change nothing."""
+    async with a_git_server(tmp_path / "none") as git:
+        yield git.url
+
+
+@pytest.fixture
+async def api(tmp_path: Path, server: str) -> AsyncIterator[Api]:
     make_key_file(tmp_path / "key")
     async with a_master(tmp_path / "m", cluster_key_file=tmp_path / "key", public_url="https://ci.example.org/") as api:
         assert (await api.call("PUT", "/api/v1/projects/other", json={}))[0] < 300
-        for project, name, url in (("default", NAME, NOWHERE), ("default", "lib", LIBRARY), ("other", "far", FOREIGN)):
-            await a_repository(api, name, project=project, url=url, forks=ForkRule.RUN)
+        for project, name in (("default", NAME), ("default", "lib"), ("other", "far")):
+            await a_repository(api, name, project=project, url=f"{server}/{name}.git", forks=ForkRule.RUN)
             login = codec.to_json(RepositoryCredentials, RepositoryCredentials(username="bot", password=f"of {name}"))
             await api.master.context.secrets.put(
                 project, SECRET_OF_REPOSITORY + name, login.encode(), lambda rule: rule, "cluster"
@@ -55,18 +62,18 @@ async def asked(api: Api, assign: wire.Assign, **other: Any) -> CheckoutAccess |
         return unpack_fields(CheckoutAccess, await answer.read())
 
 
-async def passwords(api: Api, assign: wire.Assign) -> list[str]:
-    urls = ("", NOWHERE.removesuffix(".git"), LIBRARY, FOREIGN)
+async def passwords(api: Api, assign: wire.Assign, server: str) -> list[str]:
+    urls = ("", f"{server}/{NAME}", f"{server}/lib.git", f"{server}/far.git")
     return [(await asked(api, assign, submodule=url)).remote.password for url in urls]  # type: ignore[union-attr]
 
 
-async def test_a_trusted_attempt_gets_the_credentials_of_its_project(api: Api) -> None:
+async def test_a_trusted_attempt_gets_the_credentials_of_its_project(api: Api, server: str) -> None:
     async with an_agent(api, features=EVERY) as (agent, _):
         run_id = await a_run(api)
         assign = await agent.receive(wire.Assign)
         assert (assign.git, assign.run_url) == (a_push(), f"https://ci.example.org/runs/{run_id}")
         assert b"of shop" not in wire.pack_message(assign)
-        assert await passwords(api, assign) == [f"of {NAME}", f"of {NAME}", "of lib", ""]
+        assert await passwords(api, assign, server) == [f"of {NAME}", f"of {NAME}", "of lib", ""]
         assert (await asked(api, assign)).stranger == ""  # type: ignore[union-attr]
         assert [await asked(api, assign, **other) for other in ({"fence": 1}, {"incarnation": "i2"})] == [
             "stale_fence"
@@ -74,23 +81,23 @@ async def test_a_trusted_attempt_gets_the_credentials_of_its_project(api: Api) -
         assert "repository:lib" in str((await api.call("GET", "/api/v1/audit"))[1])
 
 
-async def test_an_untrusted_attempt_gets_only_those_of_its_repository(api: Api) -> None:
+async def test_an_untrusted_attempt_gets_only_those_of_its_repository(api: Api, server: str) -> None:
     async with an_agent(api, features=EVERY) as (agent, _):
         strangers = set()
         for number in (1, 2):
             await a_run(api, git=a_pull_request(number, is_fork=True))
             assign = await agent.receive(wire.Assign)
-            assert await passwords(api, assign) == [f"of {NAME}", f"of {NAME}", "", ""]
+            assert await passwords(api, assign, server) == [f"of {NAME}", f"of {NAME}", "", ""]
             strangers.add((await asked(api, assign)).stranger)  # type: ignore[union-attr]
         assert len(strangers - {""}) == 2
 
 
-async def test_an_attempt_gets_nothing_that_its_task_does_not_ask_for(api: Api) -> None:
+async def test_an_attempt_gets_nothing_that_its_task_does_not_ask_for(api: Api, server: str) -> None:
     async with an_agent(api, features=EVERY) as (agent, _):
         await a_run(api, "false")
         assert await asked(api, await agent.receive(wire.Assign)) == "forbidden"
         await a_run(api, "true", a_push("other"))
-        assert await asked(api, await agent.receive(wire.Assign), submodule=LIBRARY) == "forbidden"
+        assert await asked(api, await agent.receive(wire.Assign), submodule=f"{server}/lib.git") == "forbidden"
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ _BYTES = 200_000_000
 _FILES = 2_000
 _CHANGED = 10  # files, by each new commit
 _FLOOR = "git clone"
-_AUTHOR = {"user.name": "Bench", "user.email": "bench@example.org", "core.compression": "1", "gc.auto": "0"}
+_AUTHOR = {"user.name": "Bench", "user.email": "bench@example.org", "core.compression": "0", "gc.auto": "0"}
 
 
 async def checkout(directory: Path, rounds: int) -> None:

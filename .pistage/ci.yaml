@@ -1,4 +1,4 @@
-# The checks of Pistage that need no engine and no root: `pistage run` runs them on the working tree.
+# The checks of Pistage that need no engine: `pistage run` runs them on the working tree.
 name: CI
 on: {push: [main], pull_request: true}
 uses:

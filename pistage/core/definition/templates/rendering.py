@@ -146,7 +146,8 @@ class Renderer:
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Settings of a definition, a group or a step, rendered."""
         services = node.get("services")
-        for service in services.entries.values() if isinstance(services, MapNode) else ():
+        listed = services.items if isinstance(services, ListNode) else ()
+        for service in services.entries.values() if isinstance(services, MapNode) else listed:
             if isinstance(service, MapNode):
                 self.refuse_free_text(service.get("command"), scope, report, are_words=True)
                 self.refuse_free_text(service.get("health"), scope, report)

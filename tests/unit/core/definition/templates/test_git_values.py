@@ -101,6 +101,7 @@ def test_git_is_a_parameter_like_others_only_outside_of_a_commit() -> None:
         "command: [sh, -c, 'echo {{ .git.message }}']",
         "uses: {a: [{run: x, on: {failed: 'echo {{ .git.message }}'}}]}",
         "services: {db: {image: i, health: 'test {{ .git.branch }}'}}\nrun: x",
+        "services: [{name: db, image: i, command: [sh, -c, 'echo {{ .git.message }}']}]\nrun: x",
         "with: {a: ['{{ .git.message }}'], b: 'x{{ .a[0] }}'}\nrun: echo {{ .b }}",
         "uses: {a: [{dep: Plain, with: {text: '{{ .git.message }}'}}]}",
     ],

@@ -21,6 +21,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import Commit, StoredCommit
+from pistage.core.repositories.statuses import context_of
 from pistage.core.values.parameters import to_stored
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
@@ -41,7 +42,10 @@ async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun |
     """
     reason = await asyncio.to_thread(reason_for_no_run, commit)
     submission = submission_of(commit)
-    if reason is None:
+    if reason is None and (twin := _twin_of(commit)):
+        refusal = f"{commit.git.file}: {twin} has the same status, so one could hide that the other fails; rename one"
+        plan = await _refused(commit.git, submission.text, refusal)
+    elif reason is None:
         plan = await plan_of(planner, submission, project)
     elif errors := await _errors_of_schedules(planner, commit, project):
         plan = await _refused(commit.git, submission.text, _refusal_of(errors, commit.git.file))
@@ -111,6 +115,13 @@ async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:
     name = run_name(git, own or name_by_file(git.file) or _NAMELESS)
     plan = Plan(name=name, dialect="pistages", tasks=(), notify=notify, git=git)
     return plan.refused(refusal[: limits.REASON_CHARS_MAX])
+
+
+def _twin_of(commit: Commit) -> str | None:
+    """Another file whose status has the same name. Some forges ignore the case of letters in these."""
+    others = (file for file in commit.pipelines if file != commit.git.file)
+    own = context_of(commit.git).casefold()
+    return next((file for file in others if context_of(replace(commit.git, file=file)).casefold() == own), None)
 
 
 async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:

@@ -7,7 +7,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.wire import Assign
 from tests.support.chaos.group import until
-from tests.support.git.watched import Watched, a_watched
+from tests.support.git.watched import FILE, Watched, a_file, a_watched
 from tests.support.master.fakes import an_agent
 
 
@@ -70,3 +70,11 @@ async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_
         assert len(await watched.look()) == 3
         told = dict(await watched.rows("SELECT context, run_id FROM commit_status"))
         assert (sorted(told), told["Pistage/ci"]) == (["Pistage/ci", "Pistage/ci (tag)"], run_id)
+
+
+async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        watched.tree.commit({FILE: "on: push\nrun: [", ".pistage/ci.yml": a_file()})
+        await watched.look()
+        (status,) = await until(lambda: watched.forge.statuses, 60)
+        assert (status.state, "rename one" in status.description) == ("failure", True)

@@ -66,12 +66,20 @@ class CommitReader:
         return min(event.pull_requests, key=lambda one: one.number, default=None)
 
     async def _changed(self, git: GitFacts, move: HeadMove) -> tuple[str, ...] | None:
-        """With a pull request all that it changes, since its newest run replaces the others."""
+        """What a push changes. With a pull request also all that this changes: its newest run replaces the others."""
         if git.event is GitEvent.TAG:
             return None
-        if git.pull_request is None and move.before:
-            return await self.mirror.changed_paths(move.before, git.commit, from_merge_base=False)
+        if git.event is not GitEvent.PUSH or not move.before:
+            return await self._changed_against_base(git)
+        pushed = await self.mirror.changed_paths(move.before, git.commit, from_merge_base=False)
+        if pushed is None or git.pull_request is None:
+            return pushed
+        proposed = await self._changed_against_base(git)
+        return proposed and tuple(sorted({*pushed, *proposed}))
+
+    async def _changed_against_base(self, git: GitFacts) -> tuple[str, ...] | None:
+        """None also without a change, as for a branch that is cut from an older commit: it has yet to be tested."""
         base = self.seen.get(BRANCHES + (self.default_branch if git.pull_request is None else git.pull_request.base))
         if base is None or base.commit == git.commit:
             return None
-        return await self.mirror.changed_paths(base.commit, git.commit, from_merge_base=True)
+        return await self.mirror.changed_paths(base.commit, git.commit, from_merge_base=True) or None

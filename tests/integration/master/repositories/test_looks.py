@@ -121,6 +121,20 @@ async def test_paths_go_by_the_push_and_with_a_pull_request_by_all_that_it_chang
         assert len(await watched.look()) == 1
 
 
+async def test_paths_miss_neither_a_branch_at_an_older_commit_nor_a_push_that_takes_a_change_back(
+    tmp_path: Path,
+) -> None:
+    async with a_watched(tmp_path, a_file("{push: ['release/*'], paths: [src]}")) as watched:
+        tree = watched.tree
+        tree.commit()
+        tree.git("switch", "-c", "release/1", "HEAD^")
+        assert len(await watched.look()) == 1
+        watched.forge.open(1, "release/1", tree.commit({"src/a": "1", "docs/a": "1"}))
+        assert len(await watched.look()) == 1
+        tree.commit({"src/a": None})
+        assert len(await watched.look()) == 1
+
+
 async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_red_status(tmp_path: Path) -> None:
     async with a_watched(tmp_path, repository_max=200_000) as watched:
         tree, start = watched.tree, watched.tree.git("rev-parse", "HEAD")

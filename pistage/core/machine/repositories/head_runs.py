@@ -42,11 +42,12 @@ def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMov
     """Cancel the runs of a pull request that has a newer commit, or is closed. Those of the default branch go on.
 
     A run of a push makes way only for one of its file: `paths` may keep the newer push from testing what it changed.
+    It also outlasts the pull request, which whoever may read the repository can open and close.
     """
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     about = (repository.project, repository.id, BRANCHES + repository.default_branch)
     for run_id, ref, commit, number, file in tx.db.execute(_OPEN_RUNS, about).fetchall():
-        if not move.after and move.ref in {ref, f"{PULL_REQUESTS}{number}"}:
+        if not move.after and ref == move.ref:
             end = "closed" if move.ref.startswith(PULL_REQUESTS) else "deleted"
             cancellation.cancel_now(tx, run_id, f"{ref_text(move.ref)} was {end}")
         elif ref == move.ref and commit != move.after and (ref.startswith(PULL_REQUESTS) or file in files):

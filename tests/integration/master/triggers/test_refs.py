@@ -148,7 +148,9 @@ async def test_a_newer_commit_cancels_the_runs_of_its_pull_request_and_so_does_c
     assert await states(api, *older, *newer) == ["cancelled", "cancelled", "queued", "queued"]
     assert "pull request 1 has a newer commit" in (await api.run(older[0]))["reason"]
     await move(api, "refs/pull/1", "2" * 40)
-    assert {(await api.run(run_id))["reason"] for run_id in newer} == {"pull request 1 was closed"}
+    assert [(await api.run(run_id))["reason"] for run_id in newer] == ["", "pull request 1 was closed"]
+    await move(api, "refs/heads/topic", "3" * 40)
+    assert (await api.run(newer[0]))["reason"] == "branch topic was deleted"
     assert set(await states(api, *spared)) == {"queued"}
 
 

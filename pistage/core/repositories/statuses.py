@@ -39,7 +39,7 @@ class RunStanding:
     number: int
     state: State
     reason: str = ""
-    seconds: int = 0  # from its start to its end
+    seconds: int | None = None  # from its start to its end; None if no task has started
     waits_for_approval: bool = False
 
 
@@ -68,9 +68,8 @@ def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
             else (StatusState.PENDING, f"#{run.number} waits")
         )
     if run.state is State.SUCCEEDED:
-        return StatusState.SUCCESS, f"#{run.number} succeeded in {_duration(run.seconds)}"
-    if run.state is State.SKIPPED:
-        return StatusState.SUCCESS, f"#{run.number} had nothing to do"
+        how = "had nothing to do" if run.seconds is None else f"succeeded in {_duration(run.seconds)}"
+        return StatusState.SUCCESS, f"#{run.number} {how}"
     said = " ".join(run.reason.split())
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")

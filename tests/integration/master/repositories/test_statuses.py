@@ -78,3 +78,10 @@ async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_
         await watched.look()
         (status,) = await until(lambda: watched.forge.statuses, 60)
         assert (status.state, "rename one" in status.description) == ("failure", True)
+
+
+async def test_a_run_whose_tasks_are_all_skipped_says_so(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, "on: push\nuses: {test: {paths: [src], image: alpine, run: x}}") as watched:
+        await a_push(watched)
+        (status,) = await until(lambda: watched.forge.statuses, 60)
+        assert (status.state, status.description) == ("success", "#1 had nothing to do")

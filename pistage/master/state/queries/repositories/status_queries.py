@@ -43,7 +43,7 @@ def _status_of(row: Row) -> OpenStatus:
         number=row["number"],
         state=State(row["state"]),
         reason=row["reason"],
-        seconds=round((finished_at - started_at) / 1000) if started_at and finished_at else 0,
+        seconds=round((finished_at - started_at) / 1000) if started_at and finished_at else None,
         waits_for_approval=bool(row["is_asking"]),
     )
     return OpenStatus(

@@ -12,6 +12,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.statuses import CommitStatus, state_and_description
 from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.group.replica import Replica
+from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.repositories.status_queries import OpenStatus, open_statuses
 
@@ -39,7 +40,7 @@ class StatusPoster:
             try:
                 await self._post(repository, one)
             except PistageError as error:
-                if error.code in TRANSIENT_CODES:
+                if error.code in TRANSIENT_CODES and not isinstance(error, ForgeRefusalError):
                     raise
                 refusal = error
         if refusal is not None:

@@ -1,9 +1,12 @@
 """The forge is told how the newest run of each file of a commit stands."""
 
+from collections import Counter
 from pathlib import Path
 
 from pistage.core.model import Feature
+from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.wire import Assign
 from tests.support.chaos.group import until
@@ -85,3 +88,20 @@ async def test_a_run_whose_tasks_are_all_skipped_says_so(tmp_path: Path) -> None
         await a_push(watched)
         (status,) = await until(lambda: watched.forge.statuses, 60)
         assert (status.state, status.description) == ("success", "#1 had nothing to do")
+
+
+async def test_a_status_on_which_the_forge_always_fails_holds_up_no_other(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        forge, tries = watched.forge, Counter[str]()
+        gone = watched.tree.commit()
+
+        async def post_status(status: CommitStatus) -> None:
+            tries[status.commit] += 1
+            if status.commit == gone or tries[status.commit] == 1:
+                raise ForgeRefusalError(forge.url, "POST", 500, "")
+            forge.statuses.append(status)
+
+        forge.post_status = post_status
+        await watched.look()
+        await a_push(watched)
+        await says(watched, "pending #2 waits")

@@ -16,9 +16,11 @@ from pistage.core.retention import REMOVALS_KNOWN_MS
 IS_SHOWN: Final = "EXISTS (SELECT 1 FROM task WHERE task.kept_from = run.id)"
 #: Whether a definition is still due after the end of this run.
 IS_FOLLOWED: Final = "EXISTS (SELECT 1 FROM after_due WHERE after_due.run_id = run.id AND after_due.outcome = '')"
+#: Whether the forge has yet to be told of its end; the status of its commit would stay pending.
+IS_UNPOSTED: Final = "EXISTS (SELECT 1 FROM commit_status WHERE commit_status.run_id = run.id AND NOT is_final)"
 #: Until when an artifact of it is kept, whatever becomes of the run; NULL if none is.
 KEPT_UNTIL: Final = "(SELECT MAX(kept_until) FROM artifact WHERE artifact.run_id = run.id)"
-_RUN = f"SELECT state, is_pinned, {IS_SHOWN}, {IS_FOLLOWED}, {KEPT_UNTIL} > ? FROM run WHERE id = ?"
+_RUN = f"SELECT state, is_pinned, {IS_SHOWN}, {IS_FOLLOWED}, {IS_UNPOSTED}, {KEPT_UNTIL} > ? FROM run WHERE id = ?"
 _WAITING = "SELECT position FROM delivery WHERE run_id = ? AND state = 'waiting' ORDER BY position"
 _ROWS = (
     "DELETE FROM step WHERE attempt_id IN (SELECT id FROM attempt WHERE run_id = ?)",
@@ -47,11 +49,11 @@ def remove(tx: Transaction, command: c.RemoveRuns) -> dict[str, object]:
     return {"removed": list(tx.dropped), "refused": refused}
 
 
-def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:
+def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:  # noqa: PLR0911 - one return a reason
     row = tx.db.execute(_RUN, (tx.at, run_id)).fetchone()
     if row is None:
         return "it is not there", "see pistage ps"
-    state, is_pinned, is_shown, is_followed, is_kept = row
+    state, is_pinned, is_shown, is_followed, is_unposted, is_kept = row
     if not State(state).is_terminal:
         return f"it is {state}", "pistage cancel ends it"
     if is_pinned:
@@ -60,7 +62,9 @@ def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:
         return "a retry of it shows tasks that were kept from it", "remove the retry first"
     if is_kept:
         return "an artifact of it has a time of its own ('keep')", "pistage artifact rm removes it"
-    return ("what comes after it has not begun yet", "try again in a second") if is_followed else None
+    if is_followed:
+        return "what comes after it has not begun yet", "try again in a second"
+    return ("its forge has not been told of its end yet", "see pistage repo show") if is_unposted else None
 
 
 def remove_run(tx: Transaction, run_id: str, reason: str) -> None:

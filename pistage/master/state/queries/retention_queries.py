@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from pistage.core.machine.runs.outputs import IS_BOUND, IS_READ
-from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, KEPT_UNTIL
+from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, IS_UNPOSTED, KEPT_UNTIL
 from pistage.core.retention import ALL_PIPELINES, EndedRun, Kept, Retention
 from pistage.master.state.database import Snapshot
 
@@ -132,7 +132,8 @@ async def oldest_runs(snapshot: Snapshot, pipeline: Pipeline, after: str, limit:
 
 OLDEST_RUNS: Final = f"""
 SELECT run.id, run.finished_at,
-  {IS_SHOWN} OR {IS_FOLLOWED} OR {_IS_TOLD} OR {_IS_RESUMED} OR COALESCE({KEPT_UNTIL} > ?, 0) AS is_needed
+  {IS_SHOWN} OR {IS_FOLLOWED} OR {_IS_TOLD} OR {IS_UNPOSTED} OR {_IS_RESUMED}
+  OR COALESCE({KEPT_UNTIL} > ?, 0) AS is_needed
 FROM run WHERE run.project = ? AND run.name = ? AND run.id > ? AND run.finished_at IS NOT NULL AND run.is_pinned = 0
 ORDER BY run.id LIMIT ?
 """

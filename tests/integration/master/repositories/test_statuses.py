@@ -105,3 +105,14 @@ async def test_a_status_on_which_the_forge_always_fails_holds_up_no_other(tmp_pa
         await watched.look()
         await a_push(watched)
         await says(watched, "pending #2 waits")
+
+
+async def test_a_run_is_not_removed_before_the_forge_knows_its_end(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        api, (_, run_id) = watched.api, await a_push(watched)
+        watched.forge.error = RateLimitedError("too many requests", 0.1)
+        await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        assert (await api.call("DELETE", f"/api/v1/runs/{run_id}"))[0] == 409
+        watched.forge.error = None
+        await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE is_final"), 60)
+        assert (await api.call("DELETE", f"/api/v1/runs/{run_id}"))[0] == 204

@@ -14,7 +14,7 @@ from pistage.core.repositories.statuses import context_of, rank_of
 _CLAIM: Final = """
 INSERT INTO commit_status (repository_id, commit_id, context, run_id, rank, is_final, posted, problem)
 SELECT id, :commit, :context, :run_id, :rank, 0, '', '' FROM repository
-WHERE project = :project AND name = :name AND forge != ''
+WHERE id = (SELECT repository_id FROM run WHERE id = :run_id) AND forge != ''
 ON CONFLICT (repository_id, commit_id, context) DO UPDATE
 SET run_id = :run_id, rank = :rank, is_final = 0, posted = '', problem = '' WHERE rank <= :rank
 """
@@ -29,7 +29,7 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None) -> N
     """Let the status of a commit at its forge follow a new run, in place of an older one of the same file."""
     if git is None:
         return
-    about = {"project": project, "name": git.repository, "commit": git.commit, "context": context_of(git)}
+    about = {"commit": git.commit, "context": context_of(git)}
     tx.db.execute(_CLAIM, about | {"run_id": run_id, "rank": rank_of(git)})
     tx.subjects.append(Subject("repository", project, git.repository))
 

@@ -87,10 +87,11 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
         )
     plan: Plan = codec.from_json(Plan, head)
     if plan.refusal:
+        again = f"pistage run {shlex.quote(name)}" if repository_id is None else "push a new commit"
         raise PistageError(
             Code.CONFLICT,
             f"{name}#{old_number} has nothing to try again: {plan.refusal}",
-            hint=f"once that is mended: pistage run {shlex.quote(name)}",
+            hint=f"once that is mended: {again}",
         )
     stranger = strangers.stranger_of(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
     space = strangers.group_space(project, stranger, repository_id)

@@ -3,6 +3,7 @@
 from collections import Counter
 from pathlib import Path
 
+from pistage.core import commands as c
 from pistage.core.model import Feature
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import Code, PistageError
@@ -12,6 +13,8 @@ from pistage.wire import Assign
 from tests.support.chaos.group import until
 from tests.support.git.watched import FILE, Watched, a_file, a_watched
 from tests.support.master.fakes import an_agent
+from tests.support.master.people import propose
+from tests.support.master.repositories import a_repository
 
 
 async def says(watched: Watched, beginning: str) -> None:
@@ -116,3 +119,13 @@ async def test_a_run_is_not_removed_before_the_forge_knows_its_end(tmp_path: Pat
         watched.forge.error = None
         await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE is_final"), 60)
         assert (await api.call("DELETE", f"/api/v1/runs/{run_id}"))[0] == 204
+
+
+async def test_a_retry_posts_nothing_to_another_repository_of_the_same_name(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        api, (_, run_id) = watched.api, await a_push(watched)
+        await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        await propose(api, c.DeleteRepository(project="default", name="shop/prices"))
+        await a_repository(api, forge="git", path="other/prices")
+        assert (await api.call("POST", f"/api/v1/runs/{run_id}/retry"))[0] == 201
+        assert await watched.rows("SELECT run_id FROM commit_status") == []

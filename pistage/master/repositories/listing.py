@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import ssl
 from functools import lru_cache
 from typing import Final
 
 import aiohttp
 
 from pistage import __version__
-from pistage.client.proxies import proxy_for
+from pistage.client.aio import through_proxy
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.http import trusting
 from pistage.wire.git import GitRemote
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=60, sock_connect=10)
 _BYTES_MAX: Final = 32 * limits.MIB  # forges list each pull request that there ever was
 _AGENT: Final = f"git/2 (Pistage/{__version__})"  # some servers speak Git only with what is called so
 _LOGIN_HINT: Final = "add it again with credentials that may read it"
+_trusting: Final = lru_cache(maxsize=64)(trusting)  # connections are kept by their context
 
 
 class HeadLister:
@@ -28,6 +29,7 @@ class HeadLister:
             connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=65),  # looks are bounded for each server
             timeout=_TIMEOUT,
             cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=[through_proxy],
         )
 
     async def aclose(self) -> None:
@@ -36,16 +38,13 @@ class HeadLister:
 
     async def fetch_listing(self, remote: GitRemote) -> bytes:
         """The answer for `read_advertisement`. PistageError says why there is none, without credentials."""
-        proxy = proxy_for(remote.url)
         headers = {"User-Agent": _AGENT} | ({"Authorization": remote.authorization} if remote.authorization else {})
         try:
             async with self._session.get(
                 f"{remote.url}/info/refs?service=git-upload-pack",
-                headers=headers | (dict(proxy.headers) if proxy and remote.url.startswith("http:") else {}),
+                headers=headers,
                 allow_redirects=False,
-                ssl=_trusting(remote.authority) if remote.authority else True,
-                proxy=None if proxy is None else proxy.url,
-                proxy_headers=None if proxy is None else proxy.headers,
+                ssl=_trusting(remote.authority),
             ) as answer:
                 if answer.status != 200:
                     raise _refusal(answer.status)
@@ -77,8 +76,3 @@ def _refusal(status: int) -> PistageError:
         hint = "redirects are not followed: remove it, and add it at its present address, which may end in .git"
         return PistageError(Code.CONFLICT, f"its server says that it has moved ({status})", hint=hint)
     return PistageError(Code.UNAVAILABLE, f"its server answered {status}")
-
-
-@lru_cache(maxsize=64)
-def _trusting(authority: str) -> ssl.SSLContext:
-    return ssl.create_default_context(cadata=authority)

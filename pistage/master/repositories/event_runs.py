@@ -65,4 +65,5 @@ def refused(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:
 def unread(moves: Sequence[HeadMove], git: GitFacts, refusal: str) -> list[HeadMove]:
     """The moves of a commit whose files cannot be read, with one failed run that stands for all of these."""
     plan = Plan(name=git.repository, dialect="pistages", tasks=(), refusal=refusal[: limits.REASON_CHARS_MAX], git=git)
+    moves = [replace(move, files=(git.file,)) for move in moves]
     return [replace(moves[0], runs=(FileRun(run_id=wire.new_id(), plan=plan, source=""),)), *moves[1:]]

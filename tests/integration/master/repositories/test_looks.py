@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -158,6 +159,19 @@ async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_re
         await is_refused({"video": os.urandom(300_000)}, "repository_max")
         tree.commit()
         assert (await watched.look())[-1].refusal == ""
+
+
+async def test_a_branch_has_failed_for_as_long_as_its_commit_cannot_be_read(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, "on: push\nwhen: false\nimage: alpine\nrun: x") as watched:
+
+        async def state_after(files: dict[str, str | None]) -> str:
+            watched.tree.commit(files)
+            with suppress(PistageError):
+                await watched.look()
+            return (await watched.api.call("GET", "/api/v1/repositories/shop%2Fprices"))[1]["head"]["state"]
+
+        changes = ({}, {".pistage/data.yaml": "#" * limits.COMMIT_FILES_BYTES_MAX}, {".pistage/data.yaml": None})
+        assert [await state_after(files) for files in changes] == ["succeeded", "failed", "succeeded"]
 
 
 async def test_too_many_events_in_a_minute_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,7 @@ SELECT COALESCE(
    ORDER BY id DESC LIMIT 1),
   (SELECT MAX(id) FROM run INDEXED BY run_by_file
    WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path)) AS run_id
-FROM file WHERE path > ''
+FROM file WHERE path IS NOT NULL
 """
 _OF_PULL_REQUEST: Final = """
 SELECT COALESCE(MAX(id) FILTER (WHERE git_commit = ?4), MAX(id)) AS run_id
@@ -77,14 +77,17 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
 
 
 async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[str, str]:
-    """By file, the id of its newest run of the head's commit, else of the head. Deleted files do not count."""
+    """By file, the id of its newest run of the head's commit, else of the head. Deleted files do not count.
+
+    The file "" stands for all of a commit that could not be read.
+    """
     ref = head["ref"]
     is_pull_request = ref.startswith(PULL_REQUESTS)
     sql, key = (_OF_PULL_REQUEST, int(ref.removeprefix(PULL_REQUESTS))) if is_pull_request else (_OF_REF, ref)
     given = (repository["project"], repository["name"], key, head["commit_id"], repository["id"])
     rows = await snapshot.rows(_OWN.format(newest=sql), given)
     files = None if head["files"] is None else json.loads(head["files"])
-    return {file: run_id for file, run_id in rows if files is None or file in files}
+    return {file: run_id for file, run_id in rows if (file if files is None else file in files)}
 
 
 async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[str]:

@@ -125,9 +125,8 @@ async def _start(
     except OSError as error:
         if has_git():
             raise GitError(Code.UNAVAILABLE, f"git cannot be started: {error.strerror}") from None
-        raise PistageError(
-            Code.CONFLICT, "the program git is not installed", hint="install Git 2.31 or newer"
-        ) from None
+        message = f"the program git is not installed on {os.uname().nodename}"
+        raise PistageError(Code.CONFLICT, message, hint="install Git 2.31 or newer there") from None
 
 
 async def _communicate(process: asyncio.subprocess.Process, stdin: bytes, bytes_max: int) -> tuple[bytes, bytes]:

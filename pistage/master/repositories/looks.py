@@ -106,10 +106,11 @@ class Looker:
         )
 
     async def _compare(self, repository: StoredRepository, reader: CommitReader, cause: str) -> bool:
-        if not repository.has_heads or repository.default_branch != reader.default_branch:
-            await self._take_default_branch(repository, reader)
         if not repository.has_heads:
+            await self._begin(repository, reader)
             return False
+        if repository.default_branch != reader.default_branch:
+            await self._take_default_branch(repository, reader)
         async with self._parts.replica.reader.single() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
         events, problems = events_between(known, reader.seen), []
@@ -124,21 +125,26 @@ class Looker:
             raise problems[0]
         return bool(events)
 
+    async def _begin(self, repository: StoredRepository, reader: CommitReader) -> None:
+        """Note all heads, without runs. The first fetch may fail for long, and what is pushed meanwhile must run."""
+        heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
+        begin = BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch="", heads=heads)
+        if repository.default_branch:  # of a restore: no later look would see that its schedules are behind
+            await self._take_default_branch(repository, reader)
+            await self._parts.replica.propose(replace(begin, default_branch=reader.default_branch))
+        else:
+            await self._parts.replica.propose(begin)
+            await self._take_default_branch(repository, reader)
+
     async def _take_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
-        """Note it with its schedules; at the first look, with all heads."""
+        """Note it with its schedules."""
         replica, name = self._parts.replica, reader.default_branch
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
         except PistageError as refusal:
             if refusal.code not in _OF_THE_COMMIT:  # the run of the next push tells of these
                 raise
-        if repository.has_heads:
-            await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
-            return
-        heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
-        await replica.propose(
-            BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch=name, heads=heads)
-        )
+        await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
 
     async def _move(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, cause: str

@@ -305,6 +305,7 @@ class Master:
             remotes=remotes,
             mirrors=settings.data_dir / "mirrors",
             mirror_bytes_max=settings.repository_max,
+            free_bytes_min=2 * settings.disk_free_min,  # before output and submissions are refused
             refuse_unless_space=refuse_full_disk,
         )
         return {

@@ -44,6 +44,7 @@ class LookParts:
     remotes: Remotes
     mirrors: Path
     mirror_bytes_max: int
+    free_bytes_min: int  # that a fetch leaves on the disk
     refuse_unless_space: Callable[[], None]
 
 
@@ -96,9 +97,12 @@ class Looker:
     async def _reader_of(self, repository: StoredRepository, sight: _Sight, sender: str = "") -> CommitReader:
         self._parts.refuse_unless_space()
         listed = await asyncio.to_thread(read_advertisement, sight.listing)
+        parts = self._parts
         return CommitReader(
             name=repository.name,
-            mirror=MasterMirror(self._parts.mirrors / repository.id, sight.remote, self._parts.mirror_bytes_max),
+            mirror=MasterMirror(
+                parts.mirrors / repository.id, sight.remote, parts.mirror_bytes_max, parts.free_bytes_min
+            ),
             at_forge=sight.at_forge,
             seen=heads_of(listed.commits, sight.pull_requests),
             default_branch=listed.default_branch,
@@ -118,6 +122,8 @@ class Looker:
             try:
                 await self._move(repository, reader, event, cause)
             except PistageError as problem:
+                if problem.code is Code.STORAGE:  # each of the others would fill the disk again
+                    raise
                 problems.append(problem)
         if events:
             await reader.mirror.tidy([head.git_ref for head in reader.seen.values()])

@@ -42,16 +42,17 @@ class CommitText:
 class MasterMirror:
     """A bare repository in `directory`, for one user at a time. Calls raise PistageError, among them GitError."""
 
-    def __init__(self, directory: Path, remote: GitRemote, bytes_max: int) -> None:
-        self._directory, self._remote, self._bytes_max = directory, remote, bytes_max
+    def __init__(self, directory: Path, remote: GitRemote, bytes_max: int, free_bytes_min: int) -> None:
+        self._directory, self._remote = directory, remote
+        self._bytes_max, self._free_bytes_min = bytes_max, free_bytes_min
 
     async def fetch(self, git_ref: str) -> None:
-        """Fetch a ref, or a commit by its id. PistageError `too_large` if the repository is."""
+        """Fetch a ref, or a commit by its id. PistageError `too_large` if the repository is, `storage` for the disk."""
         is_old = self._directory.exists()
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
-            if refusal.code is not Code.TOO_LARGE and await self._is_sound():
+            if refusal.code not in {Code.TOO_LARGE, Code.STORAGE} and await self._is_sound():
                 raise
             await self._remove()
             if not is_old:
@@ -151,6 +152,9 @@ class MasterMirror:
         if size > self._bytes_max:
             message = f"the repository has more than the {self._bytes_max:,} bytes that a master reads"
             raise PistageError(Code.TOO_LARGE, message, hint="raise the masters' repository_max, or use Git LFS")
+        if shutil.disk_usage(self._directory).free < self._free_bytes_min:
+            hint = "free some space: a fetch leaves twice disk_free_min"
+            raise PistageError(Code.STORAGE, "the master's disk has no room for its mirror", hint=hint)
 
     async def _is_sound(self) -> bool:
         """Whether a fetch has failed for a reason outside of the mirror. A kill leaves locks and halves of packs."""

@@ -1,6 +1,7 @@
 """Odd commits, servers that fail, full disks and restores: no push is lost, and none runs twice."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -24,3 +25,21 @@ async def test_a_push_runs_that_comes_before_the_first_fetch_succeeds(
         _, added = await api.call("PUT", "/api/v1/repositories/tools", json={"url": f"{server.url}/tools"})
         assert (added["problem"], added["branch"]) == ("", "main")
         assert [run["git"]["commit"] for run in (await api.call("GET", "/api/v1/runs"))[1]["items"]] == [commit]
+
+
+async def test_a_mirror_does_not_fill_the_disk_and_the_push_runs_once_there_is_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_watched(tmp_path, disk_free_min=100_000) as watched:
+        mirrors, usage = tmp_path / "master/mirrors", shutil.disk_usage(tmp_path)
+
+        def small_disk(_: Path) -> object:
+            return usage._replace(free=400_000 if not any(mirrors.glob("*/objects/pack/*")) else 150_000)
+
+        commit = watched.tree.commit()
+        with monkeypatch.context() as full:
+            full.setattr(shutil, "disk_usage", small_disk)
+            with pytest.raises(PistageError, match="no room for its mirror"):
+                await watched.look()
+            assert await watched.rows("SELECT id FROM run") == []
+        assert [(plan.git.commit, plan.refusal) for plan in await watched.look()] == [(commit, "")]

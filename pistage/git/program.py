@@ -79,7 +79,7 @@ async def run_git(
     if len(output) > output_bytes_max:
         raise PistageError(Code.TOO_LARGE, f"git {words[0]} printed more than {output_bytes_max} bytes")
     if process.returncode != 0:
-        raise GitError(Code.UNAVAILABLE, f"git {words[0]} failed: {_last_words(errors)}")
+        raise GitError(Code.UNAVAILABLE, f"git {words[0]} failed: {_last_words(_masked(errors, remote))}")
     return output
 
 
@@ -162,6 +162,15 @@ async def _end(process: asyncio.subprocess.Process) -> None:
     if process.returncode is None:
         _kill(process)
         await process.communicate()
+
+
+def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
+    """Git prints the text of a server's refusal, which may repeat the credentials."""
+    if remote is None or not remote.password:
+        return errors
+    for secret in (remote.authorization.removeprefix("Basic "), remote.password):
+        errors = errors.replace(secret.encode(), b"***")
+    return errors
 
 
 def _last_words(errors: bytes) -> str:

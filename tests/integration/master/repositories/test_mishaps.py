@@ -5,8 +5,12 @@ import shutil
 from pathlib import Path
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from pistage.errors import PistageError
+from pistage.master.repositories.mirror import MasterMirror
+from pistage.wire.git import GitRemote
 from tests.support.git.server import a_git_server
 from tests.support.git.watched import FILE, a_file, a_watched
 from tests.support.master.fakes import a_master
@@ -43,3 +47,13 @@ async def test_a_mirror_does_not_fill_the_disk_and_the_push_runs_once_there_is_r
                 await watched.look()
             assert await watched.rows("SELECT id FROM run") == []
         assert [(plan.git.commit, plan.refusal) for plan in await watched.look()] == [(commit, "")]
+
+
+async def test_credentials_that_a_server_repeats_are_not_in_the_problem(tmp_path: Path) -> None:
+    async def refuse(request: web.BaseRequest) -> web.Response:
+        return web.Response(status=500, text=f"cannot check {request.headers['Authorization']}, or open-sesame")
+
+    async with RawTestServer(refuse) as server:
+        remote = GitRemote(url=str(server.make_url("/tools")), username="bot", password="open-sesame")
+        with pytest.raises(PistageError, match=r"cannot check Basic \*\*\*, or \*\*\*"):
+            await MasterMirror(tmp_path / "mirror", remote, 10**6, 0).fetch("refs/heads/main")

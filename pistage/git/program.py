@@ -58,13 +58,14 @@ async def run_git(
     stdin: bytes = b"",
     timeout_s: float = _TIMEOUT_S,
     output_bytes_max: int = _OUTPUT_BYTES_MAX,
+    may_cut: bool = False,
     lock: int | None = None,
 ) -> bytes:
     """What `git WORDS` prints in `directory`. Once this returns or raises, the program and its children are gone.
 
     The credentials of `remote` go to its address alone. GitError `unavailable` if it fails or takes too long;
-    PistageError `too_large` if it prints too much, `conflict` without the program. `lock` is a descriptor that
-    the program inherits: its `flock` lasts as long as the program, also if this process is killed.
+    PistageError `too_large` if it prints too much, unless it `may_cut` that; `conflict` without the program. `lock` is
+    a descriptor that the program inherits: its `flock` lasts as long as the program, also if this process is killed.
     """
     with _settings_for(remote) as of_remote:
         environment = _environment(_SETTINGS | of_remote | dict(settings or {})) | dict(variables or {})
@@ -76,6 +77,8 @@ async def run_git(
             raise GitError(Code.UNAVAILABLE, f"git {words[0]} took longer than {timeout_s:g} s") from None
         finally:
             await _end(process)
+    if len(output) > output_bytes_max and may_cut:
+        return output[:output_bytes_max]
     if len(output) > output_bytes_max:
         raise PistageError(Code.TOO_LARGE, f"git {words[0]} printed more than {output_bytes_max} bytes")
     if process.returncode != 0:

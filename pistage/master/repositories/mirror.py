@@ -69,7 +69,8 @@ class MasterMirror:
 
     async def text_of(self, commit: str) -> CommitText | None:
         """The message and the author of a commit; None for another kind of object, which a tag may name."""
-        found = await self._git("cat-file", "--batch", stdin=f"{commit}\n".encode(), output_bytes_max=8 * limits.MIB)
+        asked = f"{commit}\n".encode()
+        found = await self._git("cat-file", "--batch", stdin=asked, output_bytes_max=limits.MIB, may_cut=True)
         line, _, content = found.partition(b"\n")
         if line.endswith(b" missing"):
             raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {commit[:10]}")

@@ -8,6 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.wire.git import GitRemote
@@ -57,3 +58,12 @@ async def test_credentials_that_a_server_repeats_are_not_in_the_problem(tmp_path
         remote = GitRemote(url=str(server.make_url("/tools")), username="bot", password="open-sesame")
         with pytest.raises(PistageError, match=r"cannot check Basic \*\*\*, or \*\*\*"):
             await MasterMirror(tmp_path / "mirror", remote, 10**6, 0).fetch("refs/heads/main")
+
+
+async def test_a_huge_message_is_cut_and_a_tag_of_a_huge_file_starts_nothing(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        (huge := tmp_path / "huge").write_bytes(b"x" * 9 * limits.MIB)
+        watched.tree.git("commit", "-q", "--allow-empty", "-F", str(huge))
+        watched.tree.git("tag", "of-a-file", watched.tree.git("hash-object", "-w", str(huge)))
+        (plan,) = await watched.look()
+        assert (plan.refusal, plan.git.message) == ("", "x" * limits.COMMIT_MESSAGE_CHARS_MAX)

@@ -70,7 +70,7 @@ class MasterMirror:
     async def text_of(self, commit: str) -> CommitText | None:
         """The message and the author of a commit; None for another kind of object, which a tag may name."""
         asked = f"{commit}\n".encode()
-        found = await self._git("cat-file", "--batch", stdin=asked, output_bytes_max=limits.MIB, may_cut=True)
+        found = await self._read("cat-file", "--batch", stdin=asked, output_bytes_max=limits.MIB, may_cut=True)
         line, _, content = found.partition(b"\n")
         if line.endswith(b" missing"):
             raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {commit[:10]}")
@@ -85,7 +85,7 @@ class MasterMirror:
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
         """The definitions of a commit by their paths. PistageError `too_large`, or `invalid` for a link or twins."""
-        listed = await self._git(
+        listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
         )
         blobs, sizes = [], {}
@@ -101,7 +101,7 @@ class MasterMirror:
                 sizes[path] = int(size)
         refuse_unless_few(sizes)
         refuse_twins(sizes)
-        found = await self._git("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
+        found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
         files, at = {}, 1  # each stands between two line ends
         for path, length in sizes.items():
             files[path], at = found[at : at + length], at + length + 2
@@ -167,6 +167,14 @@ class MasterMirror:
         except GitError:
             return False
         return True
+
+    async def _read(self, *words: str, **given: Any) -> bytes:
+        """A fetch does not notice damage in what the mirror had before, and would never mend it."""
+        try:
+            return await self._git(*words, **given)
+        except GitError:
+            await self._remove()
+            raise
 
     async def _remove(self) -> None:
         await run_in_thread(shutil.rmtree, self._directory, True)

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -77,3 +78,16 @@ async def test_two_files_that_would_share_a_status_are_refused(tmp_path: Path) -
         with pytest.raises(PistageError, match="would share a status"):
             await watched.look()
         assert await watched.rows("SELECT state FROM run WHERE reason LIKE '%rename one%'") == [("failed",)]
+
+
+async def test_a_mirror_is_made_anew_whose_damage_no_fetch_notices(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        (pack,) = (tmp_path / "master/mirrors").rglob("*.pack")
+        content = bytearray(pack.read_bytes())
+        content[-30] ^= 0xFF  # in the last object, which is the definition
+        pack.chmod(0o600)
+        pack.write_bytes(content)
+        commit = watched.tree.commit()
+        with suppress(PistageError):
+            await watched.look()
+        assert [(plan.git.commit, plan.refusal) for plan in await watched.look()] == [(commit, "")]

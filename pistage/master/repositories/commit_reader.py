@@ -42,7 +42,9 @@ class CommitReader:
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
         """The commit as each move of the event sees it; none if it is no commit. PistageError as of `MasterMirror`."""
-        await self.mirror.fetch(event.git_ref)
+        is_tag = event.git_ref.startswith(TAGS)  # they come by the hundred, mostly of commits that a branch has brought
+        if not (is_tag and await self.mirror.has(event.commit)):
+            await self.mirror.fetch(event.git_ref)
         if (text := await self.mirror.text_of(event.commit)) is None:
             return []
         files, commits = await self.mirror.definitions_of(event.commit), []

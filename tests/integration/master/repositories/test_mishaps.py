@@ -3,6 +3,7 @@
 import os
 import shutil
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.wire.git import GitRemote
+from tests.support.chaos.group import until
 from tests.support.git.server import a_git_server
 from tests.support.git.watched import FILE, a_file, a_watched
 from tests.support.master.fakes import a_master
@@ -91,3 +93,14 @@ async def test_a_mirror_is_made_anew_whose_damage_no_fetch_notices(tmp_path: Pat
         with suppress(PistageError):
             await watched.look()
         assert [(plan.git.commit, plan.refusal) for plan in await watched.look()] == [(commit, "")]
+
+
+async def test_tags_of_known_commits_cost_no_fetch(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        for name in "abc":
+            watched.tree.git("tag", name)
+        watched.forge.remote = replace(watched.forge.remote, url=f"{watched.server.url}/prices.git")
+        watcher = watched.api.master.context.watcher
+        watcher.wake(watched.id, "a delivery")
+        await until(lambda: watched.rows("SELECT 1 FROM run WHERE git_ref = 'refs/tags/c'"), 60)
+        assert not [path for path in watched.server.requests if path == "/prices.git/git-upload-pack"]

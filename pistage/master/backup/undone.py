@@ -31,6 +31,11 @@ def undone(db: sqlite3.Connection) -> Iterator[str]:
         yield f"- notices, and runs after others, that were due then come again: {count}"
     if count := effects.skipping_schedule_count:
         yield f"- schedules skip their times until now, since they may have fired for them: {count}"
+    if names := effects.unseen_repositories:
+        yield (
+            "- what was pushed to these repositories until the masters have read them again gets no run,"
+            f" since it may have had one; push again what is to run: {_listed(names)}"
+        )
     if agents := effects.admitted_agents:
         yield f"- these agents are admitted; revoke again those that were revoked since: {_listed(agents)}"
     if count := effects.open_invitation_count:

@@ -2,7 +2,7 @@
 
 import os
 import shutil
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,13 +11,18 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from pistage.core import limits
+from pistage.core.commands import DeleteRepository
 from pistage.errors import PistageError
+from pistage.master.backup.undone import undone
 from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.state.checksums import open_read_only
 from pistage.wire.git import GitRemote
 from tests.support.chaos.group import until
 from tests.support.git.server import a_git_server
-from tests.support.git.watched import FILE, a_file, a_watched
+from tests.support.git.watched import FILE, Watched, a_file, a_watched
+from tests.support.master.backup.clusters import back_up, restore
 from tests.support.master.fakes import a_master
+from tests.support.master.people import propose
 
 
 async def test_a_push_runs_that_comes_before_the_first_fetch_succeeds(
@@ -104,3 +109,32 @@ async def test_tags_of_known_commits_cost_no_fetch(tmp_path: Path) -> None:
         watcher.wake(watched.id, "a delivery")
         await until(lambda: watched.rows("SELECT 1 FROM run WHERE git_ref = 'refs/tags/c'"), 60)
         assert not [path for path in watched.server.requests if path == "/prices.git/git-upload-pack"]
+
+
+async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_server(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as before:
+        tree, server, forge = before.tree, before.server, before.forge
+        await back_up(before.api, tmp_path / "backups")
+        tree.commit({".pistage/night.yaml": a_file("{tag: never}") + "schedule: '0 3 1 1 *'\n"})
+        tree.git("tag", "v1")
+        assert len(await before.look()) == 2
+        await propose(before.api, DeleteRepository(project="default", name="shop/prices"))
+        await until(lambda: not (tmp_path / "master/mirrors" / before.id).exists(), 60)
+        server.requests.clear()
+
+        restore(tmp_path / "trial", tmp_path / "backups", is_trial=True)
+        async with a_master(tmp_path / "trial") as api:
+            assert (await api.call("GET", "/api/v1/repositories/shop%2Fprices"))[0] == 200
+            with closing(open_read_only(api.master.context.replica.reader.path)) as db:
+                assert "push again what is to run: shop/prices" in "".join(undone(db))
+        assert (server.requests, (tmp_path / "trial/mirrors").exists()) == ([], False)
+
+        restore(tmp_path / "restored", tmp_path / "backups")
+        async with a_master(tmp_path / "restored") as api:
+            remotes = api.master.context.remotes
+            remotes.remote_of, remotes.at_forge = forge.remote_of, forge.at_forge
+            after = Watched(api, server, tree, forge, before.id)
+            assert await after.look() == []
+            assert await after.rows("SELECT name FROM schedule") == [("shop/prices/night",)]
+            commit = tree.commit()
+            assert [plan.git.commit for plan in await after.look()] == [commit]

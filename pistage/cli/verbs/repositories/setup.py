@@ -104,6 +104,7 @@ def _say_hook(hook: AddedHook) -> None:
 def _say_files(added: AddedRepository) -> None:
     if added["branch"] is None:
         stdio.say("it is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes")
+        stdio.say("if it has branches, make one the default: `git symbolic-ref HEAD refs/heads/main` on its server")
     elif not added["files"]:
         stdio.say(f"{added['branch']} has no .pistage/*.yaml yet; `pistage init` in a working tree writes one")
     for file in added["files"]:

@@ -249,4 +249,4 @@ COMMIT_FILES_BYTES_MAX: Final = 2 * MIB  # of all of them
 COMMIT_MESSAGE_CHARS_MAX: Final = 4_000  # the rest is cut off
 CHANGED_PATHS_MAX: Final = 10_000  # with more, every `paths` fits
 HEADS_MAX: Final = 50_000  # branches and tags of a repository
-EVENTS_A_MINUTE_MAX: Final = 120  # that make runs, of a repository; its forks have as many again
+EVENTS_A_MINUTE_MAX: Final = 120  # that make runs, of a repository; its tags and its forks each have as many again

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -18,14 +18,14 @@ from pistage.master.planning.planner import Planner
 
 
 class EventRate:
-    """Counts the events of a repository that made runs in the last minute; those of forks apart."""
+    """Counts the events of a repository that made runs in the last minute; those of forks and tags each apart."""
 
     def __init__(self) -> None:
-        self._times: dict[bool, deque[float]] = {False: deque(), True: deque()}
+        self._times: defaultdict[tuple[bool, bool], deque[float]] = defaultdict(deque)
 
-    def admits(self, *, is_of_fork: bool) -> bool:
+    def admits(self, *, is_of_fork: bool, is_tag: bool) -> bool:
         """Count one more, unless the limit is reached."""
-        times, now = self._times[is_of_fork], time.monotonic()
+        times, now = self._times[is_of_fork, is_tag], time.monotonic()
         while times and times[0] <= now - 60:
             times.popleft()
         if len(times) >= limits.EVENTS_A_MINUTE_MAX:

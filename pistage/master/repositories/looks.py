@@ -12,7 +12,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.commands import BeginHeads, HeadMove, MoveHeads, NoteRepository
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, events_between, heads_of, move_to
@@ -179,7 +179,8 @@ class Looker:
         if first.ref == BRANCHES + reader.default_branch:
             await follow_default_branch(self._parts.replica, planner, repository, commits[0])
         moves = await event_runs.with_runs(planner, repository.project, event.moves, commits)
-        is_admitted = not any(move.runs for move in moves) or self._rate.admits(is_of_fork=event.is_of_fork)
+        is_tag, has_runs = first.ref.startswith(TAGS), any(move.runs for move in moves)
+        is_admitted = not has_runs or self._rate.admits(is_of_fork=event.is_of_fork, is_tag=is_tag)
         return moves if is_admitted else event_runs.refused(moves, _TOO_MANY)
 
 

@@ -181,6 +181,8 @@ async def test_too_many_events_in_a_minute_are_refused(tmp_path: Path, monkeypat
         for name in "abc":
             watched.tree.git("tag", name)
         assert ["events in a minute" in plan.refusal for plan in await watched.look()] == [False, False, True]
+        watched.tree.commit()
+        assert [plan.refusal for plan in await watched.look()] == [""]
 
 
 async def test_a_damaged_mirror_is_made_anew(tmp_path: Path) -> None:

@@ -183,6 +183,7 @@ class Mirror:
         except PistageError as error:
             if error.code is Code.TOO_LARGE:
                 await self.empty()  # what earlier checkouts have left may be the reason
+            await run_in_thread(self._remove_leftovers)  # half a pack may have filled the disk
             raise
 
     async def _watch_size(self) -> None:

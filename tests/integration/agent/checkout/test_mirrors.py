@@ -7,11 +7,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.background import together
 from tests.support.agent.checkouts import CheckingOut, CheckoutServer
-from tests.support.git.server import WorkingTree
+from tests.support.git.server import GitServer, WorkingTree
 from tests.support.master.repositories import a_pull_request
 
 LARGE = random.Random(1).randbytes(500_000)
@@ -132,6 +133,21 @@ async def test_a_fetch_ends_once_the_mirror_is_too_large(tmp_path: Path, server:
     with pytest.raises(ExecutionError, match="which is mirror_max of the agent"):
         await together(grow(), check_out("a" * 40))
     assert not any(check_out.mirrors[0].iterdir())
+
+
+async def test_a_fetch_that_is_cut_leaves_no_half_of_a_pack(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    async def cut(request: web.Request) -> web.Response:
+        whole = await GitServer.answer(server, request)
+        return web.Response(body=whole.body[:300_000], content_type=whole.content_type)
+
+    commit, server.instead = prices.commit({"large": LARGE}), cut
+    with pytest.raises(ExecutionError, match="git fetch failed"):
+        await check_out(commit)
+    assert list(check_out.mirrors[0].glob("git/objects/pack/*")) == []
+    server.instead = None
+    (await check_out(commit)).check(commit)
 
 
 async def test_mirrors_go_by_age_and_by_size_and_those_of_strangers_first(

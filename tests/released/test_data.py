@@ -46,8 +46,9 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         opened.kill()
 
 
-#: What a definition had to say, and may leave out today: a group of one step needs no `steps`.
-OPTIONAL_TODAY = "components.schemas.JsonDefinition.definition.properties.uses.additionalProperties.required"
+#: A definition may have to say less than before, and may say it in more forms.
+REQUIRED_OF_DEFINITIONS = re.compile(r"components\.schemas\.JsonDefinition\..*\.required$")
+TYPES_IN_DEFINITIONS = re.compile(r"components\.schemas\.JsonDefinition\..*\.type$")
 
 #: Fields that an answer always has: there may be more. What requests must have is in schemas of the names left out.
 FIELDS_OF_ANSWERS = re.compile(r"components\.schemas\.(?!JsonDefinition\.|\w+Body\.)\w+\.required$")
@@ -72,6 +73,10 @@ def lasting(value: Any) -> Any:
 def missing(old: Any, new: Any, where: str = "") -> list[str]:
     """What the old answer has and the new one lacks, or says otherwise; a new answer may say more."""
     match old, new:
+        case list(), list() | "nothing" if REQUIRED_OF_DEFINITIONS.search(where):
+            return [f"{where}: {key} is required" for key in ([] if new == "nothing" else new) if key not in old]
+        case str() | list(), list() if TYPES_IN_DEFINITIONS.search(where):
+            return [f"{where}: {kind} is gone" for kind in ([old] if isinstance(old, str) else old) if kind not in new]
         case dict(), dict():
             return [line for key in old for line in missing(old[key], new.get(key, "nothing"), f"{where}.{key}")]
         case list(), list() if any(one.search(where) for one in (FIELDS_OF_ANSWERS, QUERY_OF_A_PATH, CHOICES)):
@@ -79,7 +84,7 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
         case list(), list() if len(old) == len(new):
             return [line for n in range(len(old)) for line in missing(old[n], new[n], f"{where}[{n}]")]
         case _:
-            return [] if old == new or where.endswith(OPTIONAL_TODAY) else [f"{where}: was {old!r}, is {new!r}"]
+            return [] if old == new else [f"{where}: was {old!r}, is {new!r}"]
 
 
 def test_every_answer_is_as_it_was(cluster: Cluster) -> None:

@@ -196,12 +196,17 @@ class Cluster:
             name.replace("_", "-"): value for name, value in headers.items()
         }
         request = urllib.request.Request(self.url + path, data=body, method=method, headers=headers)
-        try:
-            with urllib.request.urlopen(request, timeout=30) as response:
-                return bytes(response.read())
-        except urllib.error.HTTPError as error:
-            error.add_note(f"{method} {path}: {error.read().decode(errors='replace')}")
-            raise
+        until = time.monotonic() + 60
+        while True:
+            try:
+                with urllib.request.urlopen(request, timeout=30) as response:
+                    return bytes(response.read())
+            except urllib.error.HTTPError as error:
+                said = error.read().decode(errors="replace")
+                if "this was not done" not in said or time.monotonic() > until:  # a busy machine has elections
+                    error.add_note(f"{method} {path}: {said}")
+                    raise
+            time.sleep(0.2)
 
     def get(self, path: str, **headers: str) -> bytes:
         return self.request("GET", path, **headers)

@@ -17,8 +17,8 @@ from tests.support.master.fakes import Api
 from tests.support.master.people import propose
 
 NAME = "shop/prices"
-#: Nothing listens there.
-NOWHERE = "http://127.0.0.1:9/shop/prices.git"
+#: Nothing can listen there.
+NOWHERE = "http://127.0.0.1:0/shop/prices.git"
 
 
 def a_push(branch: str = "main", commit: str = "a" * 40, **given: Any) -> GitFacts:

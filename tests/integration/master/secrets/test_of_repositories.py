@@ -110,7 +110,7 @@ async def test_a_repository_that_is_added_again_is_another_one(api: Api, agent: 
     old = await a_run_of(api, a_push(), DEPLOY)
     await given(api, agent)
     await propose(api, c.DeleteRepository(project="default", name=NAME))
-    await a_repository(api, url="http://127.0.0.1:9/elsewhere.git")
+    await a_repository(api, url="http://127.0.0.1:0/elsewhere.git")
     await put(api, value=VALUE)
     assert "removed and added again" in await given_to(api, agent, a_push())
     await put(api, repositories=[NAME])

@@ -28,6 +28,7 @@ class Steps:
     def __init__(self, brake: Brake, **does: Callable[[], Awaitable[bool]]) -> None:
         self.ran: list[str] = []
         self.skipped: dict[str, str] = {}
+        self.is_stop_noted = False
         self._brake, self._does = brake, does
 
     def has_begun(self, node: Node) -> bool:
@@ -35,6 +36,12 @@ class Steps:
 
     def has_ended(self, node: Node) -> bool:
         return False
+
+    def is_due(self, node: Node) -> bool:
+        return not self.has_begun(node)
+
+    def note_stop(self) -> None:
+        self.is_stop_noted = True
 
     def excuse(self, _: Block) -> bool:
         return True
@@ -103,6 +110,7 @@ async def test_steps_of_a_task_that_could_not_be_set_up_are_skipped_for_that_rea
     brake.request(Stop(state=State.FAILED, reason="the volume is missing"))
     await AttemptWalk(steps, brake).through(block(step("build"), step("test")))  # type: ignore[arg-type]
     assert steps.skipped == {"build": "the volume is missing", "test": "the volume is missing"}
+    assert steps.is_stop_noted
 
 
 async def test_final_failure_steps_wait_for_async_steps() -> None:

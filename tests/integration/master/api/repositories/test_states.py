@@ -167,7 +167,7 @@ async def test_a_delivery_has_its_runs_or_says_why_there_are_none(api: Api) -> N
 
 
 async def test_a_status_that_the_forge_has_not_taken_is_shown_while_its_commit_is_a_head(api: Api) -> None:
-    forge = Forge(kind=ForgeKind.GITEA, url="http://127.0.0.1:9")  # nothing listens there
+    forge = Forge(kind=ForgeKind.GITEA, url="http://127.0.0.1:0")  # nothing listens there
     await propose(api, c.PutForge(project="default", owner="cluster", name="git", forge=forge))
     await a_repository(api, forge="git", path=NAME)
     run_id = await queued(api, a_push())

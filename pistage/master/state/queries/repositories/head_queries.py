@@ -16,7 +16,7 @@ FROM repository LEFT JOIN forge ON forge.project = repository.project AND forge.
 WHERE repository.project = ?
 """
 _HEADS: Final = "SELECT ref, commit_id, at, pull_request, files FROM head WHERE repository_id = ?"
-# It steps from file to file in the index, and so does not read the older runs.
+# It steps from file to file in the index, and so does not read the older runs. A schedule does not hide a push.
 _OF_REF: Final = """
 WITH RECURSIVE file (path) AS (
   SELECT ''
@@ -27,7 +27,7 @@ WITH RECURSIVE file (path) AS (
 SELECT COALESCE(
   (SELECT id FROM run INDEXED BY run_by_commit
    WHERE project = ?1 AND git_commit = ?4 AND git_file = path AND repository = ?2 AND git_ref = ?3
-   ORDER BY id DESC LIMIT 1),
+   ORDER BY git_event = 'schedule', id DESC LIMIT 1),
   (SELECT MAX(id) FROM run INDEXED BY run_by_file
    WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path)) AS run_id
 FROM file WHERE path IS NOT NULL

@@ -132,6 +132,13 @@ async def test_a_branch_has_the_newest_run_of_each_file_that_it_still_has(api: A
     assert await shown() == ("cancelled", [newest])
 
 
+async def test_a_scheduled_run_does_not_hide_that_of_the_push(api: Api) -> None:
+    pushed = await cancelled(api, a_push())
+    await queued(api, a_push(event=GitEvent.SCHEDULE))
+    (head,) = (await read(api, "/api/v1/repositories/shop%2Fprices/heads"))["items"]
+    assert [run["id"] for run in head["runs"]] == [pushed]
+
+
 async def test_a_repository_that_takes_the_name_of_another_has_none_of_its_runs(api: Api) -> None:
     await queued(api, a_push())
     await propose(api, c.DeleteRepository(project="default", name=NAME))

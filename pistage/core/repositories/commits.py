@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -61,11 +61,3 @@ def refuse_unless_few(sizes: Mapping[str, int]) -> None:
         largest, most = max(sizes, key=sizes.__getitem__), limits.COMMIT_FILES_BYTES_MAX // limits.MIB
         message = f"the definitions in {DIRECTORY}/ have {total:,} bytes; at most {most} MiB are read"
         raise PistageError(Code.TOO_LARGE, message, hint=f"the largest is {largest[:200]!r}; keep data elsewhere")
-
-
-def refuse_twins(paths: Collection[str]) -> None:
-    """PistageError `invalid` for `ci.yml` beside `ci.yaml`: they have one status, in which one would hide the other."""
-    for path in sorted(paths):
-        twin = f"{path.removesuffix('.yml')}.yaml"
-        if path.count("/") == 1 and path.endswith(".yml") and twin in paths:
-            raise PistageError(Code.INVALID, f"{path!r} and {twin!r} would share a status", hint="rename one")

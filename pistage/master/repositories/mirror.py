@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from pistage.background import run_in_thread, running
 from pistage.core import limits
-from pistage.core.repositories.commits import DIRECTORY, ENDINGS, refuse_twins, refuse_unless_few
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, refuse_unless_few
 from pistage.errors import Code, PistageError
 from pistage.git.program import GitError, run_git
 from pistage.wire.git import GitRemote
@@ -84,7 +84,7 @@ class MasterMirror:
         )
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
-        """The definitions of a commit by their paths. PistageError `too_large`, or `invalid` for a link or twins."""
+        """The definitions of a commit by their paths. PistageError `too_large`, or `invalid` for a link."""
         listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
         )
@@ -100,7 +100,6 @@ class MasterMirror:
                 blobs.append(blob)
                 sizes[path] = int(size)
         refuse_unless_few(sizes)
-        refuse_twins(sizes)
         found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
         files, at = {}, 1  # each stands between two line ends
         for path, length in sizes.items():

@@ -77,16 +77,6 @@ async def test_a_huge_message_is_cut_and_a_tag_of_a_huge_file_starts_nothing(tmp
         assert (plan.refusal, plan.git.message) == ("", "x" * limits.COMMIT_MESSAGE_CHARS_MAX)
 
 
-async def test_two_files_that_would_share_a_status_are_refused(tmp_path: Path) -> None:
-    async with a_watched(tmp_path) as watched:
-        watched.tree.commit({".pistage/lib/part.yml": "", ".pistage/lib/part.yaml": ""})
-        assert [plan.refusal for plan in await watched.look()] == [""]
-        watched.tree.commit({".pistage/ci.yml": a_file(name="Other")})
-        with pytest.raises(PistageError, match="would share a status"):
-            await watched.look()
-        assert await watched.rows("SELECT state FROM run WHERE reason LIKE '%rename one%'") == [("failed",)]
-
-
 async def test_a_mirror_is_made_anew_whose_damage_no_fetch_notices(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         (pack,) = (tmp_path / "master/mirrors").rglob("*.pack")

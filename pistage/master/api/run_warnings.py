@@ -23,7 +23,9 @@ from pistage.master.state.queries import action_queries, notification_queries, s
 async def without_missing_secrets(replica: Replica, planned: Planned, project: str) -> Planned:
     """The plan of a working tree, which skips the steps that name them, and warns of that."""
     async with replica.reader.single() as snapshot:
-        return within_secrets(planned, await secret_queries.rules(snapshot, project))
+        rules = await secret_queries.rules(snapshot, project)
+    reserved = {name for name, rule in rules.items() if codec.from_json(SecretRule, rule).repositories}
+    return within_secrets(planned, rules.keys() - reserved, reserved)
 
 
 async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[dict[str, Any]]:

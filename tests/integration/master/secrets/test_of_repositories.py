@@ -11,9 +11,12 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.commands.versions import version_of
+from pistage.core.definition import make_plan
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.secrets import SealedSecret, SecretRule
 from pistage.core.repositories.settings import ForkRule
+from pistage.master.api.run_warnings import without_missing_secrets
+from pistage.master.planning.planner import predefined_action
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
@@ -154,3 +157,14 @@ async def test_no_other_run_has_the_subject_of_a_branch(api: Api, agent: FakeAge
     assert submitted["sub"].startswith("project:default:pipeline:")
     assert (submitted["repository"], submitted["branch"]) == ("", "")
     assert "no identity tokens" in await given_to(api, agent, a_pull_request(8, is_fork=True), TOKEN)
+
+
+async def test_a_working_tree_skips_the_steps_that_need_it(api: Api) -> None:
+    whole = make_plan(DEPLOY, actions=predefined_action)
+    await put(api, value=VALUE)
+    planned = await without_missing_secrets(api.master.context.replica, whole, "default")
+    assert planned.plan.tasks[0].skip_reason is None
+    await put(api, repositories=[NAME])
+    planned = await without_missing_secrets(api.master.context.replica, whole, "default")
+    assert planned.plan.tasks[0].skip_reason == "the secret 'key' is for runs of a repository alone"
+    assert planned.findings[-1].hint is None

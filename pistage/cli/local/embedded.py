@@ -78,6 +78,7 @@ async def cluster(
         data_dir=home.master_dir,
         listen=listen,
         lease=_LEASE_S,
+        public_url=told.public_url if is_lasting else "",
         notice_allow=told.notice_allow,
         default_image=told.default_image or DEFAULT_IMAGE,
         cluster_key_file=_cluster_key_file(home),
@@ -119,7 +120,7 @@ def dev_address(given: str | None) -> str:
 
 def _settings_in(environ: Mapping[str, str]) -> MasterConfig:
     """Settings from the environment that `dev` and `run` have no flags for."""
-    keys = ("PISTAGE_NOTICE_ALLOW", "PISTAGE_DEFAULT_IMAGE", "PISTAGE_LOST_CLUSTER_KEYS")
+    keys = ("PISTAGE_NOTICE_ALLOW", "PISTAGE_DEFAULT_IMAGE", "PISTAGE_LOST_CLUSTER_KEYS", "PISTAGE_PUBLIC_URL")
     return load(MasterConfig, environ={key: environ[key] for key in keys if key in environ}).settings
 
 

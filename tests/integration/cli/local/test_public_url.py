@@ -1,0 +1,23 @@
+"""`pistage dev` takes the address for hooks and links from the environment."""
+
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from pistage.cli.local import embedded
+from pistage.cli.local.home import Home
+
+
+@pytest.mark.parametrize("is_lasting", [True, False])
+async def test_only_a_cluster_that_stays_has_a_public_url(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lasting: bool
+) -> None:
+    monkeypatch.setenv("PISTAGE_PUBLIC_URL", "https://ci.example.org")
+    async with (
+        embedded.cluster(Home(tmp_path), choice=None, is_lasting=is_lasting) as cluster,
+        aiohttp.ClientSession(headers={"Authorization": f"Bearer {cluster.token}"}) as session,
+        session.post(f"{cluster.url}/api/v1/session/links", json={}) as response,
+    ):
+        link = await response.json()
+    assert link["url"].startswith("https://ci.example.org/" if is_lasting else cluster.url)

@@ -98,7 +98,10 @@ def _say_hook(hook: AddedHook) -> None:
     for hint in filter(None, hook["hint"].split("; ")):
         stdio.say(f"  {hint}")
     if not hook["is_public_url"]:
-        stdio.say("that is the address of one master; set public_url of the masters for another, and repeat this")
+        if hook["has_arrived"]:
+            stdio.say("  it calls this master alone; if you have several, set their public_url and repeat this")
+        else:
+            stdio.say("  for another URL set public_url of the masters (PISTAGE_PUBLIC_URL for `dev`), and repeat this")
 
 
 def _say_files(added: AddedRepository) -> None:

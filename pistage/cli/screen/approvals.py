@@ -37,4 +37,6 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
 def awaited_approvals(run: Mapping[str, Any]) -> str:
     """Which tasks of a run wait for an approval; "" if none does."""
     names = run.get("awaits_approval")
+    if names == ["approval"]:  # as the task of a fork's run is called
+        return "waits for an approval"
     return terminal.one_line(f"waits for an approval of {', '.join(names)}") if names else ""

@@ -15,7 +15,9 @@ import { historyBars, msOf } from './history.js'
 // `waiting` says why it is queued.
 export function runRow(run, { last, longest, isChosen, choose, waiting }) {
   const name = textOf(run)
-  const why = run.reason || (run.awaits_approval?.length ? `waits for an approval of ${run.awaits_approval.map(apart).join(', ')}` : waiting)
+  const tasks = run.awaits_approval ?? []
+  const ofTasks = tasks.join() === 'approval' ? '' : ` of ${tasks.map(apart).join(', ')}` // so a fork's task is called
+  const why = run.reason || (tasks.length ? `waits for an approval${ofTasks}` : waiting)
   return h('tr', { key: run.id },
     h('td', {}, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Choose ${name}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
     h('td', {}, stateMark(run.state), !isOver(run.state) && progress(run.task_counts ?? {})),

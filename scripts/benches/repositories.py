@@ -89,8 +89,8 @@ async def _polls(master: Pistage, rounds: int) -> list[float]:
         return [await _percent(master, _POLL_S) for _ in range(rounds)]
 
 
-async def _put(master: Pistage, path: str, **body: Any) -> None:
-    await ask(master.urls[0], request("PUT", f"/api/v1/{path}", json.dumps(body).encode(), token=TOKEN), 60)
+async def _put(master: Pistage, route: str, **body: Any) -> None:
+    await ask(master.urls[0], request("PUT", f"/api/v1/{route}", json.dumps(body).encode(), token=TOKEN), 60)
 
 
 async def _percent(master: Pistage, seconds: float) -> float:

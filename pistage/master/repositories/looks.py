@@ -55,6 +55,7 @@ class Looker:
         self._parts, self._lister = parts, lister
         self._rate = event_runs.EventRate()
         self._compared: object = None  # what the last look saw, if it did all that was due
+        self._remote: tuple[int, GitRemote] | None = None  # with the fence at which it was read
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "") -> bool:
         """Make the runs that are due; returns whether a head has moved.
@@ -78,7 +79,7 @@ class Looker:
         return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
 
     async def _sight_of(self, repository: StoredRepository) -> _Sight:
-        remote = await self._parts.remotes.remote_of(repository)
+        remote = await self._remote_of(repository)
         at_forge = await self._parts.remotes.at_forge(repository)
         sight = _Sight(remote, at_forge, await self._lister.fetch_listing(remote))
         if at_forge is None:
@@ -93,6 +94,12 @@ class Looker:
             return replace(sight, pull_requests=known, problem=problem)
         heads = (SeenHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
         return replace(sight, pull_requests=tuple(heads))
+
+    async def _remote_of(self, repository: StoredRepository) -> GitRemote:
+        """Without a forge it changes only with the repository, and a poll need not read the state."""
+        if repository.settings.forge or self._remote is None or self._remote[0] != repository.fence:
+            self._remote = repository.fence, await self._parts.remotes.remote_of(repository)
+        return self._remote[1]
 
     async def _reader_of(self, repository: StoredRepository, sight: _Sight, sender: str = "") -> CommitReader:
         self._parts.refuse_unless_space()

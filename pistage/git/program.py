@@ -58,13 +58,14 @@ async def run_git(
     stdin: bytes = b"",
     timeout_s: float = _TIMEOUT_S,
     output_bytes_max: int = _OUTPUT_BYTES_MAX,
+    may_cut: bool = False,
     lock: int | None = None,
 ) -> bytes:
     """What `git WORDS` prints in `directory`. Once this returns or raises, the program and its children are gone.
 
     The credentials of `remote` go to its address alone. GitError `unavailable` if it fails or takes too long;
-    PistageError `too_large` if it prints too much, `conflict` without the program. `lock` is a descriptor that
-    the program inherits: its `flock` lasts as long as the program, also if this process is killed.
+    PistageError `too_large` if it prints too much, unless it `may_cut` that; `conflict` without the program. `lock` is
+    a descriptor that the program inherits: its `flock` lasts as long as the program, also if this process is killed.
     """
     with _settings_for(remote) as of_remote:
         environment = _environment(_SETTINGS | of_remote | dict(settings or {})) | dict(variables or {})
@@ -76,10 +77,12 @@ async def run_git(
             raise GitError(Code.UNAVAILABLE, f"git {words[0]} took longer than {timeout_s:g} s") from None
         finally:
             await _end(process)
+    if len(output) > output_bytes_max and may_cut:
+        return output[:output_bytes_max]
     if len(output) > output_bytes_max:
         raise PistageError(Code.TOO_LARGE, f"git {words[0]} printed more than {output_bytes_max} bytes")
     if process.returncode != 0:
-        raise GitError(Code.UNAVAILABLE, f"git {words[0]} failed: {_last_words(errors)}")
+        raise GitError(Code.UNAVAILABLE, f"git {words[0]} failed: {_last_words(_masked(errors, remote))}")
     return output
 
 
@@ -125,9 +128,8 @@ async def _start(
     except OSError as error:
         if has_git():
             raise GitError(Code.UNAVAILABLE, f"git cannot be started: {error.strerror}") from None
-        raise PistageError(
-            Code.CONFLICT, "the program git is not installed", hint="install Git 2.31 or newer"
-        ) from None
+        message = f"the program git is not installed on {os.uname().nodename}"
+        raise PistageError(Code.CONFLICT, message, hint="install Git 2.31 or newer there") from None
 
 
 async def _communicate(process: asyncio.subprocess.Process, stdin: bytes, bytes_max: int) -> tuple[bytes, bytes]:
@@ -163,6 +165,15 @@ async def _end(process: asyncio.subprocess.Process) -> None:
     if process.returncode is None:
         _kill(process)
         await process.communicate()
+
+
+def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
+    """Git prints the text of a server's refusal, which may repeat the credentials."""
+    if remote is None or not remote.password:
+        return errors
+    for secret in (remote.authorization.removeprefix("Basic "), remote.password):
+        errors = errors.replace(secret.encode(), b"***")
+    return errors
 
 
 def _last_words(errors: bytes) -> str:

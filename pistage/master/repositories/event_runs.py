@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -18,14 +18,14 @@ from pistage.master.planning.planner import Planner
 
 
 class EventRate:
-    """Counts the events of a repository that made runs in the last minute; those of forks apart."""
+    """Counts the events of a repository that made runs in the last minute; those of forks and tags each apart."""
 
     def __init__(self) -> None:
-        self._times: dict[bool, deque[float]] = {False: deque(), True: deque()}
+        self._times: defaultdict[tuple[bool, bool], deque[float]] = defaultdict(deque)
 
-    def admits(self, *, is_of_fork: bool) -> bool:
+    def admits(self, *, is_of_fork: bool, is_tag: bool) -> bool:
         """Count one more, unless the limit is reached."""
-        times, now = self._times[is_of_fork], time.monotonic()
+        times, now = self._times[is_of_fork, is_tag], time.monotonic()
         while times and times[0] <= now - 60:
             times.popleft()
         if len(times) >= limits.EVENTS_A_MINUTE_MAX:
@@ -65,4 +65,5 @@ def refused(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:
 def unread(moves: Sequence[HeadMove], git: GitFacts, refusal: str) -> list[HeadMove]:
     """The moves of a commit whose files cannot be read, with one failed run that stands for all of these."""
     plan = Plan(name=git.repository, dialect="pistages", tasks=(), refusal=refusal[: limits.REASON_CHARS_MAX], git=git)
+    moves = [replace(move, files=(git.file,)) for move in moves]
     return [replace(moves[0], runs=(FileRun(run_id=wire.new_id(), plan=plan, source=""),)), *moves[1:]]

@@ -12,7 +12,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.commands import BeginHeads, HeadMove, MoveHeads, NoteRepository
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, events_between, heads_of, move_to
@@ -44,6 +44,7 @@ class LookParts:
     remotes: Remotes
     mirrors: Path
     mirror_bytes_max: int
+    free_bytes_min: int  # that a fetch leaves on the disk
     refuse_unless_space: Callable[[], None]
 
 
@@ -54,6 +55,7 @@ class Looker:
         self._parts, self._lister = parts, lister
         self._rate = event_runs.EventRate()
         self._compared: object = None  # what the last look saw, if it did all that was due
+        self._remote: tuple[int, GitRemote] | None = None  # with the fence at which it was read
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "") -> bool:
         """Make the runs that are due; returns whether a head has moved.
@@ -77,7 +79,7 @@ class Looker:
         return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
 
     async def _sight_of(self, repository: StoredRepository) -> _Sight:
-        remote = await self._parts.remotes.remote_of(repository)
+        remote = await self._remote_of(repository)
         at_forge = await self._parts.remotes.at_forge(repository)
         sight = _Sight(remote, at_forge, await self._lister.fetch_listing(remote))
         if at_forge is None:
@@ -93,12 +95,21 @@ class Looker:
         heads = (SeenHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
         return replace(sight, pull_requests=tuple(heads))
 
+    async def _remote_of(self, repository: StoredRepository) -> GitRemote:
+        """Without a forge it changes only with the repository, and a poll need not read the state."""
+        if repository.settings.forge or self._remote is None or self._remote[0] != repository.fence:
+            self._remote = repository.fence, await self._parts.remotes.remote_of(repository)
+        return self._remote[1]
+
     async def _reader_of(self, repository: StoredRepository, sight: _Sight, sender: str = "") -> CommitReader:
         self._parts.refuse_unless_space()
         listed = await asyncio.to_thread(read_advertisement, sight.listing)
+        parts = self._parts
         return CommitReader(
             name=repository.name,
-            mirror=MasterMirror(self._parts.mirrors / repository.id, sight.remote, self._parts.mirror_bytes_max),
+            mirror=MasterMirror(
+                parts.mirrors / repository.id, sight.remote, parts.mirror_bytes_max, parts.free_bytes_min
+            ),
             at_forge=sight.at_forge,
             seen=heads_of(listed.commits, sight.pull_requests),
             default_branch=listed.default_branch,
@@ -106,10 +117,11 @@ class Looker:
         )
 
     async def _compare(self, repository: StoredRepository, reader: CommitReader, cause: str) -> bool:
-        if not repository.has_heads or repository.default_branch != reader.default_branch:
-            await self._take_default_branch(repository, reader)
         if not repository.has_heads:
+            await self._begin(repository, reader)
             return False
+        if repository.default_branch != reader.default_branch:
+            await self._take_default_branch(repository, reader)
         async with self._parts.replica.reader.single() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
         events, problems = events_between(known, reader.seen), []
@@ -117,6 +129,8 @@ class Looker:
             try:
                 await self._move(repository, reader, event, cause)
             except PistageError as problem:
+                if problem.code is Code.STORAGE:  # each of the others would fill the disk again
+                    raise
                 problems.append(problem)
         if events:
             await reader.mirror.tidy([head.git_ref for head in reader.seen.values()])
@@ -124,21 +138,26 @@ class Looker:
             raise problems[0]
         return bool(events)
 
+    async def _begin(self, repository: StoredRepository, reader: CommitReader) -> None:
+        """Note all heads, without runs. The first fetch may fail for long, and what is pushed meanwhile must run."""
+        heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
+        begin = BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch="", heads=heads)
+        if repository.default_branch:  # of a restore: no later look would see that its schedules are behind
+            await self._take_default_branch(repository, reader)
+            await self._parts.replica.propose(replace(begin, default_branch=reader.default_branch))
+        else:
+            await self._parts.replica.propose(begin)
+            await self._take_default_branch(repository, reader)
+
     async def _take_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
-        """Note it with its schedules; at the first look, with all heads."""
+        """Note it with its schedules."""
         replica, name = self._parts.replica, reader.default_branch
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
         except PistageError as refusal:
             if refusal.code not in _OF_THE_COMMIT:  # the run of the next push tells of these
                 raise
-        if repository.has_heads:
-            await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
-            return
-        heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
-        await replica.propose(
-            BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch=name, heads=heads)
-        )
+        await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
 
     async def _move(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, cause: str
@@ -167,7 +186,8 @@ class Looker:
         if first.ref == BRANCHES + reader.default_branch:
             await follow_default_branch(self._parts.replica, planner, repository, commits[0])
         moves = await event_runs.with_runs(planner, repository.project, event.moves, commits)
-        is_admitted = not any(move.runs for move in moves) or self._rate.admits(is_of_fork=event.is_of_fork)
+        is_tag, has_runs = first.ref.startswith(TAGS), any(move.runs for move in moves)
+        is_admitted = not has_runs or self._rate.admits(is_of_fork=event.is_of_fork, is_tag=is_tag)
         return moves if is_admitted else event_runs.refused(moves, _TOO_MANY)
 
 

@@ -42,16 +42,17 @@ class CommitText:
 class MasterMirror:
     """A bare repository in `directory`, for one user at a time. Calls raise PistageError, among them GitError."""
 
-    def __init__(self, directory: Path, remote: GitRemote, bytes_max: int) -> None:
-        self._directory, self._remote, self._bytes_max = directory, remote, bytes_max
+    def __init__(self, directory: Path, remote: GitRemote, bytes_max: int, free_bytes_min: int) -> None:
+        self._directory, self._remote = directory, remote
+        self._bytes_max, self._free_bytes_min = bytes_max, free_bytes_min
 
     async def fetch(self, git_ref: str) -> None:
-        """Fetch a ref, or a commit by its id. PistageError `too_large` if the repository is."""
+        """Fetch a ref, or a commit by its id. PistageError `too_large` if the repository is, `storage` for the disk."""
         is_old = self._directory.exists()
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
-            if refusal.code is not Code.TOO_LARGE and await self._is_sound():
+            if refusal.code not in {Code.TOO_LARGE, Code.STORAGE} and await self._is_sound():
                 raise
             await self._remove()
             if not is_old:
@@ -68,7 +69,8 @@ class MasterMirror:
 
     async def text_of(self, commit: str) -> CommitText | None:
         """The message and the author of a commit; None for another kind of object, which a tag may name."""
-        found = await self._git("cat-file", "--batch", stdin=f"{commit}\n".encode(), output_bytes_max=8 * limits.MIB)
+        asked = f"{commit}\n".encode()
+        found = await self._read("cat-file", "--batch", stdin=asked, output_bytes_max=limits.MIB, may_cut=True)
         line, _, content = found.partition(b"\n")
         if line.endswith(b" missing"):
             raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {commit[:10]}")
@@ -83,7 +85,7 @@ class MasterMirror:
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
         """The definitions of a commit by their paths. PistageError `too_large`, or `invalid` for a link."""
-        listed = await self._git(
+        listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
         )
         blobs, sizes = [], {}
@@ -98,7 +100,7 @@ class MasterMirror:
                 blobs.append(blob)
                 sizes[path] = int(size)
         refuse_unless_few(sizes)
-        found = await self._git("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
+        found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
         files, at = {}, 1  # each stands between two line ends
         for path, length in sizes.items():
             files[path], at = found[at : at + length], at + length + 2
@@ -151,6 +153,9 @@ class MasterMirror:
         if size > self._bytes_max:
             message = f"the repository has more than the {self._bytes_max:,} bytes that a master reads"
             raise PistageError(Code.TOO_LARGE, message, hint="raise the masters' repository_max, or use Git LFS")
+        if shutil.disk_usage(self._directory).free < self._free_bytes_min:
+            hint = "free some space: a fetch leaves twice disk_free_min"
+            raise PistageError(Code.STORAGE, "the master's disk has no room for its mirror", hint=hint)
 
     async def _is_sound(self) -> bool:
         """Whether a fetch has failed for a reason outside of the mirror. A kill leaves locks and halves of packs."""
@@ -161,6 +166,14 @@ class MasterMirror:
         except GitError:
             return False
         return True
+
+    async def _read(self, *words: str, **given: Any) -> bytes:
+        """A fetch does not notice damage in what the mirror had before, and would never mend it."""
+        try:
+            return await self._git(*words, **given)
+        except GitError:
+            await self._remove()
+            raise
 
     async def _remove(self) -> None:
         await run_in_thread(shutil.rmtree, self._directory, True)

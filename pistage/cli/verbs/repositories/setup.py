@@ -98,12 +98,16 @@ def _say_hook(hook: AddedHook) -> None:
     for hint in filter(None, hook["hint"].split("; ")):
         stdio.say(f"  {hint}")
     if not hook["is_public_url"]:
-        stdio.say("that is the address of one master; set public_url of the masters for another, and repeat this")
+        if hook["has_arrived"]:
+            stdio.say("  it calls this master alone; if you have several, set their public_url and repeat this")
+        else:
+            stdio.say("  for another URL set public_url of the masters (PISTAGE_PUBLIC_URL for `dev`), and repeat this")
 
 
 def _say_files(added: AddedRepository) -> None:
     if added["branch"] is None:
         stdio.say("it is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes")
+        stdio.say("if it has branches, make one the default: `git symbolic-ref HEAD refs/heads/main` on its server")
     elif not added["files"]:
         stdio.say(f"{added['branch']} has no .pistage/*.yaml yet; `pistage init` in a working tree writes one")
     for file in added["files"]:

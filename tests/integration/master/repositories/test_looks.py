@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -121,6 +122,20 @@ async def test_paths_go_by_the_push_and_with_a_pull_request_by_all_that_it_chang
         assert len(await watched.look()) == 1
 
 
+async def test_paths_miss_neither_a_branch_at_an_older_commit_nor_a_push_that_takes_a_change_back(
+    tmp_path: Path,
+) -> None:
+    async with a_watched(tmp_path, a_file("{push: ['release/*'], paths: [src]}")) as watched:
+        tree = watched.tree
+        tree.commit()
+        tree.git("switch", "-c", "release/1", "HEAD^")
+        assert len(await watched.look()) == 1
+        watched.forge.open(1, "release/1", tree.commit({"src/a": "1", "docs/a": "1"}))
+        assert len(await watched.look()) == 1
+        tree.commit({"src/a": None})
+        assert len(await watched.look()) == 1
+
+
 async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_red_status(tmp_path: Path) -> None:
     async with a_watched(tmp_path, repository_max=200_000) as watched:
         tree, start = watched.tree, watched.tree.git("rev-parse", "HEAD")
@@ -146,6 +161,19 @@ async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_re
         assert (await watched.look())[-1].refusal == ""
 
 
+async def test_a_branch_has_failed_for_as_long_as_its_commit_cannot_be_read(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, "on: push\nwhen: false\nimage: alpine\nrun: x") as watched:
+
+        async def state_after(files: dict[str, str | None]) -> str:
+            watched.tree.commit(files)
+            with suppress(PistageError):
+                await watched.look()
+            return (await watched.api.call("GET", "/api/v1/repositories/shop%2Fprices"))[1]["head"]["state"]
+
+        changes = ({}, {".pistage/data.yaml": "#" * limits.COMMIT_FILES_BYTES_MAX}, {".pistage/data.yaml": None})
+        assert [await state_after(files) for files in changes] == ["succeeded", "failed", "succeeded"]
+
+
 async def test_too_many_events_in_a_minute_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.repositories.event_runs.time", type("Time", (), {"monotonic": lambda: 0}))
     monkeypatch.setattr(limits, "EVENTS_A_MINUTE_MAX", 2)
@@ -153,6 +181,8 @@ async def test_too_many_events_in_a_minute_are_refused(tmp_path: Path, monkeypat
         for name in "abc":
             watched.tree.git("tag", name)
         assert ["events in a minute" in plan.refusal for plan in await watched.look()] == [False, False, True]
+        watched.tree.commit()
+        assert [plan.refusal for plan in await watched.look()] == [""]
 
 
 async def test_a_damaged_mirror_is_made_anew(tmp_path: Path) -> None:

@@ -1,14 +1,20 @@
 """The forge is told how the newest run of each file of a commit stands."""
 
+from collections import Counter
 from pathlib import Path
 
+from pistage.core import commands as c
 from pistage.core.model import Feature
+from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import Code, PistageError
+from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.wire import Assign
 from tests.support.chaos.group import until
-from tests.support.git.watched import Watched, a_watched
+from tests.support.git.watched import FILE, Watched, a_file, a_watched
 from tests.support.master.fakes import an_agent
+from tests.support.master.people import propose
+from tests.support.master.repositories import a_repository
 
 
 async def says(watched: Watched, beginning: str) -> None:
@@ -70,3 +76,56 @@ async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_
         assert len(await watched.look()) == 3
         told = dict(await watched.rows("SELECT context, run_id FROM commit_status"))
         assert (sorted(told), told["Pistage/ci"]) == (["Pistage/ci", "Pistage/ci (tag)"], run_id)
+
+
+async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        watched.tree.commit({FILE: "on: push\nrun: [", ".pistage/ci.yml": a_file()})
+        await watched.look()
+        (status,) = await until(lambda: watched.forge.statuses, 60)
+        assert (status.state, "rename one" in status.description) == ("failure", True)
+
+
+async def test_a_run_whose_tasks_are_all_skipped_says_so(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, "on: push\nuses: {test: {paths: [src], image: alpine, run: x}}") as watched:
+        await a_push(watched)
+        (status,) = await until(lambda: watched.forge.statuses, 60)
+        assert (status.state, status.description) == ("success", "#1 had nothing to do")
+
+
+async def test_a_status_on_which_the_forge_always_fails_holds_up_no_other(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        forge, tries = watched.forge, Counter[str]()
+        gone = watched.tree.commit()
+
+        async def post_status(status: CommitStatus) -> None:
+            tries[status.commit] += 1
+            if status.commit == gone or tries[status.commit] == 1:
+                raise ForgeRefusalError(forge.url, "POST", 500, "")
+            forge.statuses.append(status)
+
+        forge.post_status = post_status
+        await watched.look()
+        await a_push(watched)
+        await says(watched, "pending #2 waits")
+
+
+async def test_a_run_is_not_removed_before_the_forge_knows_its_end(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        api, (_, run_id) = watched.api, await a_push(watched)
+        watched.forge.error = RateLimitedError("too many requests", 0.1)
+        await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        assert (await api.call("DELETE", f"/api/v1/runs/{run_id}"))[0] == 409
+        watched.forge.error = None
+        await until(lambda: watched.rows("SELECT 1 FROM commit_status WHERE is_final"), 60)
+        assert (await api.call("DELETE", f"/api/v1/runs/{run_id}"))[0] == 204
+
+
+async def test_a_retry_posts_nothing_to_another_repository_of_the_same_name(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        api, (_, run_id) = watched.api, await a_push(watched)
+        await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        await propose(api, c.DeleteRepository(project="default", name="shop/prices"))
+        await a_repository(api, forge="git", path="other/prices")
+        assert (await api.call("POST", f"/api/v1/runs/{run_id}/retry"))[0] == 201
+        assert await watched.rows("SELECT run_id FROM commit_status") == []

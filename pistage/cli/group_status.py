@@ -33,8 +33,11 @@ async def fetch_group_status(client: Client) -> Cluster:
     first = await client.fetch_cluster()
     urls = {master["id"]: master["url"] for master in first["masters"] if master.get("url")}
     answers = _fetch_all(client, urls)
+    if isinstance(answers.get(first["node"]), PistageError):  # it is behind a proxy, where only masters reach masters
+        first = await client.fetch_cluster(asks_each=True)
+        answers |= {one["id"]: one["own"] | {"node": one["id"]} for one in first["masters"] if one.get("own")}
     leader = answers.get(first["leader"] or "")
-    view = leader if isinstance(leader, dict) and leader["node"] == leader["leader"] else first
+    view = leader if isinstance(leader, dict) and leader["node"] == leader.get("leader") else first
     furthest = max([_applied(view), *map(_applied, answers.values())])
     masters = [_master(one, answers.get(one["id"]), furthest) for one in view["masters"]]
     voters = [master for master in masters if master["is_voter"]]

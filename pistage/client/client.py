@@ -401,9 +401,12 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         request = Request(method="DELETE", path=f"{API}/agents/{quoted(agent_id)}", parameters=parameters)
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
-    async def fetch_cluster(self) -> dict[str, Any]:
-        """Fetch the state of the group of masters, as the answering master sees it."""
-        return cast(dict[str, Any], await self._get("/cluster"))
+    async def fetch_cluster(self, *, asks_each: bool = False) -> dict[str, Any]:
+        """Fetch the state of the group of masters, as the answering master sees it.
+
+        With `asks_each` that master asks the others, and each has what it says of itself as `own`.
+        """
+        return cast(dict[str, Any], await self._get("/cluster", {"each": "1"} if asks_each else None))
 
     async def transfer_leadership(self, master: str = "") -> dict[str, Any]:
         """Transfer leadership to a master (id, prefix of it, or URL), by default to the most advanced one."""

@@ -90,7 +90,11 @@ class Group(FakeMaster):
             return web.json_response(self.refusal.to_problem(), status=self.refusal.http_status)
         match path:
             case "/cluster":
-                return web.json_response(cluster(self.url, **self.changed))
+                said = cluster(self.url, **self.changed)
+                if "each" in request.query:
+                    own = {"applied_index": 50, "disk_free_bytes": 1 << 30, "is_disk_full": False}
+                    said["masters"] = [one | {"own": own if one["is_voter"] else None} for one in said["masters"]]
+                return web.json_response(said)
             case "/session":
                 return web.json_response({"owner": "cluster", "expires_at": None, "needs_login": True})
             case "/cluster/transfer":
@@ -124,6 +128,16 @@ def test_status_shows_who_answers_and_how_many_may_fail(
     assert out.count("no: ") == 2
     assert f"1 of 2 voting masters must come back before anything can change; no answer from n2, {DEAD}" in err
     assert "the clock of n2 is 1h00m ahead and is ignored" in err
+
+
+def test_masters_that_only_reach_each_other_are_asked_through_the_one_that_answers(
+    pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
+) -> None:
+    master.changed = {"masters": cluster(DEAD)["masters"]}
+    assert pistage("cluster", "status") == 0
+    out, err = capsys.readouterr()
+    assert [line.endswith("yes") for line in out.splitlines()[1:]] == [True, False, True]
+    assert "none of 2 voting masters may fail; no answer from n2;" in err
 
 
 def test_a_master_with_a_full_disk_counts_as_failed(

@@ -209,7 +209,8 @@ async def _an_agent(directory: Path, kubeconfig: Path, slots: int) -> AsyncItera
             return bool((await client.fetch_agents())["items"])
 
         command = [sys.executable, "-m", "pistage", "serve", "--role", "agent", *where, *how]
-        process = subprocess.Popen(command, env=master.environ(), stdout=subprocess.DEVNULL)
+        with (directory / "agent.log").open("wb") as log:
+            process = subprocess.Popen(command, env=master.environ(), stdout=log, stderr=log)
         try:
             await until(is_connected)
             yield client, master, process.pid

@@ -20,6 +20,8 @@ from tests.support.agent.agent_process import agent_process
 from tests.support.agent.checkouts import CheckoutServer, a_checkout_server
 from tests.support.agent.fake_master import WAIT_S, FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
+from tests.support.kubernetes.agents import settings_in
+from tests.support.kubernetes.cluster import Namespace
 from tests.support.master.repositories import a_push
 
 
@@ -73,6 +75,23 @@ async def test_any_user_can_write_in_it_and_git_does_not_complain(master: FakeMa
     end = await master.run(replace(checked_out(*steps), contexts=contexts), git=git)
     assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id, "2")
     assert master.stdout(end.attempt_id, "2") == b"M  src/a\nA  src/b\n"
+
+
+@pytest.mark.kubernetes
+async def test_a_pod_begins_in_the_checkout_and_hands_on_variables_whoever_its_users_are(
+    master: FakeMaster, start_agent: StartAgent, restricted: Namespace, commit: str
+) -> None:
+    await start_agent(**settings_in(restricted))
+    steps = (
+        script("cat link; echo two >>src/a; git rev-parse HEAD >$PISTAGE_ENV/SEEN"),
+        script(
+            'echo 3 >>src/a; touch src/b; git add src; git status -s; echo "$SEEN"', id="2", context="c2", user="1234"
+        ),
+    )
+    end = await master.run(checked_out(*steps, image="alpine/git", names_env=True), git=a_push(commit=commit))
+    assert end.result.state is State.SUCCEEDED, (end.result.reason, master.stderr(end.attempt_id, "2"))
+    assert master.stdout(end.attempt_id) == b"one\n"
+    assert master.stdout(end.attempt_id, "2").decode() == f"M  src/a\nA  src/b\n{commit}\n"
 
 
 async def test_a_cancel_and_a_timeout_end_a_fetch_that_stalls(

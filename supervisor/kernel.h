@@ -44,7 +44,9 @@ struct file {                   /* what is known of one: kind and mode, bytes, a
 
 struct heard {                  /* as a descriptor of signals gives it */
     unsigned signal;
-    char more[124];
+    int error, code;
+    pid_t sender;               /* 0 if that is outside of the container */
+    char more[112];
 };
 
 extern char **environ;

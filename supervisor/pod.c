@@ -52,13 +52,13 @@ void extend_lease(unsigned until) {
     close(file);
 }
 
-/* Whether Kubernetes has sent its stop signal meanwhile. */
+/* Whether Kubernetes has sent its stop signal meanwhile, which is any that the image names. */
 static int is_told_to_stop(int signals) {
     struct pollfd wait = {signals, POLLIN, 0};
     struct heard heard;
     int is_told = 0;
     poll(&wait, 1, LOOK_MS);
-    while (read(signals, &heard, sizeof heard) > 0) is_told |= heard.signal == SIGTERM;
+    while (read(signals, &heard, sizeof heard) > 0) is_told |= heard.signal == SIGTERM || !heard.sender;
     return is_told;
 }
 

@@ -80,14 +80,20 @@ async def test_a_step_that_ends_well_when_its_pod_is_evicted_or_deleted_is_lost(
 ) -> None:
     agent = await start_agent(**settings_in(restricted, stop_grace=120))
     work = task(script("trap 'echo bye; exit 0' TERM; echo on; while :; do sleep 0.1; done"))
-    evicted, deleted = await master.assign(work), await master.assign(work)
-    for assign in (evicted, deleted):
+    evicted, deleted, quit_ = [await master.assign(work) for _ in range(3)]
+    for assign in (evicted, deleted, quit_):
         await printed(master, assign, b"on")
+    (status,) = (await pod_of(restricted, quit_))["status"]["containerStatuses"]
+    os.kill(first_process_of(status["containerID"].rpartition("/")[2]), signal.SIGQUIT)  # some images' STOPSIGNAL
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod_name(evicted)}}
     path = f"/api/v1/namespaces/{restricted.name}/pods/{pod_name(evicted)}/eviction"
     await restricted.kubectl("create", f"--raw={path}", "--filename=-", stdin=json.dumps(eviction))
     await restricted.kubectl("delete", "pod", pod_name(deleted), "--wait=false")
-    for assign, said in ((evicted, "EvictionByEvictionAPI"), (deleted, "its pod was deleted, and not by Pistage")):
+    for assign, said in (
+        (evicted, "EvictionByEvictionAPI"),
+        (deleted, "its pod was deleted, and not by Pistage"),
+        (quit_, "its pod"),
+    ):
         result = (await master.finished(assign)).result
         assert (result.state, said in result.reason) == (State.LOST, True), result.reason
         assert master.stdout(assign.attempt_id) == b"on\nbye\n"

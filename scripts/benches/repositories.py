@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from aiohttp import web
-from aiohttp.test_utils import TestServer
+from aiohttp.test_utils import RawTestServer, TestServer
 
 from benches.groups import TOKEN, Pistage, free_ports, running
 from benches.load import ask, request, spread
 from benches.noop import an_agent
 from pistage.master.secrets.cluster_key import make_key_file
 
-_PUSHES = 10
+_PUSHES = 8
 _REPOSITORIES, _BRANCHES, _POLL_S = 1_000, 50, 30
 
 
@@ -26,9 +26,11 @@ async def repositories(directory: Path, rounds: int) -> None:
     make_key_file(key := directory / "key")
     master = Pistage(directory / "pushes", free_ports(1), nodes=1, cluster_key=key)
     async with running(master), an_agent(master, directory / "agent"):
-        pushed, submitted = await _pushes(directory, master)
+        pushed, delivered, submitted = await _pushes(directory, master)
     print(f"until the first step of a host agent, {_PUSHES} times")
     print(f"  from a submission {spread(submitted)} ms, from the end of `git push` {spread(pushed)} (target: < 1,000)")
+    print(f"  of that, Gitea takes {spread(delivered)} ms until it delivers to a hook that does nothing")
+    print(f"  the rest {spread(whole - part for whole, part in zip(pushed, delivered, strict=True))} ms")
     master = Pistage(directory / "polls", free_ports(1), nodes=1, cluster_key=key)
     async with running(master):
         without = [await _percent(master, 5) for _ in range(rounds)]
@@ -37,7 +39,7 @@ async def repositories(directory: Path, rounds: int) -> None:
     print(f"  with {_REPOSITORIES:,} repositories polled every {_POLL_S} s {spread(polling, 1)} % (target: < 10)")
 
 
-async def _pushes(directory: Path, master: Pistage) -> tuple[list[float], list[float]]:
+async def _pushes(directory: Path, master: Pistage) -> tuple[list[float], list[float], list[float]]:
     sys.path.append(str(Path(__file__).parents[2]))
     from tests.support.git.server import WorkingTree  # noqa: PLC0415 - the tests' own Gitea
     from tests.support.gitea.server import ADMINISTRATOR, PASSWORD, a_gitea  # noqa: PLC0415
@@ -52,24 +54,34 @@ async def _pushes(directory: Path, master: Pistage) -> tuple[list[float], list[f
                 await asyncio.sleep(0.05)
         started = float(mark.read_text())
         mark.unlink()
-        await asyncio.sleep(1)  # the statuses
         return (started - began) * 1000
 
-    async with a_gitea(directory / "gitea") as gitea:
+    async def note_delivery(_: web.BaseRequest) -> web.Response:
+        arrivals.append(time.time())
+        return web.Response()
+
+    arrivals: list[float] = []
+    async with a_gitea(directory / "gitea") as gitea, RawTestServer(note_delivery) as floor:
         await gitea.call("POST", "/user/repos", {"name": "prices", "default_branch": "main"})
         scopes = {"name": "bench", "scopes": ["write:repository", "read:user"]}
         token = (await gitea.call("POST", f"/users/{ADMINISTRATOR}/tokens", scopes))["sha1"]
         await _put(master, "forges/git", kind="gitea", url=gitea.url, token=token)
         await _put(master, "repositories/prices", forge="git", path=f"{ADMINISTRATOR}/prices")
         remote = f"{gitea.url.replace('//', f'//{ADMINISTRATOR}:{PASSWORD}@')}/{ADMINISTRATOR}/prices.git"
-        pushed, submitted = [], []
+        config = {"url": str(floor.make_url("/")), "content_type": "json"}
+        hook = {"type": "gitea", "active": True, "events": ["push"], "config": config}
+        await gitea.call("POST", f"/repos/{ADMINISTRATOR}/prices/hooks", hook)
+        pushed, delivered, submitted = [], [], []
         for number in range(1 + _PUSHES):
             tree.commit({".pistage/ci.yaml": f"name: CI\non: {{push: true}}\n{steps}", "number": str(number)})
             tree.git("push", "-q", remote, "main")
+            began = time.time()
             pushed.append(await until_started())
+            await asyncio.sleep(6)  # for a delivery that is late, and the leader's look after it
+            delivered.append((arrivals[-1] - began) * 1000)
             submission = request("POST", "/api/v1/runs", f"name: Floor\n{steps}".encode(), token=TOKEN)
             submitted.append((await asyncio.gather(until_started(), ask(master.urls[0], submission)))[0])
-    return pushed[1:], submitted[1:]  # the first makes the mirrors
+    return pushed[1:], delivered[1:], submitted[1:]  # the first makes the mirrors
 
 
 async def _polls(master: Pistage, rounds: int) -> list[float]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -13,9 +13,11 @@ from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import ForgeUser, RestRepository, fitted, opened
-from pistage.master.repositories.forges.github_app import GitHubApp
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+
+if TYPE_CHECKING:
+    from pistage.master.repositories.forges.github_app import GitHubApp
 
 _STATES: Final = {
     StatusState.PENDING: "pending",
@@ -61,7 +63,11 @@ class GitHubApi:
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
         self._http = ForgeHttp(session, api_url_of(forge.url), forge.authority)
         self._url, self._credentials = forge.url, credentials
-        self._app = GitHubApp(self._http, forge.app_id, credentials.app_key) if forge.app_id else None
+        self._app: GitHubApp | None = None
+        if forge.app_id:
+            from pistage.master.repositories.forges import github_app  # noqa: PLC0415 - takes long to import
+
+            self._app = github_app.GitHubApp(self._http, forge.app_id, credentials.app_key)
 
     async def check(self) -> None:
         if self._app is None:

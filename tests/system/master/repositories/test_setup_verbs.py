@@ -36,7 +36,7 @@ async def test_the_verbs_set_up_and_take_down(tmp_path: Path, monkeypatch: pytes
         assert "expected FORGE/OWNER/REPOSITORY" in await said("repo add shop/prices", 2)
         text = await said("repo add hub/shop/prices.git --name prices --forks ignore")
         assert f"hook {api.url}/hooks/repositories/prices: a test delivery has arrived" in text
-        assert "set public_url" in text
+        assert "if you have several, set their public_url" in text
         assert ".pistage/ci.yaml: ok" in text
         assert ".pistage/docs.yaml:5:1: error" in text
         assert (await said("forge ls")).splitlines()[2].split()[:5] == ["hub", "github", forge.url, "token", "1"]

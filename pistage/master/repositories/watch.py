@@ -129,7 +129,8 @@ class Watch:
         deliveries, askers, self._askers = list(self._deliveries), self._askers, []
         self._deliveries.clear()
         senders = {sender for _, sender in deliveries}
-        cause, sender = deliveries[-1][0] if deliveries else cause, senders.pop() if len(senders) == 1 else ""
+        cause = deliveries[-1][0] if deliveries else cause
+        sender = senders.pop() if len(senders) == 1 else ""
         try:
             has_moved = await self._look_until_fresh(cause, sender)
             commit = await self._looker.read_default_branch(self._repository) if askers else None

@@ -1,0 +1,1 @@
+"""The runtime `oci`: containers from images without a daemon, by runc or crun."""

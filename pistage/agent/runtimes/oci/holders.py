@@ -1,0 +1,109 @@
+"""Holders: processes that outlive the agent to keep a namespace, or a network, and are found again by a file."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.oci.tools import ToolError, said_by, tool_environment
+from pistage.wire.clock import boot_id
+
+_START_TIMEOUT_S: Final = 30.0
+_END_TIMEOUT_S: Final = 10.0
+#: Says its process id, and becomes the holder. Nobody reads what that prints later, which must not end it.
+_BEGIN: Final = 'trap "" PIPE; printf "%010d" $$; exec "$@"'
+#: Arguments: the directory and the name of its file. It ends by itself once that is gone, or names another process.
+_HOLD: Final = """
+cd "$1"
+{setup}
+printf 1
+while sleep 30 && read -r pid rest <"$2" && [ "$pid" = $$ ]; do :; done
+"""
+
+
+def holding(file: Path, setup: str = "") -> list[str]:
+    """The command of a holder that only keeps its namespaces, after the shell's commands of `setup` have run there."""
+    return ["/bin/sh", "-ec", _HOLD.format(setup=setup), "pistage-holder", str(file.parent), file.name]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holder:
+    """A process in a session of its own. `birth` tells it from any other that has, or will have, its id."""
+
+    file: Path
+    pid: int
+    birth: str
+
+    @classmethod
+    def find(cls, file: Path) -> Holder | None:
+        """The holder that was started with this file, if it still runs."""
+        try:
+            pid, birth = file.read_text(encoding="ascii").split()
+            holder = cls(file=file, pid=int(pid), birth=birth)
+        except (OSError, ValueError):
+            return None
+        return holder if holder.is_alive else None
+
+    @classmethod
+    def start(cls, file: Path, argv: Sequence[str]) -> Holder:
+        """Start a program, and block until it says that it is ready by a byte on standard output. ToolError if not."""
+        words = ["setsid", "--fork", "/bin/sh", "-c", _BEGIN, "sh", *argv]
+        pipe, nothing = subprocess.PIPE, subprocess.DEVNULL
+        try:
+            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with subprocess.Popen(
+                words, stdin=nothing, stdout=pipe, stderr=pipe, env=tool_environment(), cwd="/"
+            ) as it:
+                assert it.stdout is not None
+                assert it.stderr is not None
+                pid = int(_read(it.stdout.fileno(), 10, _START_TIMEOUT_S) or 0)
+                holder = cls(file=file, pid=pid, birth=_birth_of(pid))
+                file.write_text(f"{pid} {holder.birth}\n", encoding="ascii")
+                if _read(it.stdout.fileno(), 1, _START_TIMEOUT_S):
+                    return holder
+                holder.stop()
+                raise ToolError(said_by(_read(it.stderr.fileno(), 4096, 1.0)) or f"{argv[0]} did not become ready")
+        except OSError as error:
+            raise ToolError(f"{error.filename or argv[0]}: {error.strerror}") from None
+
+    @property
+    def is_alive(self) -> bool:
+        return bool(self.birth) and _birth_of(self.pid) == self.birth
+
+    def stop(self) -> None:
+        """End it with its children, and block until it has ended."""
+        with contextlib.suppress(ProcessLookupError):
+            if self.is_alive:
+                ended = os.pidfd_open(self.pid)
+                try:
+                    os.killpg(self.pid, signal.SIGKILL)
+                    _is_readable(ended, _END_TIMEOUT_S)
+                finally:
+                    os.close(ended)
+        self.file.unlink(missing_ok=True)
+
+
+def _birth_of(pid: int) -> str:
+    """The boot and the time in which a process began; "" if it has ended."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return ""
+    return "" if fields[0] in b"ZX" else f"{boot_id()}/{fields[19].decode()}"
+
+
+def _read(pipe: int, size: int, timeout_s: float) -> bytes:
+    return os.read(pipe, size) if _is_readable(pipe, timeout_s) else b""
+
+
+def _is_readable(descriptor: int, timeout_s: float) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(timeout_s * 1000))

@@ -1,0 +1,187 @@
+"""How a program becomes root for images, mounts, networks and runc.
+
+For root that takes nothing. An ordinary user gets one user and mount namespace for each agent directory, in which they
+are root and their ranges of /etc/subuid and /etc/subgid are the ids from 1 on. Its holder outlives the agent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.oci.holders import Holder, holding
+from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
+from pistage.background import run_in_thread
+from pistage.errors import Code, PistageError
+
+#: The ids that images expect: `nobody` is 65,534.
+IDS_OF_IMAGES: Final = 65_536
+_RANGES_MAX: Final = 32
+_UNSHARE: Final = ("unshare", "--user", "--mount", "--propagation", "slave")
+_SUBORDINATE_HINT: Final = (
+    "install newuidmap (the package uidmap), give the user ranges with `usermod --add-subuids 200000-265535 "
+    "--add-subgids 200000-265535 USER`, and start the agent again"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Privileges:
+    """Root, or root of a namespace. The user ids 0 to `uids` - 1 exist there, and the group ids likewise.
+
+    `lacks` are sentences about what this machine cannot give, for `doctor` and the notes of attempts.
+    """
+
+    holder: Holder | None = None
+    uids: int = 2**32 - 1
+    gids: int = 2**32 - 1
+    lacks: tuple[str, ...] = ()
+
+    @classmethod
+    async def open(cls, directory: Path) -> Privileges:
+        """Find the namespace of this directory, or make it. PistageError `usage` if the machine gives none."""
+        if os.geteuid() == 0:
+            return cls(uids=_mapped("self", "uid_map"), gids=_mapped("self", "gid_map"))
+        file, why = _file_in(directory), ""
+        holder = Holder.find(file)
+        if holder is not None and not _mapped(str(holder.pid), "gid_map"):  # an agent was killed while it made it
+            await run_in_thread(holder.stop)
+            holder = None
+        if holder is None:
+            holder, why = await _new_namespace(file)
+        uids, gids = _mapped(str(holder.pid), "uid_map"), _mapped(str(holder.pid), "gid_map")
+        lacks: tuple[str, ...] = ()
+        if min(uids, gids) < IDS_OF_IMAGES:
+            has = "no user but root" if uids == 1 else f"only the users and groups below {min(uids, gids):,}"
+            lacks = (f"containers have {has}, since {why or _why_few_ids()}: {_SUBORDINATE_HINT}",)
+        return cls(holder=holder, uids=uids, gids=gids, lacks=lacks)
+
+    @property
+    def is_rootless(self) -> bool:
+        """Whether root is that of a user namespace: it makes no devices, and overlay needs `userxattr`."""
+        return self.holder is not None or self.uids < 2**32 - 1
+
+    @property
+    def prefix(self) -> tuple[str, ...]:
+        """The words before a command that make it root. It begins in `/`, and no process stays in between."""
+        if self.holder is None:
+            return ()
+        return ("nsenter", f"--target={self.holder.pid}", "--user", "--mount", "--preserve-credentials", "--")
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether somebody has killed the holder. Then nothing starts under `prefix`: `open` makes a new namespace."""
+        return self.holder is not None and not self.holder.is_alive
+
+    def seen(self, path: Path) -> Path:
+        """The path by which the agent sees an absolute `path` with the mounts that were made under `prefix`.
+
+        The agent has only its own rights there: it cannot read the private files of other users of containers. A
+        symbolic link with an absolute target leads to the agent's own root.
+        """
+        return path if self.holder is None else Path(f"/proc/{self.holder.pid}/root{path}")
+
+    def refusal_of(self, uid: int, gid: int) -> str:
+        """Why no process or file can have these ids, as a sentence; "" if it can."""
+        if uid < self.uids and gid < self.gids:
+            return ""
+        return f"this agent cannot run as {uid}:{gid}" + "".join(f": {lack}" for lack in self.lacks)
+
+    async def call(self, *argv: str, stdin: bytes = b"") -> bytes:
+        """Run a program as root, and return its standard output. ToolError if it fails."""
+        return await call_tool([*self.prefix, *argv], stdin=stdin)
+
+    async def remove(self, *paths: Path) -> None:
+        """Remove files and trees, whoever owns them, but nothing that is mounted in them. ToolError if some stay."""
+        argv = [*self.prefix, "rm", "-rf", "--one-file-system", "--", *(str(path.absolute()) for path in paths)]
+        await call_tool(argv, timeout_s=600)
+
+    async def release(self) -> None:
+        """End the namespace, with its mounts. For an agent that stops while it has no containers."""
+        if self.holder is not None:
+            await run_in_thread(self.holder.stop)
+
+
+def subordinate_ranges(text: str, names: Sequence[str]) -> list[tuple[int, int]]:
+    """The first id and the length of each range that /etc/subuid or /etc/subgid gives to one of these names."""
+    ranges: list[tuple[int, int]] = []
+    for line in text.splitlines():
+        match line.strip().split(":"):
+            case [name, first, count] if name in names and all(n.isascii() and n.isdigit() for n in (first, count)):
+                begin, length = int(first[:20]), int(count[:20])
+                overlaps = any(begin < other + size and other < begin + length for other, size in ranges)
+                if length and begin + length < 2**32 and not overlaps:  # the kernel would refuse the whole map
+                    ranges.append((begin, length))
+    return ranges[:_RANGES_MAX]
+
+
+def _file_in(directory: Path) -> Path:
+    return directory.absolute() / "user.pid"
+
+
+async def _new_namespace(file: Path) -> tuple[Holder, str]:
+    """A holder with all ids that the user can have, and what went wrong if those are fewer than they should be."""
+    why = ""
+    try:
+        uids, gids = _ranges_in("subuid"), _ranges_in("subgid")
+        if uids and gids and find_tool("newuidmap"):
+            holder = await run_in_thread(Holder.start, file, [*_UNSHARE, *holding(file)])
+            try:
+                await call_tool(["newuidmap", str(holder.pid), *_map_of(os.geteuid(), uids)])
+                await call_tool(["newgidmap", str(holder.pid), *_map_of(os.getegid(), gids)])
+            except BaseException as error:
+                holder.stop()
+                if not isinstance(error, ToolError):
+                    raise
+                why = f"its subordinate ids cannot be used ({error})"
+            else:
+                return holder, ""
+        return await run_in_thread(Holder.start, file, [*_UNSHARE, "--map-root-user", *holding(file)]), why
+    except ToolError as error:
+        raise PistageError(
+            Code.USAGE,
+            f"this user cannot make a user namespace ({error})",
+            hint="allow it (the sysctls user.max_user_namespaces and, on Ubuntu, "
+            "kernel.apparmor_restrict_unprivileged_userns), or run the agent as root",
+        ) from None
+
+
+def _ranges_in(name: str) -> list[tuple[int, int]]:
+    names = [str(os.geteuid())]
+    with contextlib.suppress(KeyError):
+        names.append(pwd.getpwuid(os.geteuid()).pw_name)
+    try:
+        return subordinate_ranges(Path("/etc", name).read_text(encoding="utf-8", errors="replace"), names)
+    except OSError:
+        return []
+
+
+def _map_of(own: int, ranges: Sequence[tuple[int, int]]) -> list[str]:
+    """The arguments of newuidmap: triples of the first id inside, the first outside, and their number."""
+    numbers, inside = [0, own, 1], 1
+    for first, count in ranges:
+        numbers += [inside, first, count]
+        inside += count
+    return [str(number) for number in numbers]
+
+
+def _mapped(process: str, name: str) -> int:
+    """How many ids from 0 on exist without a gap in the namespace of a process."""
+    lines = Path("/proc", process, name).read_text(encoding="ascii").splitlines()
+    count = 0
+    for inside, _, length in sorted(tuple(map(int, line.split())) for line in lines):
+        if inside == count:
+            count += length
+    return count
+
+
+def _why_few_ids() -> str:
+    if not find_tool("newuidmap"):
+        return "newuidmap is not installed"
+    if min(sum(count for _, count in _ranges_in(name)) for name in ("subuid", "subgid")) < IDS_OF_IMAGES - 1:
+        return f"/etc/subuid and /etc/subgid do not give the agent's user {IDS_OF_IMAGES:,} ids"
+    return "the agent's namespace was made without subordinate ids"

@@ -1,0 +1,89 @@
+"""Root for root, and a namespace that outlives the agent for an ordinary user."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes.oci.holders import Holder, holding
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.tools import ToolError
+from tests.support.ordinary_user import FIRST_SUBORDINATE_ID, USER, as_ordinary_user
+
+AGENT = """
+import asyncio, json, sys
+from pathlib import Path
+from pistage.agent.runtimes.oci.privileges import Privileges
+
+async def main():
+    root = await Privileges.open(Path.home())
+    said = await root.call("sh", "-ec", sys.argv[1], "sh", str(Path.home()))
+    seen = sorted(path.name for path in root.seen(Path.home()).glob("mounted/*"))
+    await root.remove(Path.home() / "tree")
+    print(json.dumps({"said": said.decode(), "seen": seen, "lacks": root.lacks, "no": root.refusal_of(1000, 1000)}))
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    yield tmp_path / "home"
+    if holder := Holder.find(tmp_path / "home" / "user.pid"):
+        holder.stop()
+
+
+def agent(user: list[str], script: str) -> Any:
+    ended = subprocess.run([*user, sys.executable, "-c", AGENT, script], capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+    return json.loads(ended.stdout)
+
+
+def test_the_next_agent_process_of_a_user_finds_the_mounts_and_removes_files_of_other_owners(home: Path) -> None:
+    user = as_ordinary_user(home)
+    first = agent(user, "cd $1; id -u; mkdir mounted; mount -t tmpfs t mounted; touch mounted/a own; chown 1000 own")
+    assert first == {"said": "0\n", "seen": ["a"], "lacks": [], "no": ""}
+    assert (home / "own").stat().st_uid == FIRST_SUBORDINATE_ID + 999
+    assert not list((home / "mounted").iterdir())
+
+    assert agent(user, "cd $1; mkdir -m 700 tree; touch tree/a; chown -R 70:70 tree")["seen"] == ["a"]
+    assert not (home / "tree").exists()
+
+
+def test_a_user_without_subordinate_ids_is_root_alone_and_is_told_what_to_do(home: Path) -> None:
+    found = agent(as_ordinary_user(home, has_subordinate_ids=False), "id -u; touch $1/own")
+    assert found["said"] == "0\n"
+    assert (home / "own").stat().st_uid == USER.pw_uid
+    assert "containers have no user but root, since /etc/subuid" in found["lacks"][0]
+    assert "cannot run as 1000:1000" in found["no"]
+    assert "usermod --add-subuids" in found["no"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+async def test_root_needs_no_process_and_no_prefix(home: Path) -> None:
+    root = await Privileges.open(home)
+    assert (root.prefix, root.lacks, root.seen(home), home.exists()) == ((), (), home, False)
+
+
+def test_a_holder_is_found_until_it_ends_and_another_process_with_its_id_is_not(home: Path) -> None:
+    file = home / "user.pid"
+    holder = Holder.start(file, holding(file))
+    assert Holder.find(file) == holder
+    holder.stop()
+    assert not holder.is_alive
+    file.write_text(f"{os.getpid()} {holder.birth}\n")
+    assert Holder.find(file) is None
+
+
+def test_a_holder_that_cannot_begin_says_why(home: Path) -> None:
+    file = home / "user.pid"
+    with pytest.raises(ToolError, match="no room"):
+        Holder.start(file, holding(file, "echo no room >&2; false"))
+    assert not file.exists()

@@ -1,16 +1,16 @@
 /* guard FD DEPTH WORD…: a command on the machine itself, that does not outlive its agent.
  *
  * Whatever the command starts stays below this process, however it detaches itself. On the socket FD the agent is told
- * how the start went and how the command ended, in lines: "0" or the cause's number, then the code. It sends "T" to stop
- * all of it and "K" to kill it; and if the agent itself is gone, the socket's end is a "K", too. The command stands DEPTH
- * below this process: between them may be what makes a sandbox.
+ * how the start went and how the command ended, in lines: "0" or the cause's number, then the code with the usage. It
+ * sends "T" to stop all of it and "K" to kill it; and if the agent itself is gone, the socket's end is a "K", too. The
+ * command stands DEPTH below this process: between them may be what makes a sandbox.
  */
 
 #include "supervisor.h"
 
 static void report(int socket, int value) {
     char digits[12];
-    SAY(socket, digits_of(value, digits), "\n");
+    SAY(socket, digits_of(value, digits), usage_text(), "\n");
 }
 
 /* Reads one order from the agent. Returns 1 after a kill, which the end of the socket also causes. */
@@ -44,13 +44,17 @@ int guard(int count, char **words) {
     report(socket, cause);
     close(failure[0]);
     struct pollfd waits[2] = {{open_signals(), POLLIN, 0}, {socket, POLLIN, 0}};
-    for (int is_killed = 0, has_ended = 0;;) {
+    begin_usage();
+    for (int is_killed = 0, code = -1, has_ended = 0;;) {
         struct heard heard;
         pid_t ended;
         while ((ended = reap(&status)) > 0)
-            if (ended == command && !cause) report(socket, code_of(status)), has_ended = 1;
+            if (ended == command && !cause) code = code_of(status);
+        /* The first process of a sandbox ends a moment after what made it, and has the usage of all in it. */
+        int is_counted = ended < 0 || depth == 1 || is_killed || !is_measured();
+        if (code >= 0 && !has_ended && is_counted) report(socket, code), has_ended = 1;
         if (ended < 0 || (is_killed && has_ended)) return 0;    /* what is left is not ours to kill */
-        if (poll(waits, 2, -1) < 0) continue;
+        if (poll(waits, 2, has_ended ? -1 : watch_usage()) < 0) continue;
         while (read(waits[0].fd, &heard, sizeof heard) > 0);
         if (waits[1].revents) is_killed |= is_last_order(socket, depth);
         if (is_killed) waits[1].fd = -1;

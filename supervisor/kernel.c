@@ -95,6 +95,7 @@ enum {
     EXECVE = PICK(59, 11, 11, 221, 11, 11),
     EXIT_GROUP = PICK(231, 252, 248, 94, 234, 248),
     WAIT4 = PICK(61, 114, 114, 260, 114, 114),
+    GETRUSAGE = PICK(98, 77, 77, 165, 77, 77),
     KILL = PICK(62, 37, 37, 129, 37, 37),
     SETSID = PICK(112, 66, 66, 157, 66, 66),
     PRCTL = PICK(157, 172, 172, 167, 171, 172),
@@ -114,7 +115,7 @@ enum {
 
 enum { AT_FDCWD = HERE, F_SETFD = 2, F_GETFL = 3, F_SETFL = 4, FD_CLOEXEC = 1 };
 enum { AT_EMPTY_PATH = 0x1000, AT_SYMLINK_NOFOLLOW = 0x100, AT_REMOVEDIR = 0x200, STATX_BASIC_STATS = 0x7ff };
-enum { CLOCK_BOOTTIME = 7 };
+enum { CLOCK_BOOTTIME = 7, RUSAGE_CHILDREN = -1 };
 enum { SIGCHLD = 17, SIG_SETMASK = 2, WNOHANG = 1, PR_SET_PDEATHSIG = 1, PR_SET_CHILD_SUBREAPER = 36 };
 
 static const unsigned long long every_signal = ~0ULL, no_signal = 0;
@@ -247,6 +248,13 @@ unsigned tenths_since_boot(void) {
 
 _Noreturn void leave(int code) {
     for (;;) ask(EXIT_GROUP, code);
+}
+
+void usage_of_ended(unsigned *hundredths, unsigned *largest_kib) {
+    unsigned long usage[18];           /* s and µs in the program, the same in the kernel, resident memory, … */
+    ask(GETRUSAGE, RUSAGE_CHILDREN, usage);
+    *hundredths = 100 * (usage[0] + usage[2]) + (unsigned)(usage[1] + usage[3]) / 10000;
+    *largest_kib = usage[4];
 }
 
 pid_t reap(int *status) { return ask(WAIT4, -1, status, WNOHANG); }

@@ -90,6 +90,7 @@ int change_user(unsigned user, unsigned group, const unsigned *others, int count
 unsigned tenths_since_boot(void);                       /* of a second, with the time that the machine slept */
 _Noreturn void leave(int code);
 pid_t reap(int *status);                                /* a child that has ended; 0 if all run */
+void usage_of_ended(unsigned *hundredths, unsigned *largest_kib);       /* of reaped children, and theirs */
 int kill(pid_t pid, int signal);
 void new_session(void);
 void end_with_parent(void);

@@ -2,8 +2,8 @@
  *
  * No engine stores what an exec prints. So each stream goes to a file in the container and from there to the exec's own
  * stream, which the agent reads. Once the command has ended, and all that it had printed by then was taken, a trailer
- * follows on both: the nonce, the exit code, and whether the kernel killed something for its memory meanwhile. What
- * processes that it left behind print later goes nowhere.
+ * follows on both: the nonce, the exit code, whether the kernel killed something for its memory meanwhile, and its
+ * usage. What processes that it left behind print later goes nowhere.
  *
  * In a pod it is detached: it has no exec's streams, and the files are all there is. So it writes no trailer unless they
  * have every byte, and none for a command that has ended because its pod is over.
@@ -106,7 +106,7 @@ static int has_ended(int signals, pid_t command, struct stream streams[2], int *
 
 static void note_end(const char *nonce, int code, int is_for_memory, struct stream streams[2]) {
     char digits[12];
-    JOIN(trailer, "\1", nonce, ":", digits_of(code, digits), is_for_memory ? ":oom\n" : "\n");
+    JOIN(trailer, "\1", nonce, ":", digits_of(code, digits), is_for_memory ? ":oom" : "", usage_text(), "\n");
     for (int at = 0; at < 2; at++)
         if (streams[at].from >= 0) streams[at].left = bytes_waiting(streams[at].from);
 }
@@ -132,8 +132,9 @@ static int see_through(pid_t command, int signals, const char *nonce, struct str
     unsigned long before = kills_for_memory();
     struct pollfd waits[3] = {{signals, POLLIN, 0}};
     int status = 0, is_void = 0;
+    begin_usage();
     while (is_open(&streams[0], &waits[1]) | is_open(&streams[1], &waits[2])) {
-        if (poll(waits, 3, -1) < 0) continue;
+        if (poll(waits, 3, *trailer ? -1 : watch_usage()) < 0) continue;
         for (int at = 0; at < 2; at++)
             if (waits[1 + at].revents) serve(&streams[at]);
         if (waits[0].revents && has_ended(signals, command, streams, &status)) {

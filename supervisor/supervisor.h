@@ -44,6 +44,12 @@ int turn_into(char **words);
 pid_t start(char **words, const char *directory, const char *input, int output, int errors, int failure);
 int code_of(int status);
 
+/* usage.c: what a command has used. */
+void begin_usage(void);
+int watch_usage(void);
+int is_measured(void);
+const char *usage_text(void);
+
 /* container.c */
 int is_ready(void);
 int has_made(const char *directory);

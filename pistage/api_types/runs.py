@@ -90,6 +90,16 @@ class PlannedStep(TypedDict, total=False):
     action: str | None
 
 
+class ShownUsage(TypedDict, total=False):
+    """What a step has used, and what its container reserves; None if that has no limit."""
+
+    cpu_s: float  # processor time
+    memory_bytes: int  # the most that was resident at one time
+    cpus_reserved: float | None
+    memory_reserved_bytes: int | None
+    hint: str  # "" unless the two are far apart, or it came near a limit
+
+
 class Step(PlannedStep, total=False):
     """A step of an attempt."""
 
@@ -107,6 +117,7 @@ class Step(PlannedStep, total=False):
     stderr_missing: int | None
     stdout_sha256: str | None
     stderr_sha256: str | None
+    usage: ShownUsage | None  # once it has ended; steps of less than 0.2 s are not measured
 
 
 class Attempt(TypedDict, total=False):

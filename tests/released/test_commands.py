@@ -31,6 +31,7 @@ ADDED[4] = {
     "receiver.on_approval",
     "rule.approved_by",
     "events[step_started].note",
+    "events[step_finished].usage",
     "submit_run.is_untrusted",
     "deliver_webhook.pull_request",
     "keys.stranger",

@@ -24,6 +24,7 @@ from pistage.core.commands import AttemptEvent, StepFinished, StepStarted
 from pistage.core.inner_secrets import with_inner_secrets
 from pistage.core.model import Result, State, StreamEnd
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
+from pistage.core.usage import StepUsage
 from pistage.wire import now_ms
 
 _STOP = "stop"  # journal key: the stop that has changed how a step ended
@@ -63,6 +64,7 @@ class StepRunner:
         self.masks = Masks(())  # secrets to hide in output and results; set when the attempt begins
         self._report = report
         self._outputs: dict[str, StepOutput] = {}
+        self._usage: dict[str, StepUsage] = {}
         self._failures: list[tuple[Step, Result]] = []
         self._started = {event.step: event for event in entry.events if isinstance(event, StepStarted)}
         self._resumed = frozenset(self._started)
@@ -217,6 +219,7 @@ class StepRunner:
                 result=result,
                 stdout=stdout,
                 stderr=stderr,
+                usage=self._usage.pop(step.id, None),
             )
         )
         self._left[step.context] -= 1
@@ -344,6 +347,8 @@ class StepRunner:
                 await self._stop(running, ended)
                 output.is_cut_off |= isinstance(failure := ended.result(), ExecutionError) and failure.is_cut_off
                 outcome = stopped
+        if isinstance(last := ended.result(), Exit) and last.usage is not None:
+            self._usage[step.id] = last.usage.together_with(self._usage.get(step.id))
         match outcome:
             case Exit():
                 return outcome

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Discriminator
 
 from pistage.core.model import Count, Instant, Result, State, StreamEnd
+from pistage.core.usage import StepUsage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,6 +117,7 @@ class StepFinished:
     result: Ended
     stdout: StreamEnd | None = None
     stderr: StreamEnd | None = None
+    usage: StepUsage | None = None  # of all its commands
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

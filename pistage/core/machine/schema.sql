@@ -344,6 +344,8 @@ CREATE TABLE step (
   stderr_bytes INTEGER,
   stderr_sha256 TEXT,
   stderr_missing INTEGER,
+  cpu_ms INTEGER, -- this and its peak memory are NULL unless it was measured
+  memory_bytes INTEGER,
   PRIMARY KEY (attempt_id, id)
 ) WITHOUT ROWID;
 

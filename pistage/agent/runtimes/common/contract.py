@@ -14,6 +14,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree, shown
 from pistage.core import limits
 from pistage.core.model import Capacity, Trait
 from pistage.core.plans.plan import Context, FailureClass, Program, Step
+from pistage.core.usage import StepUsage
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
 
@@ -130,10 +131,12 @@ class Exit:
     """How a command ended: its exit code, or 128 + n if signal n killed it.
 
     `is_oom` says that the kernel killed one of its processes for memory; there may be other reasons for the failure.
+    `usage` is None if it was not measured, as for a command of less than 0.2 s.
     """
 
     code: int
     is_oom: bool = False
+    usage: StepUsage | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,15 +6,18 @@ import asyncio
 import contextlib
 import logging
 import time
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
 from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.cgroups import UsageMeter
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.docker.container_log import ContainerLog, Heard
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import FORGIVEN_S, Attached, close
 from pistage.agent.runtimes.docker.engine.client import Engine
+from pistage.agent.runtimes.docker.engine.container_usage import ContainerUsage
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.agent.runtimes.docker.engine.process_end import process_end
@@ -69,6 +72,12 @@ class MainProcess:
 
     async def ended(self, sink: Sink) -> Exit:
         """See `Running`."""
+        meter = UsageMeter(ContainerUsage(self._engine, self.container).read)
+        async with running(meter.watch()):
+            ended = await self._follow(sink)
+        return replace(ended, usage=meter.usage)
+
+    async def _follow(self, sink: Sink) -> Exit:
         was_attached, is_exact = self._stream is not None, await self._listen(sink)
         if was_attached and not is_exact:
             await asyncio.sleep(_NOTICE_S)

@@ -279,7 +279,8 @@ class ExecProcess:
             await close(stream)
 
     def _exit(self, code: int) -> Exit:
-        return Exit(code=code, is_oom=any(scanner.is_oom for scanner in self._scanners.values()))
+        told = self._scanners[STDOUT]
+        return Exit(code=code, is_oom=told.is_oom, usage=told.usage)
 
     async def _read_spool(self, sink: Sink) -> Exit:
         """Poll the spool files until they have the trailers."""

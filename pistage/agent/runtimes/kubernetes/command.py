@@ -90,7 +90,7 @@ class PodCommand:
                     return await self._untold(kind, data.decode(errors="replace"), has_begun=has_begun)
         finally:
             self._pod.drop(link)
-        return Exit(code=code, is_oom=scanners[STDOUT].is_oom)
+        return Exit(code=code, is_oom=scanners[STDOUT].is_oom, usage=scanners[STDOUT].usage)
 
     async def _untold(self, kind: PodAnswer, why: str, *, has_begun: bool) -> Exit:
         """Without a trailer a command has no result of its own, unless the kernel has killed all of its container."""

@@ -115,7 +115,7 @@ class ChildProcess:
             raise errors.exceptions[0] from None
         finally:
             self.close()
-        return Exit(code=code)
+        return Exit(code=code, usage=self._process.usage)
 
     async def _drain(self, pumps: Sequence[asyncio.Task[None]]) -> None:
         """Read until the pipes are closed or silent, or gave more than the command can have left in them.

@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.supervisor.trailer import exit_in
+from pistage.core.usage import StepUsage
 
 
 class GuardedProcess:
@@ -45,6 +47,7 @@ class GuardedProcess:
         self._socket.setblocking(False)
         self._loop = asyncio.get_running_loop()
         self._heard = b""
+        self.usage: StepUsage | None = None  # of the command, once it has ended
         self._started: asyncio.Future[int] = self._loop.create_future()
         self._ended: asyncio.Future[int] = self._loop.create_future()
         self._gone: asyncio.Future[None] = self._loop.create_future()
@@ -90,7 +93,9 @@ class GuardedProcess:
             self._heard += heard
             for future, value in zip((self._started, self._ended), self._heard.split(b"\n")[:-1], strict=False):
                 if not future.done():
-                    future.set_result(int(value))
+                    told = exit_in(value)
+                    self.usage = told.usage
+                    future.set_result(told.code)
             if not heard:
                 self._let_go()
 

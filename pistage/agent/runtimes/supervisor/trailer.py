@@ -2,18 +2,46 @@
 
 from __future__ import annotations
 
+import re
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import Exit
+from pistage.core.usage import StepUsage
+
+_USAGE: Final = re.compile(rb"([0-9]{1,10}),([0-9]{1,10})")
+
+
+def exit_in(line: bytes) -> Exit:
+    """How a command ended, as the supervisor says it: `CODE[:oom][:HUNDREDTHS,KIB]`."""
+    code, *notes = line.split(b":")
+    used = _USAGE.fullmatch(notes[-1]) if notes else None
+    usage = StepUsage(cpu_ms=10 * int(used[1]), memory_bytes=1024 * int(used[2])) if used else None
+    return Exit(code=int(code), is_oom=b"oom" in notes, usage=usage)
+
 
 class TrailerScanner:
     """Passes a stream on up to its trailer, `\\x01<nonce>:<code>\\n`; the possible beginning of one is held back.
 
-    The code may be followed by `:oom`: the kernel killed a process for memory while the command ran.
+    The code may be followed by `:oom`, if the kernel killed a process for memory meanwhile, and by the usage.
     """
 
     def __init__(self, nonce: str) -> None:
         self._mark = b"\x01" + nonce.encode() + b":"
         self._held = b""
-        self.code: int | None = None
-        self.is_oom = False
+        self.exit: Exit | None = None
+
+    @property
+    def code(self) -> int | None:
+        """The exit code, once the trailer has arrived."""
+        return None if self.exit is None else self.exit.code
+
+    @property
+    def is_oom(self) -> bool:
+        return self.exit is not None and self.exit.is_oom
+
+    @property
+    def usage(self) -> StepUsage | None:
+        return None if self.exit is None else self.exit.usage
 
     def feed(self, chunk: bytes) -> bytes:
         """The bytes that are certainly output; b"" once the trailer has arrived."""
@@ -27,8 +55,7 @@ class TrailerScanner:
             return text[:keep]
         line, newline, _ = text[at + len(self._mark) :].partition(b"\n")
         if newline:
-            code, _, note = line.partition(b":")
-            self.code, self.is_oom = int(code), note == b"oom"
+            self.exit = exit_in(line)
             self._held = b""
         else:
             self._held = text[at:]

@@ -19,7 +19,7 @@ from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
 
 if TYPE_CHECKING:
-    from pistage.api_types.runs import NoticeOfRun
+    from pistage.api_types.runs import NoticeOfRun, ShownUsage
     from pistage.client import Attempt, Page, Run, Task
     from pistage.config import ClientConfig, Config
 
@@ -315,8 +315,19 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         notes = [step.get("reason") or "", step.get("note") or ""]
         notes += [f"{stdio.size(printed)} of output"] if printed else []
         notes += [f"{stdio.size(missing)} of that not kept"] if missing else []
+        notes += [_used(usage)] if (usage := step.get("usage")) else []
         about = ", ".join(note for note in notes if note)
         yield _line(f"{indent}{step['name']}{image}", step["state"], stdio.elapsed_of(step), about)
+        if usage and usage["hint"]:
+            yield terminal.styled(f"{indent}  hint: {terminal.one_line(usage['hint'])}", fg="yellow")
+
+
+def _used(usage: ShownUsage) -> str:
+    """Such as "1.50s of CPU (2 reserved), 210.0 MiB of memory (1.0 GiB reserved)"."""
+    cpus, memory = usage["cpus_reserved"], usage["memory_reserved_bytes"]
+    time = f"{stdio.duration(usage['cpu_s'])} of CPU" + (f" ({cpus:g} reserved)" if cpus else "")
+    peak = f"{stdio.size(usage['memory_bytes'])} of memory" + (f" ({stdio.size(memory)} reserved)" if memory else "")
+    return f"{time}, {peak}"
 
 
 def _line(name: str, state: str, elapsed: str, reason: str) -> str:

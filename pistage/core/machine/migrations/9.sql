@@ -227,4 +227,6 @@ ALTER TABLE agent_credential ADD COLUMN name TEXT;
 ALTER TABLE agent_credential ADD COLUMN granted_name TEXT;
 ALTER TABLE agent_credential ADD COLUMN labels TEXT;
 CREATE INDEX agent_credential_named ON agent_credential (name);
+ALTER TABLE step ADD COLUMN cpu_ms INTEGER;
+ALTER TABLE step ADD COLUMN memory_bytes INTEGER;
 ALTER TABLE step ADD COLUMN note TEXT;

@@ -133,6 +133,8 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
         " WHERE step.state = 'running'",
         (event.attempt_id, event.step, *ended, *streams),
     )
+    if changed.rowcount and (used := event.usage) is not None and command_version(tx.db) >= 4:  # others would lack it
+        tx.db.execute(_KEEP_USAGE, (used.cpu_ms, used.memory_bytes, event.attempt_id, event.step))
     if changed.rowcount:
         tx.record(
             run_id,
@@ -179,6 +181,7 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
     return True
 
 
+_KEEP_USAGE = "UPDATE step SET cpu_ms = ?, memory_bytes = ? WHERE attempt_id = ? AND id = ?"
 _KEEP_REPORT = """
 INSERT INTO test_report (attempt_id, run_id, position, summary) SELECT id, run_id, position, ? FROM attempt WHERE id = ?
 """

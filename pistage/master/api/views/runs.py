@@ -17,6 +17,7 @@ from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
+from pistage.master.api.views.usage import usage_by_step
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, notification_queries, run_queries, task_queries
 from pistage.master.state.queries.artifact_queries import counts_of_tests
@@ -196,13 +197,17 @@ def _planned_steps(spec: Task) -> list[dict[str, Any]]:
 
 
 def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> dict[str, Any]:
+    usage = usage_by_step(spec, steps, row["state"])
     return {
         "id": row["id"],
         **attempt_head(row),
         "runtime": row["runtime"],
         "fence": row["fence"],
         "assigned_at": rfc3339(row["assigned_at"]),
-        "steps": [planned | _step(steps.get(planned["id"]), row["state"]) for planned in _planned_steps(spec)],
+        "steps": [
+            planned | _step(steps.get(planned["id"]), row["state"]) | {"usage": usage.get(planned["id"])}
+            for planned in _planned_steps(spec)
+        ],
     }
 
 

@@ -1,6 +1,7 @@
 import random
 
 from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.core.usage import StepUsage
 from tests.support.claims import each
 
 NONCE = "0123456789abcdef"
@@ -32,3 +33,18 @@ def test_the_trailer_of_another_command_is_output() -> None:
     scanner = TrailerScanner(NONCE)
     assert scanner.feed(b"\x01fedcba9876543210:0\n") == b"\x01fedcba9876543210:0\n"
     assert scanner.code is None
+
+
+@each(
+    ("told", "expected"),
+    [
+        (b"0", (0, False, None)),
+        (b"137:oom", (137, True, None)),
+        (b"137:oom:150,2048", (137, True, StepUsage(cpu_ms=1_500, memory_bytes=2 << 20))),
+        (b"1:99999999999999999999,1", (1, False, None)),
+    ],
+)
+def test_a_trailer_has_the_code_and_may_have_a_kill_and_the_usage(told: bytes, expected: tuple) -> None:
+    scanner = TrailerScanner(NONCE)
+    scanner.feed(MARK + told + b"\n")
+    assert (scanner.code, scanner.is_oom, scanner.usage) == expected

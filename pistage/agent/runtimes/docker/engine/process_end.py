@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from pistage.agent.runtimes.common.cgroups import Cgroup
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
@@ -72,13 +73,9 @@ def _pidfd_open(pid: int) -> int:
 def _kills_of(pid: int) -> Path | None:
     """The file with the kernel's count of out-of-memory kills in the process's cgroup, version 2 or 1."""
     try:
-        groups = [line.split(":", 2) for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines()]
+        return Cgroup(pid).file("memory", "memory.oom_control", "memory.events")
     except OSError:
         return None
-    for _, controllers, path in groups:
-        if controllers == "memory":
-            return Path(f"/sys/fs/cgroup/memory{path}/memory.oom_control")
-    return next((Path(f"/sys/fs/cgroup{path}/memory.events") for _, name, path in groups if not name), None)
 
 
 def _has_killed(kills: Path | None) -> bool:

@@ -61,6 +61,14 @@ async def test_a_step_that_fails_says_how(master: FakeMaster) -> None:
     assert end.result.reason == "step 1: the command ended with exit code 7"
 
 
+async def test_a_known_time_and_memory_are_measured_within_a_tenth(master: FakeMaster) -> None:
+    burn = "(ulimit -t 1; exec dd if=/dev/zero of=/dev/null bs=50M) &"
+    await master.run(task(script(f"{burn} {burn} {burn} wait; sleep 1")))
+    [usage] = [event.usage for event in master.events if event.kind == "step_finished"]
+    assert usage.cpu_ms == pytest.approx(3_000, rel=0.1)
+    assert usage.memory_bytes == pytest.approx(150 << 20, rel=0.1)
+
+
 async def test_a_script_ends_at_its_first_failure(master: FakeMaster) -> None:
     end = await master.run(task(script("echo one\nfalse\necho two")))
     assert end.result.exit_code == 1

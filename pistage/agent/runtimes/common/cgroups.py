@@ -1,0 +1,74 @@
+"""Reads the counters of a container's cgroup, version 2 or 1, and measures a command by them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+from pistage.core.usage import StepUsage
+
+_ROOT: Final = "/sys/fs/cgroup"
+#: As in the supervisor, a command that has ended by then is not measured.
+_FIRST_LOOK_S: Final = 0.2
+_BETWEEN_S_MIN, _BETWEEN_S_MAX = 0.05, 2.0
+_BETWEEN_SHARE: Final = 0.03  # of the time so far: so much may be missing at the end
+
+
+class Cgroup:
+    """The cgroups of a process, as this machine's files have them. OSError if the process is gone."""
+
+    def __init__(self, pid: int) -> None:
+        self.paths = Path(f"/proc/{pid}/cgroup").read_text(encoding="utf-8", errors="replace")
+
+    def file(self, controller: str, of_version_1: str, of_version_2: str) -> Path | None:
+        """A file of a controller, by its name in each version."""
+        groups = [line.split(":", 2) for line in self.paths.splitlines()]
+        for _, controllers, path in groups:
+            if controller in controllers.split(","):
+                return Path(f"{_ROOT}/{controller}{path}/{of_version_1}")
+        return next((Path(f"{_ROOT}{path}/{of_version_2}") for _, name, path in groups if not name), None)
+
+    def usage(self) -> StepUsage | None:
+        """Its processor time so far and its memory now; None if it is gone, or does not count them."""
+        cpu = self.file("cpuacct", "cpuacct.usage", "cpu.stat")
+        memory = self.file("memory", "memory.stat", "memory.stat")
+        if cpu is None or memory is None:
+            return None
+        try:
+            cpu_ns = _counters_in(cpu)["usage_usec"] * 1000 if cpu.name == "cpu.stat" else int(cpu.read_bytes())
+            return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=resident_bytes(_counters_in(memory)))
+        except (OSError, KeyError, ValueError):
+            return None
+
+
+def resident_bytes(counters: Mapping[str, int]) -> int:
+    """The memory of processes by the counters of `memory.stat`, without the cache of files that none has mapped."""
+    return sum(counters.get(key, 0) for key in ("anon", "file_mapped", "total_rss", "total_mapped_file"))
+
+
+class UsageMeter:
+    """Looks at a container again and again, since its counters go with it. `usage` is None before the first look."""
+
+    def __init__(self, read: Callable[[], Awaitable[StepUsage | None]]) -> None:
+        self._read = read
+        self.usage: StepUsage | None = None
+
+    async def watch(self) -> None:
+        """Look until cancelled."""
+        began = time.monotonic()
+        await asyncio.sleep(_FIRST_LOOK_S)
+        while True:
+            if (now := await self._read()) is not None:
+                before = self.usage or now
+                self.usage = StepUsage(
+                    cpu_ms=max(now.cpu_ms, before.cpu_ms), memory_bytes=max(now.memory_bytes, before.memory_bytes)
+                )
+            between_s = _BETWEEN_SHARE * (time.monotonic() - began)
+            await asyncio.sleep(min(max(between_s, _BETWEEN_S_MIN), _BETWEEN_S_MAX))
+
+
+def _counters_in(file: Path) -> dict[str, int]:
+    return {name: int(count) for name, count in map(str.split, file.read_text(encoding="ascii").splitlines())}

@@ -1,0 +1,43 @@
+"""What the steps of an attempt have used, beside what they reserve, in JSON."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from sqlite3 import Row
+from typing import Any
+
+from pistage.core.model import State
+from pistage.core.plans.plan import Resources, Task
+from pistage.core.usage import Appetite, StepUsage, usage_hint
+
+
+def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> dict[str, dict[str, Any]]:
+    """The usage of each step that was measured, by its id."""
+    measured = {
+        step_id: StepUsage(cpu_ms=row["cpu_ms"], memory_bytes=row["memory_bytes"])
+        for step_id, row in steps.items()
+        if row["cpu_ms"] is not None and row["started_at"] is not None
+    }
+    if not measured:
+        return {}
+    of_context = {context.id: context.resources for context in spec.contexts}
+    reserved = {step.id: of_context[step.context] for step in spec.steps() if step.id in measured}
+    appetites = {
+        step_id: Appetite.of(measured[step_id], steps[step_id]["finished_at"] - steps[step_id]["started_at"])
+        for step_id in reserved
+    }
+    most: dict[Resources, Appetite] = defaultdict(Appetite)
+    for step_id, resources in reserved.items():
+        most[resources] = most[resources].or_more(appetites[step_id])
+    is_whole = attempt_state == State.SUCCEEDED  # else a step that needs more may not have run
+    return {
+        step_id: {
+            "cpu_s": measured[step_id].cpu_ms / 1000,
+            "memory_bytes": measured[step_id].memory_bytes,
+            "cpus_reserved": resources.cpus_milli and resources.cpus_milli / 1000,
+            "memory_reserved_bytes": resources.memory_bytes,
+            "hint": usage_hint(appetites[step_id], resources, most[resources] if is_whole else None),
+        }
+        for step_id, resources in reserved.items()
+    }

@@ -1,0 +1,37 @@
+"""A hint is given where a step's usage and its reservation are far apart."""
+
+from pistage.core.limits import GIB, MIB
+from pistage.core.plans.plan import Resources
+from pistage.core.usage import Appetite, StepUsage, usage_hint
+
+LARGE = Resources(cpus_milli=4_000, memory_bytes=4 * GIB)
+
+
+def hint(cpu_s: float, memory: int, reserved: Resources = LARGE, *, took_s: float = 60) -> str:
+    own = Appetite.of(StepUsage(cpu_ms=int(cpu_s * 1000), memory_bytes=memory), int(took_s * 1000))
+    return usage_hint(own, reserved, own)
+
+
+def test_a_step_that_fits_its_reservation_or_has_none_gets_no_hint() -> None:
+    assert hint(120, 2 * GIB) == hint(1, MIB, Resources()) == ""
+
+
+def test_a_step_that_needs_little_is_told_to_reserve_less() -> None:
+    assert hint(30, 2 * GIB) == "it used 0.5 of the 4 CPU that it reserves: lower resources.cpus"
+    assert hint(120, 100 * MIB) == "it needed little of the 4.0 GiB that it reserves: lower resources.memory"
+
+
+def test_a_step_near_its_limits_is_told_so() -> None:
+    assert hint(238, 4 * GIB - MIB).count("resources.") == 2
+    assert "raise resources.memory" in hint(120, 4 * GIB - MIB)
+
+
+def test_small_reservations_and_short_steps_are_not_worth_a_hint() -> None:
+    assert hint(1, MIB, Resources(cpus_milli=1_000, memory_bytes=128 * MIB)) == ""
+    assert hint(0.1, 2 * GIB, took_s=3) == ""
+
+
+def test_nobody_is_told_to_take_away_what_another_step_needs_or_may_need() -> None:
+    modest = Appetite(memory_bytes=MIB, cpus=0.1)
+    assert usage_hint(modest, LARGE, modest.or_more(Appetite(memory_bytes=3 * GIB, cpus=3))) == ""
+    assert usage_hint(modest, LARGE, None) == ""

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js'
 import { apart } from './marks.js'
-import { withCode } from './notices.js'
+import { advice, plain as plainly, said } from './said.js'
 
 const INDENT = '  '
 const written = new WeakSet() // editors whose text has changed since they were drawn
@@ -41,7 +41,7 @@ function notesOf(findings) {
     if (!finding.line) continue
     const known = notes.get(finding.line)
     if (known) known.more += 1
-    else notes.set(finding.line, { isError: isError(finding), message: finding.message, more: 0 })
+    else notes.set(finding.line, { isError: isError(finding), message: plainly(finding.message), more: 0 })
   }
   return new Map([...notes].sort(([one], [other]) => one - other))
 }
@@ -138,5 +138,5 @@ export function findingList(findings, id) {
   return h('ul', { class: 'findings' }, findings.map((one) => h('li', {},
     h('span', { class: isError(one) ? 'is-failed' : 'is-waiting' }, isError(one) ? '✗ error' : '! warning'), ' ',
     one.line ? h('button', { type: 'button', class: 'as-link', on: { click: () => showLine(id, one.line, one.column ?? 1) } }, `line ${one.line}`) : null,
-    ' ', h('bdi', {}, withCode(one.message)), one.hint && h('span', { class: 'hint' }, ' – ', withCode(one.hint)))))
+    ' ', h('bdi', {}, said(one.message)), advice(one.hint) && h('span', { class: 'hint' }, ' – ', advice(one.hint)))))
 }

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js'
 import { apart, inText } from './marks.js'
-import { withCode } from './notices.js'
+import { said } from './said.js'
 
 // The fields for a schema; `needed` and `given` are names that it may not have.
 export function fieldsOf(schema, needed = [], given = []) {
@@ -56,7 +56,7 @@ export function inputForm({ fields, values, findings = [], change }) {
           on: { click: () => change(field.name, undefined) },
         }, '↺')),
       h('p', { id: `${id}-about`, class: 'hint' }, about(field)),
-      faults.map((one) => h('p', { class: 'is-failed' }, '✗ ', withCode(one.message))))
+      faults.map((one) => h('p', { class: 'is-failed' }, '✗ ', said(one.message))))
   })
 }
 

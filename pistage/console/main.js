@@ -12,7 +12,7 @@ import { notices } from './notices.js'
 import { reads, send } from './api.js'
 import { address, go, here, onMove } from './router.js'
 import { settings } from './settings.js'
-import { clock } from './time.js'
+import { zonedClock } from './time.js'
 import { arrive, catchUp, check, session, toLogin, wake } from './session.js'
 
 const PAGES = {
@@ -39,6 +39,8 @@ const PAGES = {
   device: () => import('./pages/device.js'),
 }
 
+const SHEETS = ['log.css', 'graph.css', 'start.css'] // the first pages do without them
+const CLOCK_MS = 30_000 // pages say how long ago things were
 const PATIENCE_MS = 100 // what the first page shows mostly comes within this time: nothing else is drawn before it
 
 const root = document.getElementById('page')
@@ -90,8 +92,8 @@ function drawNow() {
   draw(root, [
     h('a', { class: 'skip', href: '#main', on: { click: skip } }, 'To the content'),
     h('header', { class: 'top' }, navigation(here(), frame, openPalette)),
-    connection(),
     neighbours(here()),
+    connection(),
     h('main', { id: 'main', tabindex: -1 }, page ? page.view() : h('p', { class: 'quiet' }, 'One moment …')),
     // An open dialog covers the page and makes it inert, so messages stand in it then.
     dialog.isOpen() ? dialog.view(notices.view()) : notices.view(),
@@ -129,21 +131,37 @@ function focusSearch() {
 function connection() {
   const isLogin = here().path[0] === 'login'
   if (isLogin || (live.isConnected && !live.isStale && !reads.isStale) || live.asOf === null) return null
-  const as = `as of ${clock(live.asOf)}`
+  const as = `as of ${zonedClock(live.asOf)}`
   const text = live.isConnected
     ? `The masters have no leader: this is the state ${as}, and nothing can be changed until they have elected one.`
     : `${as}, reconnecting …`
   return h('p', { class: 'connection', role: 'status' }, text)
 }
 
-function load(place) {
+async function load(place) {
   if (!may(needOf(place))) return import('./pages/closed.js')
-  return (PAGES[place.path[0] ?? ''] ?? (() => import('./pages/missing.js')))(place.path)
+  const name = place.path[0] ?? ''
+  const isFirst = ['', 'runs', 'login'].includes(place.path.join('/'))
+  const [loaded] = await Promise.all([Object.hasOwn(PAGES, name) ? PAGES[name](place.path) : import('./pages/missing.js'), isFirst || loadSheets()])
+  return loaded
+}
+
+let sheets = null
+
+// Fails as an import does, so a sheet that did not come has the page loaded again, too.
+function loadSheets() {
+  return (sheets ??= Promise.all(SHEETS.map((name) => new Promise((onload, reject) => {
+    const onerror = () => reject(new TypeError(`${name} did not come`))
+    document.head.append(Object.assign(document.createElement('link'), { rel: 'stylesheet', href: new URL(name, import.meta.url), onload, onerror }))
+  }))))
 }
 
 let wasAllowed = null // the place that was entered last
 
 function enter(place) {
+  // Links from when the list of runs stood at the top have its filters.
+  const hasFilters = !place.path.length && [...place.query.keys()].some((name) => name !== 'project')
+  if (hasFilters) return go(address('runs', Object.fromEntries(place.query)), { replace: true })
   if (!arrive(place)) return
   wasAllowed = may(needOf(place))
   move(place)
@@ -189,6 +207,7 @@ onKey(() => page?.keys ?? {}, {
   'g a': { does: 'go to agents', need: 'operator', run: () => go(address('agents')) },
 })
 onMove(enter)
+setInterval(() => { if (isDrawn && !document.hidden) frame.draw() }, CLOCK_MS)
 session.onChange(follow)
 notices.onChange(frame.draw)
 dialog.onChange(frame.draw)

@@ -1,4 +1,4 @@
-// The way around: a row of links, and the choices that belong to the viewer.
+// The way around: a row of groups, the pages of one of them, and the choices that belong to the viewer.
 
 import { may, me, needOf, projects } from './access.js'
 import { h } from './dom.js'
@@ -7,18 +7,28 @@ import { address, go, link, project } from './router.js'
 import { loginAddress, logOut, session } from './session.js'
 import { settings } from './settings.js'
 
-const SETTINGS = 'Settings' // these pages share a tab
+const HOME = 'runs' // the page that stands at the top, too
 const OWN = 'own' // these stand in the menu of a user
 
-// Path, name and group of each page. `access.js` says for whom it is.
+// Path, name and group of each page. A group is one tab, which leads to the first of its pages that this person may
+// open: `access.js` says for whom each is.
 const PLACES = [
-  ['runs', 'Runs'], ['repositories', 'Repositories'], ['start', 'Start'], ['approvals', 'Approvals'], ['schedules', 'Schedules'],
-  ['actions', 'Actions'], ['triggers', 'Triggers'], ['queues', 'Queues'], ['secrets', 'Secrets'], ['agents', 'Agents'], ['search', 'Search'],
-  ['members', 'Members', SETTINGS],
-  ['audit', 'Audit', SETTINGS],
-  ['users', 'Users', SETTINGS],
-  ['projects', 'Projects', SETTINGS],
-  ['masters', 'Masters', SETTINGS],
+  ['runs', 'All runs', 'Runs'],
+  ['approvals', 'Approvals', 'Runs'],
+  ['search', 'Search', 'Runs'],
+  ['start', 'Start', 'Runs'],
+  ['repositories', 'Repositories', 'Repositories'],
+  ['actions', 'Actions', 'Automation'],
+  ['schedules', 'Schedules', 'Automation'],
+  ['triggers', 'Triggers', 'Automation'],
+  ['agents', 'Agents', 'Cluster'],
+  ['queues', 'Queues', 'Cluster'],
+  ['masters', 'Masters', 'Cluster'],
+  ['members', 'Members', 'Settings'],
+  ['secrets', 'Secrets', 'Settings'],
+  ['audit', 'Audit', 'Settings'],
+  ['users', 'Users', 'Settings'],
+  ['projects', 'Projects', 'Settings'],
   ['tokens', 'My tokens', OWN],
   ['password', 'Change password', OWN],
 ]
@@ -30,28 +40,32 @@ export const places = () => PLACES.filter(([path, , group]) => may(needOf({ path
 const has = (path) => (path === 'password' ? me().kind === 'local' : me().kind)
 
 const inGroup = (wanted) => places().filter(([, , group]) => group === wanted)
-const tabs = (some, at) => some.map(([path, name]) => link(address(path), name, { key: path, 'aria-current': path === at ? 'page' : null }))
-const isAmong = (some, at) => some.some(([path]) => path === at)
+const groupOf = (at) => PLACES.find(([path]) => path === at)?.[2]
+const drawing = (...paths) => h('svg', { class: 'icon', viewBox: '0 0 16 16', 'aria-hidden': 'true' }, paths.map((d) => h('path', { d })))
+const brand = () => [h('span', { class: 'logo' }, drawing('M4.5 4.5h4a2.5 2.5 0 0 1 0 5h-2V12', 'M12.2 4.5v.1')), h('span', { class: 'word' }, 'Pistage')]
 
 export function navigation(place, frame, openPalette) {
-  const at = place.path[0] || 'runs'
-  if (at === 'login' || !session.isKnown) return h('span', { class: 'brand' }, 'Pistage')
-  const grouped = inGroup(SETTINGS)
+  const at = place.path[0] || HOME
+  if (at === 'login' || !session.isKnown) return h('span', { class: 'brand' }, brand())
+  const groups = Map.groupBy(places().filter(([, , group]) => group !== OWN), ([, , group]) => group)
   return [
-    link(address('runs'), 'Pistage', { class: 'brand' }),
+    link(address(''), brand(), { class: 'brand' }),
     projectChoice(at),
-    h('nav', { 'aria-label': 'Pages', update: (element) => showCurrent(element, at) }, tabs(inGroup(undefined), at),
-      grouped.length > 0 && link(address(grouped[0][0]), SETTINGS, { 'aria-current': isAmong(grouped, at) ? 'true' : null })),
-    h('button', { class: 'plain', title: 'Ctrl-K', on: { click: () => openPalette(frame) } }, 'Go to …'),
+    h('nav', { 'aria-label': 'Pages', update: (element) => showCurrent(element, at) }, Array.from(groups, ([group, [[path]]]) =>
+      link(address(path), group, { key: group, 'aria-current': group === groupOf(at) ? 'true' : null }))),
+    h('button', { class: 'go', 'aria-keyshortcuts': 'Control+K', on: { click: () => openPalette(frame) } },
+      drawing('M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0M10.5 10.5l3 3'), h('span', { class: 'word' }, 'Go to …'), h('kbd', { 'aria-hidden': 'true' }, 'Ctrl K')),
     !me() && h('a', { key: 'login', class: 'button', href: loginAddress(), target: '_self' }, 'Log in'),
     menu(frame),
   ]
 }
 
-// The pages that share a tab with this one.
-export function neighbours({ path: [at] }) {
-  const grouped = inGroup(SETTINGS)
-  return isAmong(grouped, at) && h('nav', { class: 'neighbouring', 'aria-label': SETTINGS }, tabs(grouped, at))
+// The pages of this one's group. A run and its log need the room themselves.
+export function neighbours({ path: [at = HOME, run] }) {
+  const group = groupOf(at)
+  const pages = session.isKnown && group !== OWN && !(at === 'runs' && run) ? inGroup(group) : []
+  return pages.length > 0 && pages[0][1] !== group && h('nav', { class: 'neighbouring', 'aria-label': group, update: (element) => showCurrent(element, at) },
+    pages.map(([path, name]) => link(address(path), name, { key: path, 'aria-current': path === at ? 'page' : null })))
 }
 
 // Another project is opened at the same kind of page, if this person may see that there.
@@ -59,7 +73,7 @@ function projectChoice(at) {
   const shown = project() ?? 'default'
   const names = projects().map(({ name }) => name)
   if (!names.length || (names.length === 1 && names[0] === 'default' && shown === 'default')) return null
-  const change = ({ target: { value } }) => go(address(isAmong(PLACES, at) && may(needOf({ path: [at] }), value) ? at : 'runs', { project: value }))
+  const change = ({ target: { value } }) => go(address(groupOf(at) && may(needOf({ path: [at] }), value) ? at : HOME, { project: value }))
   return h('select', { key: 'project', 'aria-label': 'Project', title: 'Project', on: { change } },
     !names.includes(shown) && h('option', { key: '', value: shown, selected: true, disabled: true }, 'choose a project'),
     names.map((name) => h('option', { key: name, value: name, selected: name === shown }, name)))
@@ -81,7 +95,7 @@ function menu(frame) {
       options.map(([value, word]) => h('option', { value, selected: settings.get(name) === value }, word))))
   const user = me()?.kind && me().owner
   return h('details', { class: 'menu', on: { focusout: closeWhenLeft, keydown: closeOnEscape } },
-    h('summary', { 'aria-label': user ? `Menu of ${user}` : 'Menu' }, user && h('bdi', {}, user), '⋯'),
+    h('summary', { 'aria-label': user ? `Menu of ${user}` : 'Menu' }, drawing('M10.7 5.2a2.7 2.7 0 1 1-5.4 0 2.7 2.7 0 0 1 5.4 0M3 14a5 4 0 0 1 10 0'), user && h('bdi', {}, user)),
     h('div', { class: 'sheet' },
       me()?.needs_login && h('p', { class: 'quiet' }, standing()),
       inGroup(OWN).map(([path, name]) => link(address(path), name, { on: { click: close } })),

@@ -1,6 +1,7 @@
 // Messages of the page: what was done, and what went wrong with what to do about it.
 
 import { h } from './dom.js'
+import { advice, said as shown } from './said.js'
 
 const SHOWN_MS = 5000
 
@@ -33,19 +34,10 @@ export const notices = {
     h('div', { role: 'alert' }, error && errorView(error, () => { error = null; changed() }))),
 }
 
-const CODES_MAX = 20 // in one text: with more of them, it is no message of ours
-
-// A text of the API, in which backticks stand around code.
-export function withCode(text) {
-  const parts = String(text).split('\x60')
-  if (parts.length % 2 === 0 || parts.length > 2 * CODES_MAX) return text
-  return parts.map((part, at) => (at % 2 ? h('code', {}, part) : part))
-}
-
 // An error as the API explains it, with every finding.
 export function errorView(problem, close) {
   return h('div', { class: 'notice is-error' },
     h('div', {}, (problem.findings?.length ? problem.findings : [problem]).map(({ message, hint }) =>
-      [h('p', {}, withCode(message)), hint && h('p', { class: 'hint' }, withCode(hint))])),
+      [h('p', {}, shown(message)), advice(hint) && h('p', { class: 'hint' }, advice(hint))])),
     close && h('button', { class: 'plain', 'aria-label': 'Close', on: { click: close } }, '×'))
 }

@@ -41,30 +41,41 @@ function partsIn(zone, at) {
   return Object.fromEntries(formats.get(zone).formatToParts(at).map(({ type, value }) => [type, value]))
 }
 
-// How far the viewer's clocks are from UTC then: UTC+01:00. The name of their zone takes long to find out.
+// How far the viewer's clocks are from UTC then: UTC+1, UTC+5:30. The name of their zone takes long to find out.
 function distance(value) {
   const ahead = isUtc() ? 0 : -new Date(moment(value)).getTimezoneOffset()
   const minutes = Math.abs(ahead)
-  return `UTC${ahead ? `${ahead < 0 ? '−' : '+'}${two(Math.floor(minutes / 60))}:${two(minutes % 60)}` : ''}`
+  return `UTC${ahead ? `${ahead < 0 ? '−' : '+'}${Math.floor(minutes / 60)}${minutes % 60 ? `:${two(minutes % 60)}` : ''}` : ''}`
 }
 
-// A moment for people: the time of day, with its date unless that is today. All of it when one points at it.
+export const zonedClock = (value) => `${clock(value)} ${distance(value)}`
+
+const element = (value, props, ...content) => h('time', { datetime: new Date(moment(value)).toISOString(), title: `${day(value)} ${zonedClock(value)}`, ...props }, content)
+
+// A moment for people: the time of day and its zone, with the date unless that is today.
 export function time(value, props) {
   if (moment(value) === null) return null
-  const is = day(value) === day(Date.now()) ? clock(value) : text(value)
-  return h('time', { datetime: new Date(moment(value)).toISOString(), title: `${text(value)} ${distance(value)}`, ...props }, is)
+  return element(value, props, day(value) === day(Date.now()) ? clock(value) : text(value), ' ', h('span', { class: 'zone' }, distance(value)))
 }
 
-// How long something took: 0.42 s, 12.3 s, 4:05, 3:04:05, 2 d 03:04.
+// For lists: "5m ago", which is the same in every zone. All of it when one points at it.
+export function since(value) {
+  if (moment(value) === null) return null
+  return element(value, {}, Math.abs(Date.now() - moment(value)) < MINUTE_MS ? 'now' : ago(value))
+}
+
+const UNITS = [[86_400, 'd'], [3600, 'h'], [60, 'm'], [1, 's']]
+
+// How long something took, in its two largest units: 0.42s, 2.6s, 49s, 1m 15s, 2h 5m, 90d.
 export function duration(ms) {
   if (ms === null || ms === undefined || Number.isNaN(ms)) return ''
-  const whole = Math.max(0, ms)
-  if (whole < 1000) return `${(whole / 1000).toFixed(2)} s`
-  if (whole < 60_000) return `${(whole / 1000).toFixed(1)} s`
-  const seconds = Math.floor(whole / 1000)
-  const [minutes, hours] = [Math.floor(seconds / 60), Math.floor(seconds / 3600)]
-  if (hours >= 24) return `${Math.floor(hours / 24)} d ${two(hours % 24)}:${two(minutes % 60)}`
-  return hours ? `${hours}:${two(minutes % 60)}:${two(seconds % 60)}` : `${minutes}:${two(seconds % 60)}`
+  const exact = Math.max(0, ms) / 1000
+  if (exact < 9.95) return `${Number(exact.toFixed(exact < 1 ? 2 : 1))}s`
+  const seconds = Math.round(exact)
+  const at = UNITS.findIndex(([size]) => seconds >= size)
+  const [[size, unit], [smaller, next] = [1, '']] = UNITS.slice(at)
+  const rest = Math.floor((seconds % size) / smaller)
+  return `${Math.floor(seconds / size)}${unit}${rest ? ` ${rest}${next}` : ''}`
 }
 
 // How long something with a beginning and perhaps an end has taken.
@@ -72,11 +83,10 @@ export function taken(from, to) {
   return from ? duration((to ? moment(to) : Date.now()) - moment(from)) : ''
 }
 
-// How long ago something was, or in how long it will be.
+// How long ago something was, or in how long it will be, in its largest unit: "5m ago", "in 2h".
 export function ago(value) {
-  const away = (moment(value) - Date.now()) / 1000
-  const seconds = Math.abs(away)
-  const steps = [[60, 1, 'second'], [3600, 60, 'minute'], [2 * 86400, 3600, 'hour'], [Infinity, 86400, 'day']]
-  const [, size, unit] = steps.find(([below]) => seconds < below)
-  return new Intl.RelativeTimeFormat('en', { numeric: 'auto' }).format(Math.sign(away) * Math.floor(seconds / size), unit)
+  const away = Math.round((moment(value) - Date.now()) / 1000)
+  const [size, unit] = UNITS.find(([least]) => Math.abs(away) >= least) ?? UNITS.at(-1)
+  const far = `${Math.floor(Math.abs(away) / size)}${unit}`
+  return away > 0 ? `in ${far}` : `${far} ago`
 }

@@ -5,7 +5,7 @@ import { get } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h, inParts } from '../dom.js'
 import { inText } from '../marks.js'
-import { withCode } from '../notices.js'
+import { said } from '../said.js'
 import { once } from '../once.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../repositories/heads.js'
 import { address, base, link } from '../router.js'
@@ -103,7 +103,7 @@ function headRow(repository, head, frame) {
 const deliveryRow = (one) => h('tr', { key: one.number },
   h('td', { class: 'name' }, one.kind && h('bdi', {}, (PREFIXES[one.kind] ?? '') + one.name), h('span', { class: 'reason' }, one.cause)),
   h('td', {}, one.commit && commitOfHead(one)),
-  h('td', {}, runsOf(one), one.reason && h('span', { class: 'reason' }, h('bdi', {}, withCode(one.reason)))),
+  h('td', {}, runsOf(one), one.reason && h('span', { class: 'reason' }, h('bdi', {}, said(one.reason)))),
   h('td', {}, time(one.at)))
 
 /** @param {any} repository */

@@ -5,9 +5,9 @@ import { get, send } from '../api.js'
 import { confirm } from '../dialog.js'
 import { h } from '../dom.js'
 import { live } from '../live.js'
+import { empty } from '../pieces.js'
 import { address, link } from '../router.js'
 import { filterBar, fits, isFiltered, queryOf } from '../runs/filters.js'
-import { historyOf, msOf, seriesOf } from '../runs/history.js'
 import { runRow } from '../runs/row.js'
 import { waitingReasons } from '../runs/waiting.js'
 import { isOver } from '../states.js'
@@ -15,12 +15,11 @@ import { table } from '../table.js'
 
 const PAGE = 50
 const ROW_MIN = 40 // px
-const COLUMNS = ['', 'State', 'Run', 'Started by', 'At', 'Took', 'Last runs']
+const COLUMNS = ['', 'State', 'Run', 'Commit', 'Started', 'Took']
 
 export function open(place, frame) {
   let filters = place.query
   let runs = new Map() // by id
-  let history = new Map() // by series
   let hasCommits = false
   let next = null
   let room = PAGE
@@ -43,8 +42,7 @@ export function open(place, frame) {
       room = Math.max(PAGE, runs.size)
       isKnown = true
       frame.draw()
-      history = await historyOf([...runs.values()], signal).finally(() => { isWhole = true })
-      frame.draw()
+      requestAnimationFrame(() => setTimeout(() => { isWhole = true; frame.draw() }))
     } catch (error) {
       frame.miss(error)
     }
@@ -52,8 +50,6 @@ export function open(place, frame) {
   const update = (run) => {
     if (fits(run, filters)) runs.set(run.id, run)
     else runs.delete(run.id)
-    const others = (history.get(seriesOf(run)) ?? []).filter(({ id }) => id !== run.id)
-    history.set(seriesOf(run), [run, ...others].sort((one, other) => other.number - one.number).slice(0, 12))
     forgetOldest()
     frame.draw()
   }
@@ -62,8 +58,6 @@ export function open(place, frame) {
     const ids = [...runs.keys()].filter((id) => !chosen.has(id)).sort().reverse()
     if (ids.length > room) next = ids[room - 1]
     for (const id of ids.slice(room)) runs.delete(id)
-    const shown = new Set(Array.from(runs.values(), seriesOf))
-    for (const series of history.keys()) if (!shown.has(series)) history.delete(series)
   }
   const ends = [
     live.on('run', update),
@@ -116,10 +110,7 @@ export function open(place, frame) {
     },
     view() {
       const shown = newestFirst()
-      const longest = longestOf(shown)
-      const named = new Set()
       const isNothing = isKnown && shown.length === 0 && !isFiltered(filters)
-      const isNewest = (run) => !named.has(seriesOf(run)) && named.add(seriesOf(run))
       hasCommits ||= shown.some(({ git }) => git)
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Runs'), !isNothing && link(address('start'), 'Start a run', { class: 'button main' })),
@@ -128,10 +119,10 @@ export function open(place, frame) {
         chosen.size > 0 && may('runner') && h('p', { class: 'selection' }, `${chosen.size} chosen`,
           h('button', { disabled: !picked(false).length, on: { click: cancel } }, 'Cancel'),
           h('button', { disabled: !picked(true).length, on: { click: () => each('retried', 'retry', picked(true)) } }, 'Retry')),
-        isKnown && shown.length === 0 && !isNothing && h('p', { class: 'quiet' }, 'No run is like that. ', link(address('runs'), 'All runs')),
-        shown.length > 0 && table(COLUMNS, shown.slice(0, isWhole ? shown.length : innerHeight / ROW_MIN).map((run) => runRow(run, {
-          last: isNewest(run) ? history.get(seriesOf(run)) : null, longest: longest.get(run.name), isChosen: chosen.has(run.id), choose, waiting: reasons.of(run),
-        }))),
+        isKnown && shown.length === 0 && !isNothing && empty('No run is like that', h('p', {}, link(address('runs'), 'Clear the filters', { class: 'button' }))),
+        shown.length > 0 && table(COLUMNS.filter((name) => hasCommits || name !== 'Commit'), shown.slice(0, isWhole ? shown.length : innerHeight / ROW_MIN).map((run) => runRow(run, {
+          hasCommits, isChosen: chosen.has(run.id), choose, waiting: reasons.of(run),
+        })), { class: 'runs' }),
         next && h('p', {}, h('button', { on: { click: () => load(next) } }, 'Show more')),
       ]
     },
@@ -148,14 +139,7 @@ export function focusNext(by, mark = 'a') {
   return next !== undefined
 }
 
-const nothing = () => h('div', { class: 'empty' }, h('h2', {}, 'Nothing has run yet'),
-  may('editor') && h('p', {}, 'Begin with an example, or with a definition of your own: a text that says which commands to run, and in what order.'),
-  h('p', {}, link(address('start'), 'Start a first run', { class: 'button main' })),
-  may('editor') && h('p', { class: 'quiet' }, 'In a terminal: ', h('code', {}, 'pistage run FILE')))
-
-// The longest of the shown runs of each pipeline: their bars are measured by it.
-function longestOf(runs) {
-  const longest = new Map()
-  for (const run of runs) longest.set(run.name, Math.max(longest.get(run.name) ?? 1, msOf(run)))
-  return longest
-}
+const nothing = () => empty('Nothing has run yet',
+  h('p', {}, may('editor') ? 'Begin with an example, or with a definition of your own: a text that says which commands to run, and in what order.'
+    : 'Runs appear here as they begin.'),
+  link(address('start'), 'Start a first run', { class: 'button main' }))

@@ -2,6 +2,7 @@
 // The commit that a run is of, in a line.
 
 import { h } from '../dom.js'
+import { badge } from '../pieces.js'
 import { address, link } from '../router.js'
 
 /**
@@ -16,12 +17,15 @@ export const outside = (url, content) => (/^https?:\/\//.test(url) ? h('a', { hr
 export const commitLink = ({ commit, commit_url: url = '' }) => outside(url, h('code', {}, commit.slice(0, 7)))
 
 /** @param {Pull} pull */
-export const pullLink = (pull) => [outside(pull.url, `#${pull.number}`), pull.is_fork && [' ', h('span', { class: 'label fork' }, 'fork')]]
+export const pullLink = (pull) => [outside(pull.url, `#${pull.number}`), pull.is_fork && [' ', badge('fork', 'waiting')]]
 
 /** The filters for the runs of the same head. @param {Git} git */
 export const sameHead = ({ repository, branch, tag, pull_request: pull }) => ({ repository, branch, tag, pull_request: branch ? null : pull?.number })
 
 /** A fork's branch is not named: it may be called `main`. @param {Git} git */
-export const face = (git) => h('span', { class: 'face' },
+export const headLinks = (git) => [
   (git.branch || git.tag) && link(address('runs', sameHead(git)), git.branch || `tag ${git.tag}`, { class: 'label' }),
-  git.pull_request && h('span', {}, pullLink(git.pull_request)), commitLink(git), h('bdi', {}, git.author))
+  git.pull_request && h('span', {}, pullLink(git.pull_request))]
+
+/** @param {Git} git */
+export const face = (git) => h('span', { class: 'face' }, headLinks(git), commitLink(git), h('bdi', {}, git.author))

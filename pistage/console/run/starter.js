@@ -10,9 +10,9 @@ const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request' }
 const isNamed = (owner) => Boolean(owner) && !['cluster', 'local'].includes(owner)
 export const personOf = (owner) => (isNamed(owner) ? owner : owner === 'cluster' && me()?.kind ? 'the cluster’s token' : 'a user')
 
-// Who or what began a run: "ada", "the schedule nightly, for ada", "ada, as a retry of #3", "the webhook push, untrusted".
-export function startedBy({ started_by: by, owner, retry_of_number: retried, is_untrusted: isUntrusted, git }) {
+// Who or what began a run: "ada", "the schedule nightly, for ada", "ada, as a retry of #3".
+export function startedBy({ started_by: by, owner, retry_of_number: retried, git }) {
   const event = by.kind === 'repository' && EVENTS[git?.event]
   const who = event ? event + (git.sender && inText` from ${git.sender}`) : by.name ? inText`${TRIGGERS[by.kind] ?? by.kind} ${by.name}` + (isNamed(owner) ? inText`, for ${owner}` : '') : apart(personOf(owner))
-  return `${who}${retried ? `, as a retry of #${retried}` : ''}${isUntrusted ? ', untrusted' : ''}`
+  return `${who}${retried ? `, as a retry of #${retried}` : ''}`
 }

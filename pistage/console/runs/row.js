@@ -3,32 +3,31 @@
 import { may } from '../access.js'
 import { h } from '../dom.js'
 import { apart } from '../marks.js'
-import { address, goWith, link } from '../router.js'
-import { face, sameHead } from '../run/git.js'
+import { line, untrusted } from '../pieces.js'
+import { address, link } from '../router.js'
+import { commitLink, headLinks } from '../run/git.js'
 import { nameOf, textOf } from '../run/name.js'
 import { startedBy } from '../run/starter.js'
-import { colourOf, isOver, stateMark, wordOf } from '../states.js'
-import { duration, taken, time } from '../time.js'
-import { historyBars, msOf } from './history.js'
+import { isOver, stateMark, wordOf } from '../states.js'
+import { since, taken } from '../time.js'
 
-// `last` are the last runs of its pipeline, for the newest one of them; `longest` is by what its bar is measured;
-// `waiting` says why it is queued.
-export function runRow(run, { last, longest, isChosen, choose, waiting }) {
-  const name = textOf(run)
+// No cell has more than two lines, so all rows are of one height. `waiting` says why it is queued.
+export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
+  const { git } = run
   const tasks = run.awaits_approval ?? []
   const ofTasks = tasks.join() === 'approval' ? '' : ` of ${tasks.map(apart).join(', ')}` // so a fork's task is called
   const why = run.reason || (tasks.length ? `waits for an approval${ofTasks}` : waiting)
+  const starter = startedBy(run)
   return h('tr', { key: run.id },
-    h('td', {}, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Choose ${name}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
-    h('td', {}, stateMark(run.state), !isOver(run.state) && progress(run.task_counts ?? {})),
-    h('td', { class: 'name' }, link(address(['runs', run.id]), nameOf(run)),
-      run.git && [h('bdi', { class: 'subject' }, run.git.subject), face(run.git)], why && h('span', { class: 'reason' }, why)),
-    h('td', {}, startedBy(run)),
-    h('td', {}, time(run.created_at)),
-    h('td', { class: 'took' }, h('span', {}, taken(run.started_at, run.finished_at)),
-      run.started_at && h('span', { class: ['bar', `is-${colourOf(run.state)}`], title: duration(msOf(run)), style: { '--part': msOf(run) / longest } })),
-    h('td', { class: 'last' }, last?.length > 1 && [historyBars(run.name, last),
-      h('button', { class: 'plain', 'aria-label': `Only ${run.name}`, on: { click: () => goWith({ name: run.name, ...(run.git && sameHead(run.git)) }) } }, 'only these')]))
+    h('td', { class: 'choose' }, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Choose ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
+    h('td', { class: 'how' }, stateMark(run.state), !isOver(run.state) && progress(run.task_counts ?? {})),
+    h('td', { class: 'name' },
+      h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), nameOf(run), { title: textOf(run) }),
+        git && h('bdi', { class: 'subject', title: git.subject }, git.subject), untrusted(run)),
+      why && line(why)),
+    hasCommits && h('td', { class: 'of' }, git && [h('div', { class: 'face' }, headLinks(git)), h('div', { class: 'face' }, commitLink(git), h('bdi', {}, git.author))]),
+    h('td', { class: 'when' }, since(run.created_at), h('span', { class: 'reason cut', title: starter }, starter)),
+    h('td', { class: 'took' }, taken(run.started_at, run.finished_at)))
 }
 
 // How many tasks are over, and how the others are.
@@ -37,5 +36,5 @@ function progress(counts) {
   if (all < 2) return null
   const over = Object.entries(counts).reduce((sum, [state, count]) => sum + (isOver(state) ? count : 0), 0)
   const text = Object.entries(counts).map(([state, count]) => `${count} ${wordOf(state)}`).join(', ')
-  return h('span', { class: 'progress', title: text }, h('progress', { max: all, value: over, 'aria-label': 'Tasks that are over' }), `${over}/${all}`)
+  return h('span', { class: 'reason cut', title: text }, `${over} of ${all} tasks`)
 }

@@ -40,7 +40,7 @@ async def test_a_run_shows_its_artifacts_and_what_its_tests_said(cluster: Served
     run = await cluster.ended(TESTED)
     await page.goto(f"/runs/{run['id']}")
     tests = page.get_by_role("region", name="Tests of unit")
-    for text in ("1 failed", "2 passed", "1 skipped", "in 2.6 s", "50 % of the lines covered"):
+    for text in ("1 failed", "2 passed", "1 skipped", "in 2.6s", "50 % of the lines covered"):
         await expect(tests).to_contain_text(text)
     await tests.get_by_text("divides <b>").first.click()
     await expect(tests.get_by_text("at line 7")).to_be_visible()

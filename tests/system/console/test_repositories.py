@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -36,13 +37,13 @@ async def test_from_no_repository_to_the_runs_of_a_branch_and_of_a_fork(browser:
         await page.keyboard.press("Escape")
 
         await branches.get_by_role("link", name="main").click()
-        await expect(page.locator(".history a")).to_have_count(2)  # without the fork's
-        await expect(rows).to_have_count(2)
+        await expect(page).to_have_url(re.compile("branch=main"))
+        await expect(rows).to_have_count(2)  # without the fork's
         assert await barriers_of(page) == []
         await page.get_by_role("searchbox", name="Branch").fill("")
         await page.get_by_role("searchbox", name="Pull request").fill("7")
         await expect(rows).to_have_count(1)
-        await expect(rows.locator(".fork")).to_be_visible()
+        await expect(rows.get_by_text("fork", exact=True)).to_be_visible()
         await rows.get_by_role("link", name="Hello#3").click()
         await expect(page.get_by_role("region", name="Commit")).to_contain_text("bob: main of a fork into main")
         await page.get_by_role("link", name="Start again with changes").click()

@@ -125,7 +125,9 @@ async def test_each_role_is_offered_what_it_may_do_and_is_refused_nothing(browse
     runs = {"failed": failed["id"], "waiting": waiting["id"]}
     async with a_page_of(browser, cluster, None) as page:
         await walk(page, "visitor", runs)
-        await expect(page.get_by_role("navigation", name="Pages").get_by_role("link")).to_have_text(["Runs", "Search"])
+        await expect(page.get_by_role("navigation", name="Pages").get_by_role("link")).to_have_text(["Runs"])
+        tabs = page.get_by_role("navigation", name="Runs").get_by_role("link")
+        await expect(tabs).to_have_text(["All runs", "Search"])
         await page.get_by_role("link", name="Log in").click()
         await expect(page).to_have_url("/login#/search?grep=oops")
         await page.get_by_role("link", name="default").click()
@@ -137,9 +139,11 @@ async def test_each_role_is_offered_what_it_may_do_and_is_refused_nothing(browse
             else:
                 await ask(cluster, "PUT", "/members/ada", {"role": rank})
             await walk(page, rank, runs)
-            tabs = page.get_by_role("navigation", name="Pages")
-            await expect(tabs.get_by_role("link", name="Start")).to_have_count(int(rank != "viewer"))
-            await expect(tabs.get_by_role("link", name="Agents")).to_have_count(int(rank == "operator"))
+            await page.evaluate(GO, "/runs")
+            await expect(page.get_by_role("link", name="All runs")).to_have_attribute("aria-current", "page")
+            await expect(page.get_by_role("link", name="Start", exact=True)).to_have_count(int(rank != "viewer"))
+            first = "/agents" if rank == "operator" else "/queues"
+            await expect(page.get_by_role("link", name="Cluster")).to_have_attribute("href", first)
 
 
 async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role(
@@ -148,13 +152,13 @@ async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role
     await ask(cluster, "PUT", "/projects/shop", {})
     await ask(cluster, "PUT", "/actions/Build?project=shop", {"name": "Build", "run": "echo built"})
     async with a_page_of(browser, cluster, "ada") as page:
-        await page.goto("/")
+        await page.goto("/runs")
         await expect(page.get_by_role("heading", name="You are in no project yet")).to_be_visible()
         await expect(page.get_by_text("pistage member add ada")).to_be_visible()
         assert await barriers_of(page) == []
 
         await ask(cluster, "PUT", "/members/ada?project=shop", {"role": "runner"})
-        await expect(page).to_have_url("/?project=shop")  # by itself
+        await expect(page).to_have_url("/runs?project=shop")  # by itself
         await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
         await page.goto("/start")
         await expect(page).to_have_url("/start?project=shop")

@@ -42,7 +42,7 @@ async def test_what_is_typed_into_a_filter_is_kept_whenever_the_page_is_drawn(cl
     await expect(page.get_by_role("row")).to_have_count(2)
     await page.evaluate("globalThis.reloads = { guard: () => new Promise(() => {}) }")  # modules load for ever
     await page.get_by_label("Name").press_sequentially("nothing")
-    await expect(page.get_by_text("No run is like that.")).to_be_visible()
+    await expect(page.get_by_text("No run is like that")).to_be_visible()
     await expect(page.get_by_label("Name")).to_have_value("nothing")
 
 
@@ -63,7 +63,7 @@ async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(clu
     await page.reload()
     await expect(page.get_by_role("row")).to_have_count(4)
     await page.get_by_role("button", name="failed").click()
-    await expect(page.get_by_text("No run is like that.")).to_be_visible()
+    await expect(page.get_by_text("No run is like that")).to_be_visible()
 
     await page.get_by_label("Project").select_option("shop")
     await page.wait_for_url("**project=shop")
@@ -94,7 +94,6 @@ async def test_chosen_runs_are_retried_together(cluster: Served, page: Page) -> 
         await page.get_by_label(f"Choose Again#{number}").check()
     await page.get_by_role("button", name="Retry").click()
     await expect(page.get_by_role("row").filter(has_text="retry of #")).to_have_count(2)
-    await expect(page.get_by_role("group", name="The last runs of Again").get_by_role("link")).to_have_count(4)
 
 
 async def test_the_list_says_why_a_run_waits_and_who_started_it(cluster: Served, page: Page) -> None:
@@ -106,12 +105,18 @@ async def test_the_list_says_why_a_run_waits_and_who_started_it(cluster: Served,
     await expect(row).to_contain_text("a user")
 
 
-async def test_code_in_a_message_is_shown_as_code(cluster: Served, page: Page) -> None:
-    problem = {"code": "invalid", "detail": "nothing", "hint": "see `pistage ps --help`, or ask"}
+async def test_an_old_link_to_the_top_with_filters_leads_to_the_list(page: Page) -> None:
+    await page.goto("/?state=failed")
+    await expect(page).to_have_url("/runs?state=failed")
+    await expect(page.get_by_role("button", name="failed")).to_have_attribute("aria-pressed", "true")
+
+
+async def test_a_message_shows_code_as_code_and_sends_nobody_to_a_terminal(cluster: Served, page: Page) -> None:
+    problem = {"code": "invalid", "detail": "nothing", "hint": "see `pistage ps --help`, or set `retry: 0`"}
     await page.route("**/api/v1/runs?*", lambda route: route.fulfill(status=422, json=problem))
     await page.goto("/runs")
-    await expect(page.get_by_role("alert")).to_contain_text("see pistage ps --help, or ask")
-    await expect(page.get_by_role("alert").locator("code")).to_have_text("pistage ps --help")
+    await expect(page.get_by_role("alert")).to_have_text("nothingset retry: 0×")
+    await expect(page.get_by_role("alert").locator("code")).to_have_text("retry: 0")
 
 
 async def test_the_first_runs_are_asked_for_once_while_the_page_loads(cluster: Served, page: Page) -> None:

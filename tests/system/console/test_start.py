@@ -23,7 +23,7 @@ run: echo {{ .env | q }} {{ .replicas }} {{ .dry }} {{ .hosts | length }}
 
 
 async def test_a_person_who_never_used_it_starts_the_demo_in_two_clicks(cluster: Served, page: Page) -> None:
-    await page.goto("/")
+    await page.goto("/runs")
     await page.get_by_role("link", name="Start a first run").click()
     await page.get_by_role("button", name="Start Demo").click()
     await page.wait_for_url("**/runs/*")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, get_args, get_type_hints
 from urllib.parse import urlsplit
@@ -102,6 +103,13 @@ def _checked_mirrors(value: dict[str, str]) -> dict[str, str]:
         return {registry_host(registry): _checked_base_url(url) for registry, url in value.items()}
     except PistageError as error:
         raise ValueError(str(error)) from None
+
+
+def _checked_subnet(value: str) -> str:
+    subnet = IPv4Network(value)
+    if not 8 <= subnet.prefixlen <= 23 or subnet.is_loopback or not 0 < subnet.network_address.packed[0] < 224:
+        raise ValueError("expected a subnet of 512 addresses or more, such as 10.213.0.0/20")
+    return str(subnet)
 
 
 def _as_scopes(value: object) -> object:
@@ -351,6 +359,14 @@ class AgentConfig(_Section):
     allow_untrusted: bool = Field(True, description="take tasks of untrusted runs, such as those of forks")
     ignore_images: bool = Field(False, description="sandbox and host only: run steps that name an image without it")
     engine: str = Field("", description="engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set")
+    oci_outbound: bool = Field(
+        True,
+        description="oci only: let containers reach servers outside their networks, but for the machine's loopback",
+    )
+    oci_subnet: Annotated[str, AfterValidator(_checked_subnet)] = Field(
+        "10.213.0.0/20",
+        description="oci only: the addresses of containers; they cannot reach other servers that have these",
+    )
     kubeconfig: FilePath | None = Field(
         None, description="how Kubernetes is reached; unless set, by KUBECONFIG, the agent's own pod, or ~/.kube/config"
     )

@@ -1,0 +1,1 @@
+"""The networks of containers: addresses, who reaches whom, names, and the way out."""

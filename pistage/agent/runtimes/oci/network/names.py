@@ -1,0 +1,60 @@
+"""Names in a container: its /etc/hosts, which follows the members of its networks, and its /etc/resolv.conf."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterable
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Final
+
+HOST_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}")
+LOCAL_HOSTS: Final = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
+#: A container may write to its own file. Beyond this size, names are not removed from it.
+_HOSTS_BYTES_MAX: Final = 1024**2
+_SERVERS_MAX: Final = 3  # resolvers read no more
+
+
+def host_line(address: str, names: Iterable[str]) -> str:
+    """The line of /etc/hosts for an address."""
+    return f"{address}\t{' '.join(dict.fromkeys(names))}\n"
+
+
+def add_host(hosts: Path, line: str) -> None:
+    """Append to the file of a running container. One that has made its file unwritable goes without."""
+    with contextlib.suppress(OSError), hosts.open("a", encoding="ascii") as file:
+        file.write(line)
+
+
+def remove_host(hosts: Path, address: str) -> None:
+    """Make comments of the lines of an address. Nothing moves, so a reader never misses another name."""
+    with contextlib.suppress(OSError), hosts.open("r+b", buffering=0) as file:
+        for line in re.finditer(rb"(?m)^%b\t.*" % re.escape(address.encode()), file.read(_HOSTS_BYTES_MAX)):
+            file.seek(line.start())
+            file.write(b"#".ljust(len(line[0])))
+
+
+def resolver_settings(of_machine: str, forwarder: str) -> str:
+    """A container's resolv.conf from the machine's.
+
+    The forwarder stands for the machine's first IPv4 server, which may be on loopback and may change. Of the others
+    those remain that a container can reach.
+    """
+    lines = [line.split() for line in of_machine.splitlines()]
+    servers = []
+    for words in lines:
+        with contextlib.suppress(ValueError):
+            if len(words) > 1 and words[0] == "nameserver":
+                servers.append(IPv4Address(words[1]))
+    others = [str(server) for server in servers[1:] if not (server.is_loopback or server.is_unspecified)]
+    kept = [" ".join(words) for words in lines if len(words) > 1 and words[0] in ("search", "domain", "options")]
+    return "\n".join([*(f"nameserver {server}" for server in [forwarder, *others][:_SERVERS_MAX]), *kept, ""])
+
+
+def machine_resolver_settings() -> str:
+    """The machine's resolv.conf; "" if it has none."""
+    try:
+        return Path("/etc/resolv.conf").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return ""

@@ -1,0 +1,281 @@
+"""Gives each container a network namespace, and joins it to networks.
+
+Namespaces are made ahead and removed afterwards, several at a time, so a container without networks waits for no
+program. None is used twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.oci.network import names
+from pistage.agent.runtimes.oci.network.members import NetworkMember, NetworkMembers
+from pistage.agent.runtimes.oci.network.router import FIRST_NUMBER, RESOLVER, Router
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.tools import ToolError
+from pistage.background import fail_future
+from pistage.config import AgentConfig
+from pistage.core.plans.plan import FailureClass
+from pistage.errors import Code, PistageError
+
+log = logging.getLogger(__name__)
+
+#: Namespaces are made when fewer are spare, and so many at a time. An agent that has had few containers has fewer.
+_SPARES: Final = 8
+#: Ended containers wait this long, to share one call. As often, the way out is looked after while there are containers.
+_TEND_EVERY_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerEndpoint:
+    """What a container's specification needs of its network."""
+
+    namespace: str  # the path of its network namespace, under `Privileges.prefix`
+    address: str
+    files: Mapping[str, Path]  # to bind, writable, by their targets
+    sysctls: Mapping[str, str]  # as an engine sets them: any user may ping, and listen on any port
+
+
+class Networks:
+    """The networks of one agent. A network is only a name: it exists while it has members.
+
+    `lacks` are sentences about what this machine cannot give.
+    """
+
+    def __init__(self, settings: AgentConfig, directory: Path, privileges: Privileges) -> None:
+        self.lacks: tuple[str, ...] = ()
+        self._settings = settings
+        self._directory = directory.absolute()
+        self._privileges = privileges
+        self._members = NetworkMembers(self._directory / "members")
+        self._router: Router | None = None
+        self._spares: deque[int] = deque()
+        self._ended: dict[int, int] = {}  # with the number of their networks
+        self._last_number = secrets.randbelow(2**24)  # not where the kernel may still be removing pairs
+        self._attached_count = 0
+        self._is_adopted = False
+        self._wanted = asyncio.Event()
+        self._waiting: list[asyncio.Future[None]] = []  # for a spare; no more than there are containers starting
+        self._tending: asyncio.Task[None] | None = None
+
+    async def open(self, background: asyncio.TaskGroup) -> None:
+        """Find what an earlier agent process left. PistageError `usage` if no container can have a network."""
+        try:
+            await self._adopt()
+            self._is_adopted = True
+            await self._mended()
+        except (ToolError, OSError) as error:
+            raise PistageError(
+                Code.USAGE,
+                f"no network can be made for containers ({error})",
+                hint="install iproute2 and util-linux; in a container, the agent needs to be privileged",
+            ) from None
+        self._wanted.set()
+        self._tending = background.create_task(self._tend())
+
+    async def attach(
+        self, container: str, *, attempt_id: str, hostname: str, networks: Sequence[tuple[str, Sequence[str]]] = ()
+    ) -> ContainerEndpoint:
+        """The endpoint of a container, whose name is unique on the agent; the same one if it has one. ExecutionError.
+
+        `networks` are names that are unique on the agent, each with the container's aliases there.
+        """
+        aliases: dict[str, list[str]] = {}
+        for network, own in networks:
+            aliases.setdefault(network, []).extend(own)
+        for name in [hostname, *(alias for own in aliases.values() for alias in own)]:
+            if not names.HOST_NAME.fullmatch(name):
+                raise ExecutionError(FailureClass.REFUSED, f"{name!r} cannot be the name of a host")
+        try:
+            router = await self._ready()
+            member = self._members.get(container) or await self._join(router, container, attempt_id, hostname, aliases)
+        except (ToolError, OSError) as error:
+            raise ExecutionError(FailureClass.LOST, f"the container's network could not be made: {error}") from None
+        groups = min(self._privileges.gids, 2**31) - 1
+        return ContainerEndpoint(
+            namespace=router.namespace_of(member.number),
+            address=member.address,
+            files=self._members.files_of(member),
+            sysctls={"net.ipv4.ping_group_range": f"0 {groups}", "net.ipv4.ip_unprivileged_port_start": "0"},
+        )
+
+    def detach(self, container: str) -> None:
+        """The container has ended: its names go at once, the rest in the background. May be called again."""
+        if (member := self._members.get(container)) is not None:
+            self._members.remove(member)
+            self._ended[member.number] = len(member.tables)
+
+    def detach_attempt(self, attempt_id: str) -> None:
+        """The same for all containers of an attempt."""
+        for member in self._members:
+            if member.attempt_id == attempt_id:
+                self.detach(member.container)
+
+    def sweep(self, attempts: Collection[str]) -> None:
+        """The same for all containers but those of these attempts."""
+        for member in self._members:
+            if member.attempt_id not in attempts:
+                self.detach(member.container)
+
+    async def close(self) -> None:
+        """End the router, unless containers are attached: then it stays for the next agent process."""
+        if self._tending is not None:
+            self._tending.cancel()
+            await asyncio.wait([self._tending])
+        self._wake()
+        if self._is_adopted and not self._members and (router := Router.find(self._directory, self._privileges)):
+            await router.stop()
+
+    async def _adopt(self) -> None:
+        router = Router.find(self._directory, self._privileges)
+        found = await router.containers() if router else {}
+        self._members.load({number: str(router.subnet[number]) for number in found} if router else {})
+        if router is None:
+            return
+        if not self._members:
+            await router.stop()  # the settings may have changed
+            return
+        kept = {member.number for member in self._members}
+        self._router, self._ended = router, {number: count for number, count in found.items() if number not in kept}
+        await self._set_way_out(router)
+
+    async def _ready(self) -> Router:
+        """The router, with a spare namespace. Take it before the next `await`."""
+        while self._router is None or not self._spares or not self._is_whole(self._router):
+            if self._tending is None or self._tending.done():
+                raise ToolError("the agent is stopping")
+            self._waiting.append(asyncio.get_running_loop().create_future())
+            self._wanted.set()
+            await self._waiting[-1]
+        return self._router
+
+    async def _join(
+        self, router: Router, container: str, attempt_id: str, hostname: str, aliases: Mapping[str, Sequence[str]]
+    ) -> NetworkMember:
+        number = self._spares.popleft()
+        self._attached_count += 1
+        self._wanted.set()
+        member = NetworkMember(
+            container=container,
+            attempt_id=attempt_id,
+            number=number,
+            address=str(router.subnet[number]),
+            hostname=hostname,
+            tables={network: self._members.table_of(network) for network in aliases},
+            aliases=aliases,
+        )
+        try:
+            resolver = names.resolver_settings(names.machine_resolver_settings(), str(router.subnet[RESOLVER]))
+            self._members.add(member, resolver)
+            if member.tables:
+                await router.join(number, member.tables.values())
+            self._members.record(member)
+        except BaseException:
+            self.detach(container)
+            raise
+        return member
+
+    async def _tend(self) -> None:
+        """Keep the router, the way out and spares, and remove what has ended. Sleeps while there are no containers.
+
+        All of that happens here, so that an attempt that is cancelled leaves nothing half made.
+        """
+        clock = asyncio.get_running_loop().time
+        removed_at = clock()
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_TEND_EVERY_S if self._members or self._ended else None):
+                    await self._wanted.wait()
+            self._wanted.clear()
+            try:
+                router = await self._mended()
+                if len(self._spares) < self._spares_wanted:
+                    await self._make_spares(router)
+            except (ToolError, OSError) as error:
+                log.debug("networks of containers: %s", error)
+                self._wake(error)
+            finally:
+                self._wake()
+            if self._router is not None and self._ended and clock() - removed_at >= _TEND_EVERY_S:
+                removed_at = clock()
+                await self._remove_ended(self._router)
+
+    def _wake(self, error: Exception | None = None) -> None:
+        waiting, self._waiting = self._waiting, []
+        for future in waiting:
+            if error is not None:
+                fail_future(future, error)
+            elif not future.done():
+                future.set_result(None)
+
+    @property
+    def _spares_wanted(self) -> int:
+        return min(_SPARES, self._attached_count + 1)
+
+    def _is_whole(self, router: Router) -> bool:
+        return router.is_alive and (router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound)
+
+    async def _mended(self) -> Router:
+        """The router, started anew if somebody has killed it or its way out."""
+        if self._router is None or not self._router.is_alive:
+            if self._router is not None:
+                log.warning("the router of containers has ended: those that run have lost their network")
+                await self._router.stop()
+            self._spares.clear()
+            self._ended.clear()
+            self._members.load({})
+            self.lacks = ()
+            self._router = await Router.start(self._directory, IPv4Network(self._settings.oci_subnet), self._privileges)
+        if not self._is_whole(self._router):
+            await self._set_way_out(self._router)
+        return self._router
+
+    async def _set_way_out(self, router: Router) -> None:
+        try:
+            await (router.open_way_out() if self._settings.oci_outbound else router.close_way_out())
+        except ToolError as error:
+            await router.close_way_out()
+            self.lacks = (
+                f"containers reach nothing outside their networks ({error}): the agent needs slirp4netns and the right "
+                "to open /dev/net/tun when it starts, or `oci_outbound: false`",
+            )
+            log.warning("%s", *self.lacks)
+
+    async def _make_spares(self, router: Router) -> None:
+        taken = {*self._spares, *self._ended, *(member.number for member in self._members)}
+        size = router.subnet.num_addresses - FIRST_NUMBER - 1
+        count = min(self._spares_wanted, size - len(taken))
+        if count <= 0:
+            if self._spares:
+                return
+            raise ToolError(f"all addresses of oci_subnet {router.subnet} are in use")
+        numbers: list[int] = []
+        while len(numbers) < count:
+            self._last_number += 1
+            if (number := FIRST_NUMBER + self._last_number % size) not in taken:
+                numbers.append(number)
+        try:
+            await router.make(numbers)
+        except BaseException:
+            self._ended |= dict.fromkeys(numbers, 0)
+            raise
+        self._spares += numbers
+
+    async def _remove_ended(self, router: Router) -> None:
+        ended = dict(self._ended)
+        try:
+            await router.remove(ended)
+        except ToolError as error:  # what was half made is half missing
+            log.debug("networks of ended containers: %s", error)
+        for number in ended:
+            self._ended.pop(number, None)

@@ -1,0 +1,188 @@
+"""The router: one network namespace of the agent, to which each container has a veth pair, and whose routes say who
+reaches whom. The machine's own interfaces, routes and firewall stay as they are.
+
+A container is a number: its place in the subnet, its namespace and the router's end of its pair. A network is a routing
+table with the addresses of its members, which the packets of each member look up. All other packets take the way out,
+where the subnet is unreachable.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.oci.holders import Holder, holding
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
+from pistage.background import run_in_thread
+
+#: Places in the subnet. slirp4netns chooses the first two.
+_WAY_OUT, RESOLVER, _ROUTER, FIRST_NUMBER = 2, 3, 100, 256
+#: The table of the way out. Those of networks are higher.
+TABLE_OUT: Final = 1000
+#: The largest that slirp4netns takes: its cost is by the packet.
+_MTU: Final = 65_520
+#: A new namespace inherits the machine's settings, so each one that matters is set. `rp_filter` drops forged senders.
+_SETUP: Final = """
+mount -t tmpfs -o mode=755 pistage /run
+mkdir /run/netns
+(
+  cd /proc/sys/net
+  for name in rp_filter route_localnet accept_local accept_source_route arp_ignore arp_filter proxy_arp; do
+    echo 0 >ipv4/conf/all/$name
+    echo 0 >ipv4/conf/default/$name
+  done
+  echo 1 >ipv4/conf/default/rp_filter
+  echo 1 >ipv4/ip_forward
+  [ ! -d ipv6 ] || echo 1 >ipv6/conf/default/disable_ipv6
+)
+ip -batch - <<END
+link set lo up
+address add {router}/32 dev lo
+rule add priority 200 iif lo lookup main
+rule add priority 200 iif tap0 lookup main
+rule add priority 300 lookup {out}
+rule add priority 400 unreachable
+route add unreachable {subnet} table {out}
+END
+"""
+#: It ends with the router, whose standard output it watches. It has a root directory of its own, and few system calls.
+_SLIRP: Final = """
+ulimit -n "$(ulimit -Hn)"
+exec slirp4netns --mtu={mtu} --cidr={subnet} --disable-host-loopback --enable-sandbox --enable-seccomp \
+  --ready-fd=3 --exit-fd=4 --netns-type=path /proc/{pid}/ns/net tap0 3>&1 4</proc/{pid}/fd/1 >/dev/null
+"""
+_TAP: Final = """
+cd /proc/sys/net/ipv4
+echo 0 >conf/tap0/rp_filter
+echo 1 >conf/tap0/proxy_arp
+echo 0 >neigh/tap0/proxy_delay
+ip -batch - <<END
+link set tap0 mtu {mtu} up
+route replace {resolver}/32 dev tap0 table {out}
+route replace default via {way_out} dev tap0 onlink table {out}
+END
+"""
+_OUTER: Final = """\
+netns add {number}
+link add name v{number} mtu {mtu} up type veth peer name eth0 mtu {mtu} netns {number}
+route add {address}/32 dev v{number}
+"""
+_INNER: Final = """\
+nsenter --net=/run/netns/{number} ip -batch - <<END
+link set lo up
+{no_ipv6}
+address add {address}/32 dev eth0
+link set eth0 up
+route add default via {router} dev eth0 onlink
+END
+"""
+
+
+class Router:
+    """The namespace and its way out, both kept by holders. Its methods raise ToolError."""
+
+    def __init__(self, holder: Holder, subnet: IPv4Network, privileges: Privileges) -> None:
+        self.subnet = subnet
+        self._holder = holder
+        self._privileges = privileges
+        self._slirp_file = holder.file.with_name("slirp4netns.pid")
+        self._slirp = Holder.find(self._slirp_file)
+        user = ("--user", "--preserve-credentials") if privileges.holder else ()
+        self._inside = ("nsenter", f"--target={holder.pid}", *user, "--mount", "--net", "--")
+
+    @classmethod
+    def find(cls, directory: Path, privileges: Privileges) -> Router | None:
+        """The router that an earlier agent process started, with the subnet that it had then."""
+        if (holder := Holder.find(directory / "router.pid")) is None:
+            return None
+        with contextlib.suppress(OSError, ValueError):
+            owner = privileges.holder.pid if privileges.holder else "self"
+            if Path(f"/proc/{holder.pid}/ns/user").samefile(f"/proc/{owner}/ns/user"):
+                return cls(holder, IPv4Network((directory / "subnet").read_text(encoding="ascii")), privileges)
+        holder.stop()  # no new container could enter its namespaces
+        return None
+
+    @classmethod
+    async def start(cls, directory: Path, subnet: IPv4Network, privileges: Privileges) -> Router:
+        """A new router, without a way out."""
+        file, setup = directory / "router.pid", _SETUP.format(router=subnet[_ROUTER], subnet=subnet, out=TABLE_OUT)
+        argv = [*privileges.prefix, "unshare", "--net", "--mount", "--propagation", "slave", *holding(file, setup)]
+        holder = await run_in_thread(Holder.start, file, argv)
+        (directory / "subnet").write_text(str(subnet), encoding="ascii")
+        return cls(holder, subnet, privileges)
+
+    @property
+    def is_alive(self) -> bool:
+        return self._holder.is_alive
+
+    @property
+    def has_way_out(self) -> bool:
+        return self._slirp is not None and self._slirp.is_alive
+
+    def namespace_of(self, number: int) -> str:
+        """The path of a container's network namespace."""
+        return f"/proc/{self._holder.pid}/root/run/netns/{number}"
+
+    async def open_way_out(self) -> None:
+        """Start slirp4netns unless it runs. It makes the connections of containers as a program of the machine."""
+        if not self.has_way_out:
+            if find_tool("slirp4netns") is None:
+                raise ToolError("slirp4netns is not installed")
+            script = _SLIRP.format(mtu=_MTU, subnet=self.subnet, pid=self._holder.pid)
+            argv = [*self._privileges.prefix, "/bin/sh", "-c", script]
+            self._slirp = await run_in_thread(Holder.start, self._slirp_file, argv)
+        at = self.subnet
+        await self._shell(_TAP.format(mtu=_MTU, resolver=at[RESOLVER], way_out=at[_WAY_OUT], out=TABLE_OUT))
+
+    async def close_way_out(self) -> None:
+        """End slirp4netns, if it runs."""
+        if self._slirp is not None:
+            await run_in_thread(self._slirp.stop)
+
+    async def stop(self) -> None:
+        """End the router, and with it every namespace in which no container runs."""
+        await self.close_way_out()
+        await run_in_thread(self._holder.stop)
+
+    async def make(self, numbers: Sequence[int]) -> None:
+        """Make the namespaces of containers, each with its address and the way out."""
+        no_ipv6 = "link set eth0 addrgenmode none" if _has_ipv6() else ""
+        outer = "".join(_OUTER.format(number=n, address=self.subnet[n], mtu=_MTU) for n in numbers)
+        router = self.subnet[_ROUTER]
+        inner = "".join(
+            _INNER.format(number=n, address=self.subnet[n], router=router, no_ipv6=no_ipv6) for n in numbers
+        )
+        await self._shell(f"ip -batch - <<END\n{outer}END\n{inner}")
+
+    async def join(self, number: int, tables: Collection[int]) -> None:
+        """Let a container and the members of these networks reach each other."""
+        lines = [f"route replace {self.subnet[number]}/32 dev v{number} table {table}" for table in tables]
+        await self._ip([*lines, *(f"rule add priority 100 iif v{number} lookup {table}" for table in tables)])
+
+    async def remove(self, joined: Mapping[int, int]) -> None:
+        """Remove containers, each with the number of its networks. The kernel removes pairs and routes afterwards."""
+        lines = [f"rule delete iif v{number}" for number, count in joined.items() for _ in range(count)]
+        await self._ip([*lines, *(f"netns delete {number}" for number in joined)], "-force")
+
+    async def containers(self) -> dict[int, int]:
+        """The containers that it has, each with the number of its networks."""
+        rules = json.loads(await call_tool([*self._inside, "ip", "-json", "rule", "show"]))
+        counts = Counter(rule.get("iif") for rule in rules)
+        names = await call_tool([*self._inside, "ls", "/run/netns"])
+        return {int(name): counts[f"v{int(name)}"] for name in names.split()}
+
+    async def _ip(self, lines: Sequence[str], *options: str) -> None:
+        await call_tool([*self._inside, "ip", *options, "-batch", "-"], stdin="\n".join([*lines, ""]).encode())
+
+    async def _shell(self, script: str) -> None:
+        await call_tool([*self._inside, "/bin/sh", "-ec", script])
+
+
+def _has_ipv6() -> bool:
+    return Path("/proc/sys/net/ipv6").is_dir()

@@ -1,0 +1,97 @@
+"""The /etc/hosts and /etc/resolv.conf of containers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+import pytest
+from pydantic import ValidationError
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.oci.network.members import NetworkMember, NetworkMembers
+from pistage.agent.runtimes.oci.network.names import resolver_settings
+from pistage.agent.runtimes.oci.network.networks import Networks
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.config import AgentConfig
+
+
+def added(members: NetworkMembers, number: int, **aliases: list[str]) -> NetworkMember:
+    member = NetworkMember(
+        container=f"c{number}",
+        attempt_id="a",
+        number=number,
+        address=f"10.0.0.{number}",
+        hostname=f"c{number}",
+        tables={network: members.table_of(network) for network in aliases},
+        aliases=aliases,
+    )
+    members.add(member, "")
+    return member
+
+
+def names_in(members: NetworkMembers, member: NetworkMember) -> set[str]:
+    lines = members.files_of(member)["/etc/hosts"].read_text().splitlines()
+    return {name for line in lines if line.startswith("10.") for name in line.split()[1:]}
+
+
+def test_a_container_knows_exactly_the_names_in_its_networks_whenever_they_come_and_go(tmp_path: Path) -> None:
+    rng, members = Random(29), NetworkMembers(tmp_path)
+    for number in range(1, 80):
+        networks = rng.sample("xyz", rng.randrange(3))
+        added(members, number, **{network: [f"{network}{number}"] for network in networks})
+        if len(members) > 5:
+            members.remove(rng.choice(list(members)))
+        for reader in members:
+            shared = [(other, network) for other in members for network in other.tables if network in reader.tables]
+            expected = {name for other, network in shared for name in (other.hostname, f"{network}{other.number}")}
+            assert names_in(members, reader) == {reader.hostname, *expected}
+
+
+def test_what_a_container_adds_to_its_hosts_stays(tmp_path: Path) -> None:
+    members = NetworkMembers(tmp_path)
+    first = added(members, 1, net=[])
+    second = added(members, 2, net=["db"])
+    with members.files_of(first)["/etc/hosts"].open("a") as hosts:
+        hosts.write("10.0.0.22\tmine\n")
+    members.remove(second)
+    assert names_in(members, first) == {"c1", "mine"}
+
+
+def test_a_member_that_a_killed_agent_left_half_made_is_forgotten_by_its_neighbours(tmp_path: Path) -> None:
+    members = NetworkMembers(tmp_path)
+    whole = added(members, 1, net=["web"])
+    members.record(whole)
+    added(members, 2, net=["half"])
+    later = NetworkMembers(tmp_path)
+    later.load({1: "10.0.0.1", 2: "10.0.0.2"})
+    assert list(later) == [whole]
+    assert names_in(later, whole) == {"c1", "web"}
+    assert [home.name for home in tmp_path.iterdir()] == ["1"]
+
+
+async def test_an_alias_cannot_write_a_line_of_its_own(tmp_path: Path) -> None:
+    networks = Networks(AgentConfig(), tmp_path, Privileges())
+    with pytest.raises(ExecutionError, match="cannot be the name of a host"):
+        await networks.attach("c", attempt_id="a", hostname="c", networks=[("net", ["db\n10.0.0.9 web"])])
+
+
+def test_the_forwarder_stands_for_the_first_server_and_others_stay_if_they_can_be_reached() -> None:
+    servers = "".join(f"nameserver {one}\n" for one in ("::1", "127.0.0.53", "127.0.0.1", "192.0.2.7"))
+    made = resolver_settings(f"# text\n{servers}search a.test  b.test\noptions ndots:2\nsortlist x\n", "10.0.0.3")
+    assert made == "nameserver 10.0.0.3\nnameserver 192.0.2.7\nsearch a.test b.test\noptions ndots:2\n"
+
+
+def test_any_settings_of_the_machine_give_the_forwarder_first_and_no_loopback() -> None:
+    rng = Random(29)
+    words = ["nameserver"] * 4 + ["search", "127.0.0.1", "192.0.2.1", "::1", "1.2", "#", "\n", "\n", "\0", "é"]
+    for _ in range(500):
+        lines = resolver_settings(" ".join(rng.choices(words, k=40)), "10.0.0.3").splitlines()
+        servers = [line.split()[1] for line in lines if line.startswith("nameserver")]
+        assert servers in (["10.0.0.3", *["192.0.2.1"] * count] for count in range(3))
+
+
+@pytest.mark.parametrize("subnet", ["10.0.0.0/24", "10.0.0.1/20", "127.0.0.0/16", "224.0.0.0/16", "fd00::/64", "x"])
+def test_a_subnet_that_cannot_hold_containers_is_refused(subnet: str) -> None:
+    with pytest.raises(ValidationError):
+        AgentConfig(oci_subnet=subnet)

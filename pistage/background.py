@@ -37,8 +37,10 @@ async def together(*jobs: Coroutine[Any, Any, object]) -> None:
     """Run `jobs` at one time, to their ends. The first error cancels the others, and is raised as it is."""
     try:
         async with asyncio.TaskGroup() as group:
-            for job in jobs:
-                group.create_task(job)
+            # A group that fails while it waits at its end leaves this task marked as cancelled (before Python 3.13),
+            # and in 3.11.2 its next `asyncio.timeout` then raises CancelledError.
+            if tasks := [group.create_task(job) for job in jobs]:
+                await asyncio.wait(tasks)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
 

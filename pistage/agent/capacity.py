@@ -35,12 +35,16 @@ def capacity_of(settings: AgentConfig, *, gpus: int, root: Path = Path("/")) -> 
     )
 
 
+def architecture() -> str:
+    """That of this machine, as images name it."""
+    return _ARCHITECTURES.get(platform.machine(), platform.machine())
+
+
 def labels_of(settings: AgentConfig, gpus: Sequence[Gpu]) -> Mapping[str, str]:
     """The labels that tasks can require; those of the configuration override the detected ones."""
-    machine = platform.machine()
     known = {
         "os": platform.system().lower(),
-        "arch": _ARCHITECTURES.get(machine, machine),
+        "arch": architecture(),
         "host": platform.node(),
     }
     if gpus:

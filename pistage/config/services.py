@@ -417,9 +417,19 @@ class AgentConfig(_Section):
     )
     registry_mirrors: Annotated[Labels, AfterValidator(_checked_mirrors)] = Field(
         default_factory=dict,
-        description="URLs at which the agent itself asks about images, instead of their registries and with their"
+        description="URLs at which the agent itself asks for images, instead of their registries and with their"
         " logins, such as docker.io=https://mirror.example.org; engines and nodes pull by their own settings",
     )
+    image_archives: Annotated[tuple[DataPath, ...], BeforeValidator(as_list)] = Field(
+        (), description="oci only: files of `docker save`, or OCI layouts, whose images are taken instead of pulled"
+    )
+    images_dir: DataPath | None = Field(
+        None, description="oci only: where images are kept; agents of one user may share it; in data_dir unless set"
+    )
+    images_max: Bytes = Field(
+        20 * 1024**3, gt=0, description="oci only: disk space for images that are not in use; no image may be larger"
+    )
+    images_keep: Seconds = Field(14 * 86400.0, description="oci only: an image that is unused for this long is removed")
     languages: Annotated[dict[str, Interpreter], BeforeValidator(_as_document)] = Field(
         default_factory=dict,
         description="languages of scripts by name, each with command (the interpreter for scripts without an image),"

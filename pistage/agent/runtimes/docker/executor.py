@@ -23,8 +23,8 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
-from pistage.agent.runtimes.docker.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError

@@ -5,20 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.registry.logins import mask_password
+from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 
 log = logging.getLogger(__name__)
-
-#: Finds credentials when an image is pulled; None if there are none.
-FindLogin = Callable[[], Awaitable[RegistryAuth | None]]
 
 _KNOWN_FOR_S = 30.0  # saves a request for the next task; a removed image is noticed when a container is created
 
@@ -37,10 +33,7 @@ class EngineImages:
 
         Without `auth` the credentials are those of `find_login`, which is asked only if the image is pulled.
         """
-        if not name:
-            raise ExecutionError(
-                FailureClass.REFUSED, "this agent runs steps in containers, and the step names no image"
-            )
+        require_image(name)
         async with self._locks.setdefault(name, asyncio.Lock()):
             at, image = self._known.get(name, (0.0, {}))
             if not image or time.monotonic() - at > _KNOWN_FOR_S:
@@ -60,9 +53,7 @@ class EngineImages:
             await self._engine.pull(name, auth, timeout_s=self._timeout_s)
             image = await self._engine.image(name)
         except EngineError as error:
-            failure = FailureClass.LOST if is_shortage(error) else FailureClass.PULL
-            reason = f"image {name} could not be pulled: {mask_password(error.message, auth)}"
-            raise ExecutionError(failure, reason) from None
+            raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
         except EngineGoneError as gone:
             raise ExecutionError(
                 FailureClass.LOST, f"the engine went away while image {name} was pulled: {gone}"

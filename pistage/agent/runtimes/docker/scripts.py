@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from typing import Any
 
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.agent.runtimes.common.packages import Packages
+from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
-from pistage.agent.runtimes.docker.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
@@ -70,7 +71,13 @@ class DockerPrograms:
     """Prepares the scripts of one attempt."""
 
     def __init__(
-        self, engine: Engine, images: AttemptImages, packages: DockerPackages, assign: Assign, *, create: Create
+        self,
+        engine: Engine,
+        images: AttemptImages[dict[str, Any]],
+        packages: DockerPackages,
+        assign: Assign,
+        *,
+        create: Create,
     ) -> None:
         self._engine = engine
         self._images = images

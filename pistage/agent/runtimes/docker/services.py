@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, own_check, service_environment
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
-from pistage.agent.runtimes.docker.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
@@ -29,7 +29,7 @@ class Services:
     def __init__(
         self,
         engine: Engine,
-        images: AttemptImages,
+        images: AttemptImages[dict[str, Any]],
         assign: Assign,
         create: Callable[[str, policy.ContainerSpec], Awaitable[str | None]],
         *,

@@ -1,4 +1,4 @@
-"""Asks registries how images want to be run, once for all who ask at the same time."""
+"""Asks registries how images want to be run, and what they are made of."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import asyncio
 import hashlib
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeVar
 
 import aiohttp
 from yarl import URL
@@ -17,25 +17,28 @@ from pistage import __version__
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import (
     ImageConfiguration,
+    ImageContents,
     ImageManifest,
     ImagePlatform,
     RegistryError,
+    digest_of,
     read_configuration,
-    read_document,
+    read_contents,
+    resolve_manifest,
 )
 from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
-from pistage.agent.runtimes.common.registry.repository import ImageRepository, digest_of
+from pistage.agent.runtimes.common.registry.repository import ImageRepository
 from pistage.client.aio import through_proxy
 from pistage.config import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.values.text import beginning_of
-from pistage.errors import PistageError
+
+T = TypeVar("T")
 
 _TRIES: Final = 3
-_REQUESTS_AT_ONCE: Final = 20  # others wait for a connection, within their time
-_LISTS_DEEP_MAX: Final = 3
+_REQUESTS_AT_ONCE: Final = 100  # others wait for a connection, within their time
 _KNOWN_MAX: Final = 256  # beyond it, the one that was first asked for is forgotten
 #: A tag may be moved, and a login withdrawn. A failure is kept for those who waited for the same answer.
 _TAG_KNOWN_S, _DIGEST_KNOWN_S, _FAILURE_KNOWN_S = 30.0, 600.0, 0.5
@@ -81,25 +84,48 @@ class RegistryClient:
             raise ExecutionError(FailureClass.PULL, f"image {image} could not be read in its registry: {known.outcome}")
         return known.outcome
 
+    async def contents(
+        self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
+    ) -> tuple[ImageContents, ImageRepository]:
+        """What an image is made of, and the repository that sends its layers. Nothing is remembered; RegistryError."""
+
+        async def fetch(repository: ImageRepository) -> tuple[ImageContents, ImageRepository]:
+            digest, manifest, configuration = await _fetch_documents(repository, reference, platform)
+            blobs = [(layer.digest, layer.size) for layer in manifest.layers or ()]
+            return read_contents(configuration, digest, blobs), repository
+
+        return await self._with_retries(reference, auth, fetch)
+
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
     ) -> ImageConfiguration | str:
         """The configuration, or why there is none."""
+
+        async def fetch(repository: ImageRepository) -> ImageConfiguration:
+            digest, _, configuration = await _fetch_documents(repository, reference, platform)
+            return read_configuration(configuration, digest)
+
         try:
-            repository = ImageRepository(self._client(), self._url_of(reference.registry), reference.repository, auth)
+            return await self._with_retries(reference, auth, fetch)
+        except RegistryError as error:
+            return beginning_of(mask_password(str(error), auth), 600)
+
+    async def _with_retries(
+        self, reference: ImageReference, auth: RegistryAuth | None, fetch: Callable[[ImageRepository], Awaitable[T]]
+    ) -> T:
+        repository = ImageRepository(self._client(), self._url_of(reference.registry), reference.repository, auth)
+        try:
             async with asyncio.timeout(self._timeout_s):
                 for tried in range(1, _TRIES):
                     try:
-                        return await _fetch_configuration(repository, reference, platform)
+                        return await fetch(repository)
                     except RegistryError as error:
                         if error.pause_s is None:
                             raise
                         await asyncio.sleep(error.pause_s * tried)
-                return await _fetch_configuration(repository, reference, platform)
+                return await fetch(repository)
         except TimeoutError:
-            return f"{reference.registry} did not answer in time"
-        except (RegistryError, PistageError) as error:  # the second is about a proxy
-            return beginning_of(mask_password(str(error), auth), 600)
+            raise RegistryError(f"{reference.registry} did not answer in time") from None
 
     def _url_of(self, registry: str) -> URL:
         if registry in self._mirrors:
@@ -123,17 +149,14 @@ class RegistryClient:
         return self._session
 
 
-async def _fetch_configuration(
+async def _fetch_documents(
     repository: ImageRepository, reference: ImageReference, platform: ImagePlatform
-) -> ImageConfiguration:
+) -> tuple[str, ImageManifest, bytes]:
+    """The digest that the name stands for, the manifest of the platform, and its configuration."""
     content = await repository.fetch_manifest(reference.digest or reference.tag)
-    digest = reference.digest or digest_of(content)
-    for _ in range(1 + _LISTS_DEEP_MAX):
-        manifest = read_document(ImageManifest, "its manifest", content)
-        if manifest.manifests is None:
-            return read_configuration(await repository.fetch_small_blob(manifest.configuration().digest), digest)
-        content = await repository.fetch_manifest(manifest.manifest_for(platform).digest)
-    raise RegistryError(f"its lists of manifests are more than {_LISTS_DEEP_MAX} deep")
+    manifest = await resolve_manifest(content, platform, repository.fetch_manifest)
+    configuration = await repository.fetch_small_blob(manifest.configuration().digest)
+    return reference.digest or digest_of(content), manifest, configuration
 
 
 @dataclass(slots=True)

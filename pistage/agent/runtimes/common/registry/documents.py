@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Final, TypeVar
 
@@ -23,9 +24,11 @@ _CONFIGURATION_TYPES: Final = (
 )
 #: What an architecture means without a variant.
 _PLAIN_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
+_LISTS_DEEP_MAX: Final = 3
 
 Document = TypeVar("Document", bound=BaseModel)
 _Count = Annotated[int, Field(ge=0, lt=2**63)]
+_Digest = Annotated[str, Field(pattern=f"^(?:{DIGEST})$")]
 
 
 class RegistryError(Exception):
@@ -70,21 +73,43 @@ class ImageConfiguration:
     user: str = ""
     workdir: str = ""
     health: ImageHealthCheck | None = None
+    stop_signal: str = ""
+    volumes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageLayer:
+    """A layer as it is sent: `size` bytes with this `digest`, if that is known. `diff_id` is the digest of its tar."""
+
+    digest: str
+    size: int
+    diff_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImageContents:
+    """What an image is made of, the lowest layer first. `id` is the digest of its configuration."""
+
+    id: str
+    configuration: ImageConfiguration
+    layers: tuple[ImageLayer, ...]
 
 
 class BlobDescriptor(BaseModel):
     """Names a manifest, a configuration or a layer."""
 
     media_type: str = Field("", alias="mediaType")
-    digest: str = Field(pattern=f"^(?:{DIGEST})$")
+    digest: _Digest
     size: _Count
     platform: ImagePlatform | None = None
+    annotations: dict[str, str] | None = None
 
 
 class ImageManifest(BaseModel):
-    """Either an image, with its `config`, or a list of `manifests` for several platforms."""
+    """Either an image, with its `config` and `layers`, or a list of `manifests` for several platforms."""
 
     config: BlobDescriptor | None = None
+    layers: list[BlobDescriptor] | None = None
     manifests: list[BlobDescriptor] | None = None
 
     def manifest_for(self, wanted: ImagePlatform) -> BlobDescriptor:
@@ -140,7 +165,49 @@ def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
         user=said.User or "",
         workdir=said.WorkingDir or "",
         health=health,
+        stop_signal=said.StopSignal or "",
+        volumes=tuple(said.Volumes or ()),
     )
+
+
+def read_contents(configuration: bytes, digest: str, blobs: Sequence[tuple[str, int]]) -> ImageContents:
+    """The image that `digest` names, from its configuration and the digests and sizes of its layers."""
+    diff_ids = read_document(_Layered, "its configuration", configuration).rootfs.diff_ids or ()
+    if len(diff_ids) != len(blobs):
+        raise RegistryError(f"it is damaged: it has {len(blobs)} layers, and its configuration names {len(diff_ids)}")
+    return ImageContents(
+        id=digest_of(configuration),
+        configuration=read_configuration(configuration, digest),
+        layers=tuple(
+            ImageLayer(digest=blob, size=size, diff_id=diff_id)
+            for (blob, size), diff_id in zip(blobs, diff_ids, strict=True)
+        ),
+    )
+
+
+async def resolve_manifest(
+    content: bytes, platform: ImagePlatform, fetch: Callable[[str], Awaitable[bytes]]
+) -> ImageManifest:
+    """The manifest in `content`, or the one of `platform` if that is a list. `fetch` gives manifests by digest."""
+    for _ in range(1 + _LISTS_DEEP_MAX):
+        manifest = read_document(ImageManifest, "its manifest", content)
+        if manifest.manifests is None:
+            return manifest
+        content = await fetch(manifest.manifest_for(platform).digest)
+    raise RegistryError(f"its lists of manifests are more than {_LISTS_DEEP_MAX} deep")
+
+
+def digest_of(content: bytes, algorithm: str = "sha256") -> str:
+    """The digest by which registries know this content."""
+    return f"{algorithm}:{hashlib.new(algorithm, content).hexdigest()}"
+
+
+def verified(content: bytes, digest: str) -> bytes:
+    """The content, if it has this digest."""
+    found = digest_of(content, digest.partition(":")[0])
+    if found != digest:
+        raise RegistryError(f"it is damaged: what was sent for {digest} has the digest {found}")
+    return content
 
 
 def _variant_of(platform: ImagePlatform) -> str:
@@ -162,7 +229,17 @@ class _Execution(BaseModel):
     User: str | None = None
     WorkingDir: str | None = None
     Healthcheck: _Check | None = None
+    StopSignal: str | None = None
+    Volumes: dict[str, object] | None = None
 
 
 class _Configuration(BaseModel):
     config: _Execution | None = None
+
+
+class _Root(BaseModel):
+    diff_ids: tuple[_Digest, ...] | None = None
+
+
+class _Layered(BaseModel):
+    rootfs: _Root

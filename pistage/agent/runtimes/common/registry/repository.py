@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
+import asyncio
 import re
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -14,16 +14,28 @@ import aiohttp
 from pydantic import BaseModel, Field
 from yarl import URL
 
-from pistage.agent.runtimes.common.registry.documents import MANIFEST_TYPES, RegistryError, read_document
+from pistage.agent.runtimes.common.registry.documents import (
+    MANIFEST_TYPES,
+    ImageLayer,
+    RegistryError,
+    read_document,
+    verified,
+)
 from pistage.config import is_loopback
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.values.text import beginning_of
+from pistage.errors import PistageError
 
 _ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to take
 _REDIRECTS_MAX: Final = 5
+_RESUMES_MAX: Final = 4  # in a row that bring no byte
+_SILENCE_MAX_S: Final = 60.0
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 20.0
 _PARAMETER: Final = re.compile(r'(?<!\w)(\w+)=(?:"([^"]*)"|([^\s,"]*))')
+
+#: Takes the next piece of a blob. It may not raise OSError, which would count as a broken connection.
+WritePiece = Callable[[bytes], Awaitable[None]]
 
 
 class ImageRepository:
@@ -34,23 +46,49 @@ class ImageRepository:
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
         self._authorization = ""
 
+    @property
+    def origin(self) -> str:
+        """The registry that answers."""
+        return str(self._base)
+
     async def fetch_manifest(self, tag_or_digest: str) -> bytes:
         """A manifest or a list of them. If a digest is given, the content has it."""
-        answer = await self._fetch(f"manifests/{tag_or_digest}", ", ".join(MANIFEST_TYPES))
-        return _verified(answer.body, tag_or_digest) if ":" in tag_or_digest else answer.body
+        answer = await self._fetch(f"manifests/{tag_or_digest}", _Request(accepted=", ".join(MANIFEST_TYPES)))
+        return verified(answer.body, tag_or_digest) if ":" in tag_or_digest else answer.body
 
     async def fetch_small_blob(self, digest: str) -> bytes:
         """A blob that is no larger than a manifest can be."""
-        return _verified((await self._fetch(f"blobs/{digest}", "*/*")).body, digest)
+        return verified((await self._fetch(f"blobs/{digest}", _Request())).body, digest)
 
-    async def _fetch(self, path: str, accepted: str) -> _Answer:
+    async def offers(self, layer: ImageLayer) -> bool:
+        """Whether the registry says that it would send this layer to this login."""
+        try:
+            await self._fetch(f"blobs/{layer.digest}", _Request(method="HEAD"))
+        except RegistryError:
+            return False
+        return True
+
+    async def send(self, layer: ImageLayer, write: WritePiece) -> None:
+        """Give `write` exactly the layer's number of bytes, resuming where a connection broke. It checks the digest."""
+        download, failures = _Download(layer, write), 0
+        while download.received < layer.size:
+            before = download.received
+            try:
+                await self._fetch(f"blobs/{layer.digest}", _Request(download=download))
+            except RegistryError as error:
+                failures = 0 if download.received > before else failures + 1
+                if error.pause_s is None or failures > _RESUMES_MAX:
+                    raise
+                await asyncio.sleep(error.pause_s * failures)
+
+    async def _fetch(self, path: str, request: _Request) -> _Answer:
         url = self._base / "v2" / self._name / path
-        answer = await self._follow(url, accepted, self._authorization)
-        # A store that the registry has sent us to may not ask for the login.
+        answer = await self._follow(url, request, self._authorization)
+        # There is no token yet, or it has expired. A store that the registry has sent us to may not ask for the login.
         if answer.status == 401 and answer.url.origin() == url.origin():
             self._authorization = await self._authorize(answer)
-            answer = await self._follow(url, accepted, self._authorization)
-        if answer.status != 200:
+            answer = await self._follow(url, request, self._authorization)
+        if answer.status not in request.successes:
             raise self._refusal(answer)
         return answer
 
@@ -65,20 +103,18 @@ class ImageRepository:
             raise self._refusal(challenge)
         asked = {"scope": f"repository:{self._name}:pull", "service": named.get("service", "")}
         url = self._next(challenge.url, named["realm"]).update_query({key: text for key, text in asked.items() if text})
-        answer = await self._follow(url, "application/json", basic)
+        answer = await self._follow(url, _Request(accepted="application/json"), basic)
         if answer.status != 200:
             raise self._refusal(answer)
         given = read_document(_Token, f"the token of {url.host}", answer.body)
         return f"Bearer {given.token or given.access_token}"
 
-    async def _follow(self, first: URL, accepted: str, authorization: str) -> _Answer:
+    async def _follow(self, first: URL, request: _Request, authorization: str) -> _Answer:
         """The answer at the end of redirects. `authorization` goes to the origin of the first URL alone."""
         url = first
         for _ in range(1 + _REDIRECTS_MAX):
             is_entitled = authorization and url.origin() == first.origin()
-            answer = await self._get(
-                url, {"Accept": accepted} | ({"Authorization": authorization} if is_entitled else {})
-            )
+            answer = await self._ask(url, request, {"Authorization": authorization} if is_entitled else {})
             if answer.status not in {301, 302, 303, 307, 308}:
                 return answer
             url = self._next(url, answer.headers.get("Location", ""))
@@ -96,10 +132,18 @@ class ImageRepository:
         shown = beginning_of(text.partition("?")[0], 200)
         raise RegistryError(f"{source.host} refers to {shown!r}, which is no https:// URL")
 
-    async def _get(self, url: URL, headers: Mapping[str, str]) -> _Answer:
-        body = bytearray()
+    async def _ask(self, url: URL, request: _Request, headers: dict[str, str]) -> _Answer:
+        body, download, timeout = bytearray(), request.download, self._session.timeout
+        headers["Accept"] = request.accepted
+        if download is not None:
+            timeout = aiohttp.ClientTimeout(connect=_SILENCE_MAX_S, sock_read=_SILENCE_MAX_S)
+            headers |= {"Range": f"bytes={download.received}-"} if download.received else {}
         try:
-            async with self._session.get(url, headers=headers, allow_redirects=False) as response:
+            async with self._session.request(
+                request.method, url, headers=headers, allow_redirects=False, timeout=timeout
+            ) as response:
+                if download is not None and response.status in request.successes:
+                    await download.take(response)
                 async for piece in response.content.iter_any():
                     body += piece
                     if len(body) > _ANSWER_BYTES_MAX:
@@ -107,6 +151,8 @@ class ImageRepository:
                 return _Answer(url=url, status=response.status, headers=response.headers, body=bytes(body))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise _silence(url, error) from None
+        except PistageError as error:  # about a proxy
+            raise RegistryError(str(error)) from None
 
     def _refusal(self, answer: _Answer) -> RegistryError:
         reason = f"{answer.url.host} answered {answer.status}"
@@ -124,18 +170,6 @@ class ImageRepository:
         return RegistryError(reason, pause_s=pause_s if pause_s <= _PAUSE_MAX_S else None)
 
 
-def digest_of(content: bytes, algorithm: str = "sha256") -> str:
-    """The digest by which registries know this content."""
-    return f"{algorithm}:{hashlib.new(algorithm, content).hexdigest()}"
-
-
-def _verified(content: bytes, digest: str) -> bytes:
-    found = digest_of(content, digest.partition(":")[0])
-    if found != digest:
-        raise RegistryError(f"it is damaged: what was sent for {digest} has the digest {found}")
-    return content
-
-
 def _silence(url: URL, error: Exception) -> RegistryError:
     """aiohttp's own texts may name a proxy, or quote the answer."""
     where = url.host_port_subcomponent
@@ -150,6 +184,43 @@ def _silence(url: URL, error: Exception) -> RegistryError:
             return RegistryError(f"{where} did not answer in time", pause_s=_PAUSE_S)
         case _:
             return RegistryError(f"the connection to {where} broke, or what came was no HTTP", pause_s=_PAUSE_S)
+
+
+class _Download:
+    """A layer on its way, over any number of connections."""
+
+    def __init__(self, layer: ImageLayer, write: WritePiece) -> None:
+        self._layer, self._write = layer, write
+        self.received = 0
+
+    async def take(self, response: aiohttp.ClientResponse) -> None:
+        host, size = response.url.host, self._layer.size
+        is_partial = response.status == 206
+        if is_partial and not response.headers.get("Content-Range", "").startswith(f"bytes {self.received}-"):
+            raise RegistryError(f"{host} sent another part of {self._layer.digest} than was asked for")
+        position = self.received if is_partial else 0  # a server may ignore Range
+        async for piece in response.content.iter_any():
+            new = piece[self.received - position :]
+            position += len(piece)
+            if position > size:
+                raise RegistryError(f"it is damaged: {host} sent more than the {size:,} bytes of {self._layer.digest}")
+            if new:
+                await self._write(new)
+                self.received = position
+        if self.received < size:
+            reason = f"{host} sent {self.received:,} of the {size:,} bytes of {self._layer.digest}"
+            raise RegistryError(reason, pause_s=_PAUSE_S)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Request:
+    method: str = "GET"
+    accepted: str = "*/*"
+    download: _Download | None = None
+
+    @property
+    def successes(self) -> tuple[int, ...]:
+        return (200,) if self.download is None else (200, 206)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.docker.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.images import EngineImages
 from pistage.core.plans.plan import FailureClass, RegistryAuth

@@ -1,0 +1,62 @@
+"""Images as one attempt may pull them: with its own login, or those that the masters keep for their registries."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Generic, Protocol, TypeVar
+
+from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
+from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
+from pistage.core.plans.plan import FailureClass, RegistryAuth
+from pistage.wire import Assign
+
+Image_co = TypeVar("Image_co", covariant=True)
+
+#: Finds credentials when an image is pulled; None if there are none.
+FindLogin = Callable[[], Awaitable[RegistryAuth | None]]
+
+
+class PulledImages(Protocol[Image_co]):
+    """The images of a runtime."""
+
+    async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> Image_co:
+        """An image, pulled if missing; ExecutionError `pull` if that fails, `lost` if the machine is to blame.
+
+        Without `auth` the credentials are those of `find_login`, which is asked only if they are needed.
+        """
+
+    def forget(self, name: str) -> None:
+        """Look for the image anew when it is asked for next."""
+
+
+class AttemptImages(Generic[Image_co]):
+    """Images for the containers of one attempt. A login is asked for when an image is pulled, and not kept."""
+
+    def __init__(self, images: PulledImages[Image_co], assign: Assign, fetch_login: FetchLogin) -> None:
+        self._images, self._assign, self._fetch_login = images, assign, fetch_login
+
+    async def ensure(self, name: str, auth: RegistryAuth | None) -> Image_co:
+        """See `PulledImages`. Without credentials in `auth` those of the masters are used, if they have any."""
+        logins = AttemptLogins(self._assign, self._fetch_login)
+        if auth is not None and auth.username:
+            return await self._images.ensure(name, await logins.login_for(name, auth))
+        try:
+            return await self._images.ensure(name, None, lambda: logins.login_for(name, None))
+        except ExecutionError as failure:
+            raise logins.explained(failure) from None
+
+    def forget(self, name: str) -> None:
+        """Forget an image that has been removed."""
+        self._images.forget(name)
+
+
+def require_image(name: str) -> None:
+    """ExecutionError `refused` for a step without an image."""
+    if not name:
+        raise ExecutionError(FailureClass.REFUSED, "this agent runs steps in containers, and the step names no image")
+
+
+def failed_pull(name: str, why: str, auth: RegistryAuth | None, *, is_shortage: bool = False) -> ExecutionError:
+    """The error of a pull. If the machine is out of something, another may succeed."""
+    failure = FailureClass.LOST if is_shortage else FailureClass.PULL
+    return ExecutionError(failure, f"image {name} could not be pulled: {mask_password(why, auth)}")

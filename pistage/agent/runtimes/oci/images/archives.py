@@ -1,0 +1,185 @@
+"""Images in archives: what `docker save` writes, and OCI layouts, as a directory or a tar. They are read in place."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import posixpath
+import tarfile
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from pydantic import BaseModel, Field, RootModel
+
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.documents import (
+    BlobDescriptor,
+    ImageContents,
+    ImageLayer,
+    ImageManifest,
+    ImagePlatform,
+    RegistryError,
+    digest_of,
+    read_contents,
+    read_document,
+    resolve_manifest,
+    verified,
+)
+from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
+from pistage.agent.runtimes.common.registry.repository import WritePiece
+from pistage.background import run_in_thread
+from pistage.core import limits
+
+_SAVED, _INDEX = "manifest.json", "index.json"
+_DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
+_PIECE_BYTES: Final = limits.MIB
+
+
+class ImageArchives:
+    """The archives of the settings. One that has changed is read again."""
+
+    def __init__(self, paths: Sequence[Path], platform: ImagePlatform) -> None:
+        self._paths, self._platform = paths, platform
+        self._read: dict[Path, tuple[tuple[int, ...], ImageArchive]] = {}
+        self._lock = asyncio.Lock()
+
+    async def find(self, reference: ImageReference) -> tuple[ImageContents, ImageArchive] | None:
+        """The image in the first archive that has it. RegistryError if one cannot be read: it might have it."""
+        for path in self._paths:
+            try:
+                archive = await self._archive(path)
+                if (contents := await archive.contents(reference, self._platform)) is not None:
+                    return contents, archive
+            except (OSError, RegistryError) as error:
+                why = error.strerror if isinstance(error, OSError) else error
+                raise RegistryError(f"{path} of the agent's image_archives cannot be read: {why}") from None
+        return None
+
+    async def _archive(self, path: Path) -> ImageArchive:
+        async with self._lock:
+            stamp = _stamp_of(path)
+            if path not in self._read or self._read[path][0] != stamp:
+                self._read[path] = stamp, await run_in_thread(ImageArchive, path)
+            return self._read[path][1]
+
+
+class ImageArchive:
+    """One archive, as a `LayerSource`. Making it reads its table of contents."""
+
+    origin = ""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._members = None if path.is_dir() else _members_of(path)
+        self._contents: dict[ImageReference, ImageContents] = {}
+        self._members_of_layers: dict[ImageLayer, str] = {}
+        self._entries: dict[ImageReference, _Saved | BlobDescriptor] = {}
+        if self._members is not None and _SAVED in self._members:
+            for saved in read_document(_SavedImages, _SAVED, self._read(_SAVED)).root:
+                self._enter(saved, saved.RepoTags or ())
+        else:
+            for listed in read_document(ImageManifest, _INDEX, self._read(_INDEX)).manifests or ():
+                self._enter(listed, _names_of(listed, path))
+
+    async def contents(self, reference: ImageReference, platform: ImagePlatform) -> ImageContents | None:
+        """The image of this name, if the archive has it."""
+        if reference not in self._contents and reference in self._entries:
+            entry = self._entries[reference]
+            if isinstance(entry, _Saved):
+                members, configuration = entry.Layers or [], await run_in_thread(self._read, entry.configuration)
+                blobs = [("", self._place(member)[2]) for member in members]
+                contents = read_contents(configuration, digest_of(configuration), blobs)
+            else:
+                manifest = await resolve_manifest(await self._blob(entry.digest), platform, self._blob)
+                blobs = [(layer.digest, layer.size) for layer in manifest.layers or ()]
+                members = [_member_of(digest) for digest, _ in blobs]
+                contents = read_contents(await self._blob(manifest.configuration().digest), entry.digest, blobs)
+            self._members_of_layers.update(zip(contents.layers, members, strict=True))
+            self._contents[reference] = contents
+        return self._contents.get(reference)
+
+    async def offers(self, layer: ImageLayer) -> bool:
+        """See `LayerSource`."""
+        return True
+
+    async def send(self, layer: ImageLayer, write: WritePiece) -> None:
+        """See `LayerSource`."""
+        try:
+            file, start, size = self._place(self._members_of_layers[layer])
+            for done in range(0, size, _PIECE_BYTES):
+                await write(await run_in_thread(_piece_of, file, start + done, min(_PIECE_BYTES, size - done)))
+        except OSError as error:
+            raise RegistryError(f"{self._path} cannot be read: {error.strerror}") from None
+
+    def _enter(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
+        for name in names:
+            with suppress(ExecutionError):  # nobody can ask for it
+                self._entries.setdefault(parse_reference(name), entry)
+
+    async def _blob(self, digest: str) -> bytes:
+        return verified(await run_in_thread(self._read, _member_of(digest)), digest)
+
+    def _read(self, member: str) -> bytes:
+        file, start, size = self._place(member)
+        if size > _DOCUMENT_BYTES_MAX:
+            raise RegistryError(f"its {member[:100]!r} is larger than {_DOCUMENT_BYTES_MAX // limits.MIB} MiB")
+        return _piece_of(file, start, size)
+
+    def _place(self, member: str) -> tuple[Path, int, int]:
+        """The file that has a member, where it begins there, and its size. A directory's members are named by us."""
+        with suppress(KeyError, FileNotFoundError):
+            if self._members is None:
+                return self._path / member, 0, (self._path / member).stat().st_size
+            return self._path, *self._members[posixpath.normpath(member)]
+        raise RegistryError(f"it has no {member[:100]!r}")
+
+
+def _stamp_of(path: Path) -> tuple[int, ...]:
+    found = (path / _INDEX if path.is_dir() else path).stat()
+    return found.st_ino, found.st_size, found.st_ctime_ns
+
+
+def _members_of(path: Path) -> dict[str, tuple[int, int]]:
+    """Where the files of a tar begin, and their sizes. `docker save` writes a layer that it has written as a link."""
+    try:
+        with tarfile.open(path, "r:") as archive:
+            members = {posixpath.normpath(member.name): member for member in archive}
+    except (tarfile.TarError, ValueError):
+        raise RegistryError("it is no complete tar; if it is compressed, decompress it") from None
+    places = {name: (member.offset_data, member.size) for name, member in members.items() if member.isreg()}
+    for name, member in members.items():
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(name) if member.issym() else "", member.linkname))
+        if member.linkname and target in places:
+            places[name] = places[target]
+    return places
+
+
+def _piece_of(file: Path, start: int, size: int) -> bytes:
+    with file.open("rb", buffering=0) as opened:
+        return os.pread(opened.fileno(), size, start)
+
+
+def _member_of(digest: str) -> str:
+    return f"blobs/{digest.replace(':', '/')}"
+
+
+def _names_of(listed: BlobDescriptor, path: Path) -> list[str]:
+    """Tools write either a full name or a tag alone; then the archive's own name is that of the repository."""
+    notes = listed.annotations or {}
+    name = notes.get("io.containerd.image.name") or notes.get("org.opencontainers.image.ref.name") or "latest"
+    if "/" not in name and ":" not in name:
+        name = f"{path.name.removesuffix('.tar')}:{name}"
+    repository, colon, tag = name.rpartition(":")
+    return [name, f"{name}@{listed.digest}", f"{repository if colon and '/' not in tag else name}@{listed.digest}"]
+
+
+class _Saved(BaseModel):
+    configuration: str = Field(alias="Config")
+    RepoTags: list[str] | None = None
+    Layers: list[str] | None = None
+
+
+class _SavedImages(RootModel[list[_Saved]]):
+    pass

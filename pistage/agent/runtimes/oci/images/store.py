@@ -1,0 +1,288 @@
+"""The store of images: pulls what is missing, decides who may have what is there, and removes what is old.
+
+An image that was pulled with a login is there only for logins that this process has seen pull it. A layer is kept by
+the digest of its tar, which is computed here, so no image can change another's. Naming a layer is not enough to get
+it: the registry must have sent all of it before, and say that it would send it to this login; else it is sent again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import logging
+import os
+import time
+from collections.abc import Collection, Hashable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from weakref import WeakValueDictionary
+
+from pistage.agent.capacity import architecture
+from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS
+from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
+from pistage.agent.runtimes.common.registry.client import RegistryClient
+from pistage.agent.runtimes.common.registry.documents import (
+    ImageConfiguration,
+    ImageContents,
+    ImageLayer,
+    ImagePlatform,
+    RegistryError,
+)
+from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
+from pistage.agent.runtimes.oci.images.archives import ImageArchives
+from pistage.agent.runtimes.oci.images.directory import ImageDirectory, LayerRecord, NameRecord, key_of, stacked
+from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder
+from pistage.agent.runtimes.oci.images.unpacking import LayerSource, unpack_layer
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.tools import ToolError, call_tool
+from pistage.background import run_in_thread, together
+from pistage.config import AgentConfig
+from pistage.core import limits
+from pistage.core.plans.plan import RegistryAuth
+from pistage.errors import Code, PistageError
+
+log = logging.getLogger(__name__)
+
+LAYERS_MAX: Final = 128
+LAYER_ENTRIES_MAX: Final = 500_000
+#: A layer may unpack to this multiple of its size, plus an allowance for the empty files of databases.
+_RATIO_MAX, _ALLOWANCE_BYTES = 50, 256 * limits.MIB
+#: Of one pull. No limit is shared between pulls, so that a slow registry holds up nobody else.
+_LAYERS_AT_ONCE: Final = 4
+_GRANTS_MAX: Final = 4096  # beyond it the oldest is forgotten, and that login asks the registry again
+_TIDY_EVERY_S: Final = 600.0
+#: By then the kernel has written a layer by itself, and syncing costs little.
+_SYNC_AFTER_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredImage:
+    """An image that is ready. `id` is the digest of its configuration.
+
+    `layers` are names in `directory`, topmost first and none twice: with that as the working directory they are the
+    `lowerdir` of an overlay. It needs `userxattr` if the privileges are rootless.
+    """
+
+    id: str
+    configuration: ImageConfiguration
+    directory: Path
+    layers: tuple[str, ...]
+
+
+class ImageStore:
+    """The images of one agent. Set `privileges` anew if their namespace was lost."""
+
+    def __init__(self, settings: AgentConfig, privileges: Privileges) -> None:
+        self.privileges, self._settings = privileges, settings
+        # The owners of files and the marks of opaque directories depend on who unpacks.
+        form = f"ids-{privileges.uids}-{privileges.gids}" if privileges.is_rootless else "root"
+        self._root = (settings.images_dir or settings.data_dir.absolute() / "images") / form
+        self._directory = ImageDirectory(self._root, settings.data_dir.absolute() / "image_holds")
+        self._platform = ImagePlatform(architecture=architecture())
+        self._archives = ImageArchives(settings.image_archives, self._platform)
+        self._registries = RegistryClient(settings.registry_mirrors)
+        self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._grants: dict[bytes, None] = {}
+        self._has_changed = asyncio.Event()
+
+    async def open(self, background: asyncio.TaskGroup | None = None) -> None:
+        """Make the directory, and keep it tidy in `background`. PistageError `usage` if it cannot be used."""
+        try:
+            self._directory.create()
+        except OSError as error:
+            reason = f"cannot keep images in {self._root}: {error.strerror}"
+            raise PistageError(Code.USAGE, reason, hint="set images_dir") from None
+        if background is not None:
+            background.create_task(self._keep_tidy())
+
+    async def close(self) -> None:
+        """Close the connections. Holds stay."""
+        await self._registries.close()
+
+    def of(self, holder: str) -> HeldImages:
+        """The images as one attempt gets them. `holder` is its id."""
+        return HeldImages(self, holder)
+
+    def release(self, holder: str) -> None:
+        """Let the images of a holder be removed. Call it when nothing of the holder has them mounted."""
+        try:
+            self._directory.release(holder)
+        except OSError as error:
+            log.warning("attempt=%s keeps its images: %s", holder, error)
+
+    def sweep(self, holders: Collection[str]) -> None:
+        """Release all holders but these."""
+        for holder in set(self._directory.holders()).difference(holders):
+            self.release(holder)
+
+    async def ensure(
+        self, holder: str, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None
+    ) -> StoredImage:
+        """See `PulledImages`. A holder always gets the same image for a name, until it is released."""
+        require_image(name)
+        reference = parse_reference(name)
+        try:
+            async with asyncio.timeout(self._settings.pull_timeout) as deadline:
+                if (image := await self._without_registry(holder, reference)) is not None:
+                    return image
+                auth = auth if find_login is None else auth or await find_login()
+                async with self._lock_of(reference):
+                    return await self._pulled(holder, reference, auth if auth and auth.username else None)
+        except RegistryError as error:
+            raise failed_pull(name, str(error), auth) from None
+        except OSError as error:
+            if deadline.expired():
+                raise failed_pull(name, "it took longer than the agent's pull_timeout", auth) from None
+            if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+                await self.tidy(bytes_max=0)
+            why = error.strerror or f"another process keeps {self._root} locked"
+            is_shortage = error.errno in SHORTAGE_ERRNOS or isinstance(error, ChildProcessError | TimeoutError)
+            raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
+
+    async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
+        """Remove what is too old, beyond `bytes_max`, or left by a crash, and make the rest durable. Logs failures."""
+        directory, now = self._directory, now or time.time()
+        bytes_max = self._settings.images_max if bytes_max is None else bytes_max
+
+        def survey() -> tuple[list[Path], dict[str, float]]:
+            directory.evict(bytes_max=bytes_max, used_since=now - self._settings.images_keep)
+            return directory.rubbish(), directory.unsynced(made_before=now - _SYNC_AFTER_S)
+
+        try:
+            async with directory.locked():
+                rubbish, unsynced = await run_in_thread(survey)
+            for first in range(0, len(rubbish), 100):
+                await self.privileges.remove(*rubbish[first : first + 100])
+            if unsynced:
+                await call_tool(["sync", "-f", str(self._root)], timeout_s=_TIDY_EVERY_S)
+                async with directory.locked():
+                    await run_in_thread(directory.mark_synced, unsynced)
+        except (OSError, ToolError) as error:
+            log.warning("images=%s could not be tidied: %s", self._root, error)
+
+    async def _keep_tidy(self) -> None:
+        while True:
+            self._has_changed.clear()
+            await self.tidy()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_TIDY_EVERY_S):
+                    await self._has_changed.wait()
+
+    async def _without_registry(self, holder: str, reference: ImageReference) -> StoredImage | None:
+        """The image, if the holder has it already, an archive has it, or it is there for everybody."""
+        given = self._directory.given_to(holder).get(str(reference))
+        if given is not None and (image := self._assembled(given)) is not None:
+            return image
+        if (archived := await self._archives.find(reference)) is not None:
+            return await self._give(holder, reference, archived[0]) or await self._fetch(holder, reference, *archived)
+        record = self._directory.image(reference)
+        return await self._give(holder, reference, record.contents) if record and record.is_public else None
+
+    async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
+        record = self._directory.image(reference)
+        is_allowed = record and (record.is_public or _grant_of(reference, record.contents, auth) in self._grants)
+        if record and is_allowed and (image := await self._give(holder, reference, record.contents)) is not None:
+            return image
+        log.info("image=%s pull", reference)
+        contents, repository = await self._registries.contents(reference, self._platform, auth)
+        image = await self._fetch(holder, reference, contents, repository)
+        async with self._directory.locked():
+            self._directory.put_image(reference, NameRecord(contents=contents, is_public=auth is None))
+        self._grants[_grant_of(reference, contents, auth)] = None
+        if len(self._grants) > _GRANTS_MAX:
+            del self._grants[next(iter(self._grants))]
+        return image
+
+    async def _give(self, holder: str, reference: ImageReference, contents: ImageContents) -> StoredImage | None:
+        """Hold an image that the holder may have; None if a layer is missing."""
+        async with self._directory.locked():
+            if (image := self._assembled(contents)) is not None:
+                self._directory.hold(holder, str(reference), contents, is_given=True)
+            return image
+
+    def _assembled(self, contents: ImageContents) -> StoredImage | None:
+        records = {layer: self._directory.layer(layer) for layer in contents.layers}
+        if not 0 < len(contents.layers) <= LAYERS_MAX or None in records.values():
+            return None
+        layers = stacked(contents.layers, [key_of(layer) for layer, one in records.items() if one and one.hides_all])
+        directory = self._directory.layers
+        return StoredImage(id=contents.id, configuration=contents.configuration, directory=directory, layers=layers)
+
+    async def _fetch(
+        self, holder: str, reference: ImageReference, contents: ImageContents, source: LayerSource
+    ) -> StoredImage:
+        """Get every layer from `source`, or its word that it has it. The largest begin, since they end last."""
+        if not 0 < len(contents.layers) <= LAYERS_MAX:
+            raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
+        layers = sorted({layer.diff_id: layer for layer in contents.layers}.values(), key=lambda layer: -layer.size)
+        left_bytes, turn = self._settings.images_max, asyncio.Semaphore(_LAYERS_AT_ONCE)
+        too_large = RegistryError("it is larger than the agent's images_max")
+        if sum(layer.size for layer in layers) > left_bytes:
+            raise too_large
+
+        async def fetch(layer: ImageLayer) -> None:
+            nonlocal left_bytes
+            async with turn, self._lock_of((source.origin, layer)):
+                disk_bytes = await self._fetch_layer(source, layer, left_bytes)
+            left_bytes -= disk_bytes
+            if left_bytes < 0:
+                raise too_large
+
+        async with self._directory.locked():
+            self._directory.hold(holder, str(reference), contents, is_given=False)
+        try:
+            await together(*map(fetch, layers))
+        finally:
+            self._has_changed.set()
+        if (image := await self._give(holder, reference, contents)) is None:
+            raise RegistryError("a layer was removed while it was pulled")
+        return image
+
+    async def _fetch_layer(self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int) -> int:
+        """Returns what the layer takes of the disk."""
+        known, sender = self._directory.layer(layer), f"{source.origin} {layer.digest}"
+        if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):
+            return known.disk_bytes
+        async with self._directory.workplace() as files:
+            order = UnpackOrder(
+                directory=os.fspath(files),
+                digest=layer.digest,
+                diff_id=layer.diff_id,
+                opaque_attribute=f"{'user' if self.privileges.is_rootless else 'trusted'}.overlay.opaque",
+                content_bytes_max=_ALLOWANCE_BYTES + _RATIO_MAX * layer.size,
+                disk_bytes_max=disk_bytes_max,
+                entries_max=LAYER_ENTRIES_MAX,
+            )
+            outcome = await unpack_layer(source, layer, order, self.privileges.prefix)
+            record = LayerRecord(
+                diff_id=layer.diff_id, disk_bytes=outcome.disk_bytes, hides_all=outcome.hides_all, sources=(sender,)
+            )
+            async with self._directory.locked():
+                self._directory.put_layer(layer, files, record)
+        return outcome.disk_bytes
+
+    def _lock_of(self, key: Hashable) -> asyncio.Lock:
+        return self._locks.setdefault(key, asyncio.Lock())
+
+
+@dataclass(frozen=True, slots=True)
+class HeldImages:
+    """The store for one holder, as `PulledImages`."""
+
+    store: ImageStore
+    holder: str
+
+    async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> StoredImage:
+        """See `PulledImages`."""
+        return await self.store.ensure(self.holder, name, auth, find_login)
+
+    def forget(self, name: str) -> None:
+        """See `PulledImages`. There is nothing to forget: the directory is read every time."""
+
+
+def _grant_of(reference: ImageReference, contents: ImageContents, auth: RegistryAuth | None) -> bytes:
+    """Stands for a login having pulled this image. It stays in memory: on a disk it would let passwords be guessed."""
+    return hashlib.sha256(repr((reference, contents.id, auth and (auth.username, auth.password))).encode()).digest()

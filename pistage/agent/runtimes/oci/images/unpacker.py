@@ -1,0 +1,425 @@
+"""The program that unpacks one layer from standard input into a directory, in the form that an overlay mounts.
+
+Its argument is an `UnpackOrder`, and it prints an `UnpackOutcome`, both as JSON. It starts once for each layer, so it
+is run by its path and imports nothing of Pistage. `tarfile` only reads the headers. Every file is made here, by a
+single name in a directory that was opened without following a link: no name of a layer is resolved by the kernel.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import hashlib
+import json
+import os
+import resource
+import shutil
+import stat
+import sys
+import tarfile
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
+from functools import partial
+from itertools import chain
+from typing import IO, Final, NamedTuple, cast
+
+#: What an entry counts on the disk besides its content.
+ENTRY_BYTES: Final = 4096
+_PIECE_BYTES: Final = 1 << 18
+_MEMORY_BYTES_MAX: Final = 1 << 30  # tarfile keeps a header in memory, whatever size it claims
+_HEADER_BYTES_MAX: Final = 1 << 20
+_DEPTH_MAX: Final = 200
+_WHITEOUT, _RESERVED, _OPAQUE = ".wh.", ".wh..wh.", ".wh..wh..opq"
+_ATTRIBUTE: Final = "SCHILY.xattr."
+_DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+class UnpackOrder(NamedTuple):
+    """What to unpack into the empty `directory`. `digest` is of the input ("" if unknown), `diff_id` of its tar."""
+
+    directory: str
+    digest: str
+    diff_id: str
+    opaque_attribute: str
+    content_bytes_max: int
+    disk_bytes_max: int
+    entries_max: int
+
+
+class UnpackOutcome(NamedTuple):
+    """`refusal` ends a sentence about the layer, and is "" if it is complete. `hides_all`: its top is opaque."""
+
+    disk_bytes: int = 0
+    hides_all: bool = False
+    refusal: str = ""
+    errno: int = 0
+
+
+def unpack(order: UnpackOrder, pieces: Iterable[bytes]) -> UnpackOutcome:
+    """Unpack and verify a layer. After a refusal the caller removes the directory."""
+    try:
+        packed = _verified(pieces, order.digest, "digest")
+        stream = _Stream(_verified(_decompressed(packed), order.diff_id, "diff id"), order.content_bytes_max)
+        with closing(_Tree(order)) as tree:
+            _extract(stream, tree)
+        stream.finish()
+    except _RefusalError as refusal:
+        return UnpackOutcome(refusal=str(refusal))
+    except (tarfile.TarError, zlib.error, ValueError, IndexError, OverflowError, RecursionError, MemoryError) as error:
+        return UnpackOutcome(refusal=f"is damaged: {str(error)[:200] or type(error).__name__}")
+    except OSError as error:
+        return UnpackOutcome(refusal=f"cannot be written: {error.strerror}", errno=error.errno or 0)
+    return UnpackOutcome(disk_bytes=tree.disk_bytes, hides_all=tree.hides_all)
+
+
+class _RefusalError(Exception):
+    pass
+
+
+def _verified(pieces: Iterable[bytes], expected: str, what: str) -> Iterator[bytes]:
+    if not expected:
+        yield from pieces
+        return
+    hashed = hashlib.new(expected.partition(":")[0])
+    for piece in pieces:
+        hashed.update(piece)
+        yield piece
+    if (found := f"{hashed.name}:{hashed.hexdigest()}") != expected:
+        raise _RefusalError(f"is damaged: its {what} is {found}, and not {expected}")
+
+
+def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """The first bytes tell the compression, as in engines: media types are often wrong."""
+    head = b""
+    while len(head) < 4 and (piece := next(pieces, b"")):
+        head += piece
+    whole = chain([head], pieces)
+    if head.startswith(b"\x1f\x8b\x08"):
+        return _inflated(whole)
+    is_skippable_frame = head[1:4] == b"\x2a\x4d\x18" and head[0] >> 4 == 5
+    return _unzstd(whole) if head.startswith(b"\x28\xb5\x2f\xfd") or is_skippable_frame else whole
+
+
+def _inflated(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """gzip, of any number of members. `GzipFile` reads 8 KiB at a time, which is much slower."""
+    member = zlib.decompressobj(wbits=31)
+    for piece in pieces:
+        rest = piece
+        while rest:
+            if member.eof:
+                member = zlib.decompressobj(wbits=31)
+            yield member.decompress(rest, 4 * _PIECE_BYTES)
+            rest = member.unused_data if member.eof else member.unconsumed_tail
+    if not member.eof:
+        raise _RefusalError("is damaged: it ends too early")
+
+
+def _unzstd(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    try:
+        import zstandard  # noqa: PLC0415 -- optional, and few layers need it
+    except ImportError:
+        raise _RefusalError("is compressed with zstd, for which the agent needs: pip install 'pistage[zstd]'") from None
+    source = cast("IO[bytes]", _Stream(pieces, sys.maxsize))
+    try:
+        reader = zstandard.ZstdDecompressor().stream_reader(source, read_across_frames=True, closefd=False)
+        yield from iter(partial(reader.read, _PIECE_BYTES), b"")
+    except zstandard.ZstdError as error:
+        raise _RefusalError(f"is damaged: {error}") from None
+
+
+class _Stream:
+    """Pieces as a file that only goes forward. `last` is what `read` gave last."""
+
+    def __init__(self, pieces: Iterator[bytes], bytes_max: int) -> None:
+        self._pieces, self._bytes_max = filter(None, pieces), bytes_max
+        self._rest, self._position = memoryview(b""), 0
+        self.last = b""
+
+    def is_at_end(self) -> bool:
+        self._rest = self._rest or memoryview(next(self._pieces, b""))
+        return not self._rest
+
+    def take(self, count: int) -> Iterator[memoryview]:
+        while count > 0 and not self.is_at_end():
+            piece, self._rest = self._rest[:count], self._rest[count:]
+            count -= len(piece)
+            self._position += len(piece)
+            if self._position > self._bytes_max:
+                raise _too_much_content(self._bytes_max)
+            yield piece
+
+    def read(self, count: int) -> bytes:
+        if not 0 <= count <= _HEADER_BYTES_MAX:
+            raise _RefusalError(f"has a header of {count:,} bytes")
+        self.last = b"".join(self.take(count))
+        return self.last
+
+    def tell(self) -> int:
+        return self._position
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, position: int) -> None:
+        if position < self._position:
+            raise _RefusalError("is damaged: its entries overlap")
+        for _ in self.take(position - self._position):
+            pass
+
+    def finish(self) -> None:
+        """Read to the end, where the digests are checked."""
+        self.seek(sys.maxsize)
+
+
+def _too_much_content(bytes_max: int) -> _RefusalError:
+    return _RefusalError(f"unpacks to more than {bytes_max:,} bytes, which is out of proportion to its size")
+
+
+def _extract(stream: _Stream, tree: _Tree) -> None:
+    if stream.is_at_end():
+        return
+    with tarfile.TarFile(fileobj=cast("IO[bytes]", stream), encoding=sys.getfilesystemencoding()) as archive:
+        while (member := archive.next()) is not None:
+            archive.members.clear()  # type: ignore[attr-defined]  # or all headers stay in memory
+            if len(archive.pax_headers) > 100:
+                raise _RefusalError("has more than 100 global headers")
+            sparse = archive.extractfile(member) if member.issparse() else None
+            content = iter(partial(sparse.read, _PIECE_BYTES), b"") if sparse else stream.take(member.size)
+            try:
+                tree.add(member, content)
+            except OSError as error:
+                if error.errno != errno.ENAMETOOLONG:
+                    raise
+                raise _refused(member, "whose name is too long") from None
+    if any(stream.last):  # tarfile takes a damaged header for the end
+        raise _RefusalError("is damaged: it has a header that is none of tar")
+
+
+def _refused(member: tarfile.TarInfo, why: str) -> _RefusalError:
+    return _RefusalError(f"has the entry {member.name[:200]!r}, {why}")
+
+
+def _parts_of(member: tarfile.TarInfo, path: str) -> list[str]:
+    parts = [part for part in path.split("/") if part not in {"", "."}]
+    if ".." in parts or (parts and parts[-1] in {_WHITEOUT, f"{_WHITEOUT}.", f"{_WHITEOUT}.."}):
+        raise _refused(member, "which leads outside")
+    if len(parts) > _DEPTH_MAX:
+        raise _refused(member, f"which is more than {_DEPTH_MAX} directories deep")
+    return parts
+
+
+class _Opened(NamedTuple):
+    """A directory, and the time that it gets back when nothing more is made in it."""
+
+    name: str
+    fd: int
+    modified_s: float
+
+
+class _Tree:
+    """The directory of a layer. A later entry replaces an earlier one; a whiteout is about lower layers alone."""
+
+    def __init__(self, order: UnpackOrder) -> None:
+        self._order = order
+        self._top = os.open(order.directory, _DIRECTORY)
+        self._path: list[_Opened] = []
+        self._entries = self._content_bytes = 0
+        self.hides_all = False
+
+    @property
+    def disk_bytes(self) -> int:
+        return self._content_bytes + self._entries * ENTRY_BYTES
+
+    def close(self) -> None:
+        self._leave(0)
+        os.close(self._top)
+
+    def add(self, member: tarfile.TarInfo, content: Iterable[bytes | memoryview]) -> None:
+        self._count(max(0, member.size) if member.isreg() else 0)
+        *parents, name = _parts_of(member, member.name) or [""]
+        if not name or any(part.startswith(_RESERVED) for part in parents):
+            return  # an overlay takes its top from the upper directory; the other is bookkeeping of AUFS
+        parent = self._enter(member, parents)
+        if name == _OPAQUE:
+            self._make_opaque(parent)
+        elif name.startswith(_WHITEOUT):
+            self._hide(parent, name.removeprefix(_WHITEOUT))
+        elif member.isdir():
+            fd = self._open_directory(member, parent, name, replaces=True)
+            self._path.append(_Opened(name, fd, member.mtime))
+            _describe(fd, member)
+        elif member.ischr() or member.isblk():
+            pass  # a container has the devices that its runtime gives it
+        else:
+            try:
+                self._make(member, parent, name, content)
+            except FileExistsError:
+                if _is_directory(parent, name):
+                    shutil.rmtree(name, dir_fd=parent)
+                else:
+                    os.unlink(name, dir_fd=parent)
+                self._make(member, parent, name, content)
+
+    def _count(self, content_bytes: int) -> None:
+        self._entries += 1
+        self._content_bytes += content_bytes
+        if self._entries > self._order.entries_max:
+            raise _RefusalError(f"has more than {self._order.entries_max:,} files")
+        if self._content_bytes > self._order.content_bytes_max:
+            raise _too_much_content(self._order.content_bytes_max)
+        if self.disk_bytes > self._order.disk_bytes_max:
+            raise _RefusalError("makes the image larger than the agent's images_max")
+
+    def _enter(self, member: tarfile.TarInfo, parts: list[str]) -> int:
+        """The directory at this path, which is made if the layer has not named it."""
+        shared = 0
+        while shared < min(len(parts), len(self._path)) and self._path[shared].name == parts[shared]:
+            shared += 1
+        self._leave(shared)
+        fd = self._path[-1].fd if self._path else self._top
+        for part in parts[shared:]:
+            fd = self._open_directory(member, fd, part, replaces=False)
+            self._path.append(_Opened(part, fd, os.fstat(fd).st_mtime))
+        return fd
+
+    def _leave(self, depth: int) -> None:
+        while len(self._path) > depth:
+            opened = self._path.pop()
+            try:
+                os.utime(opened.fd, (opened.modified_s, opened.modified_s))
+            finally:
+                os.close(opened.fd)
+
+    def _open_directory(self, member: tarfile.TarInfo, parent: int, name: str, *, replaces: bool) -> int:
+        try:
+            mode = os.lstat(name, dir_fd=parent).st_mode
+        except FileNotFoundError:
+            mode = 0
+        if stat.S_ISDIR(mode):
+            return os.open(name, _DIRECTORY, dir_fd=parent)
+        if mode and not replaces and not stat.S_ISCHR(mode):
+            raise _refused(member, "which lies below a link or a file")
+        if mode:
+            os.unlink(name, dir_fd=parent)
+        if not replaces:
+            self._count(0)
+        os.mkdir(name, 0o755, dir_fd=parent)
+        fd = os.open(name, _DIRECTORY, dir_fd=parent)
+        if mode:  # what it replaces has hidden the lower layers
+            self._make_opaque(fd)
+        return fd
+
+    def _make_opaque(self, directory: int) -> None:
+        if directory == self._top:
+            self.hides_all = True  # an overlay does not look for the attribute there
+            return
+        try:
+            os.setxattr(directory, self._order.opaque_attribute, b"y")
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+            raise _RefusalError("needs extended attributes, which the file system of images_dir lacks") from None
+
+    def _hide(self, parent: int, name: str) -> None:
+        if name.startswith(_WHITEOUT):
+            return
+        try:
+            os.mknod(name, stat.S_IFCHR, 0, dir_fd=parent)
+        except FileExistsError:
+            if _is_directory(parent, name):
+                fd = os.open(name, _DIRECTORY, dir_fd=parent)
+                try:
+                    self._make_opaque(fd)
+                finally:
+                    os.close(fd)
+
+    def _make(self, member: tarfile.TarInfo, parent: int, name: str, content: Iterable[bytes | memoryview]) -> None:
+        """FileExistsError before anything is read, if the name is taken."""
+        if member.isreg():
+            fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
+        elif member.isfifo():
+            os.mkfifo(name, 0o600, dir_fd=parent)
+            fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW, dir_fd=parent)
+        elif member.issym() and member.linkname:
+            os.symlink(member.linkname, name, dir_fd=parent)
+            _give(name, member, parent)
+            os.utime(name, (member.mtime, member.mtime), dir_fd=parent, follow_symlinks=False)
+            return
+        elif member.islnk():
+            self._link(member, parent, name)
+            return
+        else:
+            raise _refused(member, "which is no file, directory or link")
+        try:
+            for piece in content if member.isreg() else ():
+                written = 0
+                while written < len(piece):
+                    written += os.write(fd, piece[written:])
+            _describe(fd, member)
+            os.utime(fd, (member.mtime, member.mtime))
+        finally:
+            os.close(fd)
+
+    def _link(self, member: tarfile.TarInfo, parent: int, name: str) -> None:
+        *parents, target = _parts_of(member, member.linkname) or ["."]
+        fd = os.dup(self._top)
+        try:
+            for part in parents:
+                above, fd = fd, os.open(part, _DIRECTORY, dir_fd=fd)
+                os.close(above)
+            if stat.S_IFMT(os.lstat(target, dir_fd=fd).st_mode) in {stat.S_IFDIR, stat.S_IFCHR}:
+                raise FileNotFoundError
+            os.link(target, name, src_dir_fd=fd, dst_dir_fd=parent, follow_symlinks=False)
+        except (FileNotFoundError, NotADirectoryError):
+            raise _refused(member, "a hard link to what is no file of this layer") from None
+        finally:
+            os.close(fd)
+
+
+def _is_directory(parent: int, name: str) -> bool:
+    return stat.S_ISDIR(os.lstat(name, dir_fd=parent).st_mode)
+
+
+def _describe(fd: int, member: tarfile.TarInfo) -> None:
+    """Set the owner, the mode and the attributes, in this order: a change of the owner takes privileges away."""
+    lost = _give(fd, member)
+    os.fchmod(fd, member.mode & 0o7777 & ~lost)
+    for key, value in member.pax_headers.items():
+        name = key.removeprefix(_ATTRIBUTE)
+        is_allowed = name == "security.capability" or (name.startswith("user.") and "overlay" not in name)
+        if name != key and is_allowed:
+            try:
+                os.setxattr(fd, name, value.encode("utf-8", "surrogateescape"))
+            except OSError as error:  # engines, too, go on without what the file system does not take
+                if error.errno not in {errno.ENOTSUP, errno.EPERM, errno.EINVAL, errno.ERANGE, errno.E2BIG}:
+                    raise
+
+
+def _give(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -> int:
+    """Set owner and group, or leave root where a user namespace lacks the id. Returns the mode bits to drop then."""
+    lost = 0
+    for uid, gid, bit in ((member.uid, -1, stat.S_ISUID), (-1, member.gid, stat.S_ISGID)):
+        try:
+            if not 0 <= max(uid, gid) < 2**32 - 1:
+                raise OSError(errno.EINVAL, "no id")
+            os.chown(file, uid, gid, dir_fd=parent, follow_symlinks=parent is None)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            lost |= bit
+    return lost
+
+
+def _main() -> None:
+    os.umask(0o022)
+    with suppress(ValueError):  # the limit is lower already
+        resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES_MAX, _MEMORY_BYTES_MAX))
+    with suppress(OSError):  # with a larger pipe, download and unpacking wait less for each other
+        fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, 4 * _PIECE_BYTES)
+    outcome = unpack(UnpackOrder(*json.loads(sys.argv[1])), iter(partial(os.read, 0, _PIECE_BYTES), b""))
+    print(json.dumps(outcome))
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,77 @@
+"""Streams a layer from its source into the process that unpacks it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from asyncio.subprocess import PIPE, Process
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Protocol
+
+from pistage.agent.runtimes.common.registry.documents import ImageLayer, RegistryError
+from pistage.agent.runtimes.common.registry.repository import WritePiece
+from pistage.agent.runtimes.oci.images import unpacker
+from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder, UnpackOutcome
+from pistage.core.values.text import end_of
+
+
+class LayerSource(Protocol):
+    """A repository or an archive. Its methods raise RegistryError."""
+
+    @property
+    def origin(self) -> str:
+        """The registry that answers; "" for what the agent's settings name, which is trusted."""
+
+    async def offers(self, layer: ImageLayer) -> bool:
+        """Whether it says that it would send the layer."""
+
+    async def send(self, layer: ImageLayer, write: WritePiece) -> None:
+        """Give `write` the layer, as it is packed."""
+
+
+async def unpack_layer(
+    source: LayerSource, layer: ImageLayer, order: UnpackOrder, prefix: Sequence[str]
+) -> UnpackOutcome:
+    """Unpack as root, by `prefix`. RegistryError for what is wrong with the layer, OSError for the machine's faults."""
+    argv = [*prefix, sys.executable, "-P", "-Xutf8", unpacker.__file__, json.dumps(order)]
+    # In a session of its own, so that Ctrl-C reaches the agent alone. It ends with its input if the agent is killed.
+    process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, stderr=PIPE, start_new_session=True)
+    try:
+        with suppress(_EndedError):
+            await source.send(layer, lambda piece: _feed(process, piece))
+    except BaseException:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGKILL)  # `Process.kill` may reap it behind the back of asyncio
+        raise
+    finally:
+        assert process.stdin is not None
+        process.stdin.close()
+        printed, complaint = await process.communicate()
+    if process.returncode != 0:
+        said = end_of(complaint.decode(errors="replace").strip(), 300)
+        raise ChildProcessError(0, f"the process that unpacks it ended with code {process.returncode}: {said}")
+    outcome = UnpackOutcome(*json.loads(printed))
+    if outcome.refusal:
+        reason = f"its layer {(layer.digest or layer.diff_id)[:19]} {outcome.refusal}"
+        raise OSError(outcome.errno, reason) if outcome.errno else RegistryError(reason)
+    return outcome
+
+
+class _EndedError(Exception):
+    """The process reads no more; it has printed why."""
+
+
+async def _feed(process: Process, piece: bytes) -> None:
+    assert process.stdin is not None
+    if process.stdin.is_closing():
+        raise _EndedError
+    try:
+        process.stdin.write(piece)
+        await process.stdin.drain()
+    except ConnectionError:
+        raise _EndedError from None

@@ -1,0 +1,165 @@
+"""Images for tests of the runtime `oci`: those of the engine, and made ones in archives or in a registry."""
+
+import fcntl
+import gzip
+import hashlib
+import io
+import json
+import os
+import subprocess
+import tarfile
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from pistage.agent.runtimes.common.registry.documents import digest_of
+from tests.support.agent.runtimes.registries import BASIC
+from tests.support.engine import require_engine
+from tests.support.image_archives import CONFIG, LAYER, MANIFEST
+
+_SMALL = ("busybox", "alpine", "alpine:3", "noshell:1", "java-pipeline:1.0.1", "nonroot:1")
+
+Entry = tuple[tarfile.TarInfo, bytes]
+
+
+@cache
+def engine_images(*more: str) -> dict[str, Any]:
+    """The settings with which an agent has the engine's small images, and `more`. Skips the test without an engine.
+
+    Each is saved once, and unpacked at its first use, for all workers and later runs. Every user can read the archives;
+    an agent of another user needs an `images_dir` of its own.
+    """
+    require_engine(*more)
+    home = Path(tempfile.gettempdir(), f"pistage-test-images-{os.geteuid()}")
+    home.mkdir(exist_ok=True)
+    assert home.lstat().st_uid == os.geteuid(), f"{home} belongs to another user"
+    described = subprocess.run(["docker", "image", "inspect", *_SMALL, *more], capture_output=True, check=True).stdout
+    archives = []
+    with (home / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        for image in json.loads(described):
+            names = sorted(image["RepoTags"])
+            archive = home / f"{hashlib.sha256(repr((image['Id'], names)).encode()).hexdigest()[:16]}.tar"
+            if not archive.exists():
+                with (home / "draft").open("wb") as draft:
+                    subprocess.run(["docker", "save", *names], stdout=draft, check=True)
+                (home / "draft").rename(archive)
+            archives.append(str(archive))
+    return {"images_dir": str(home / "store"), "image_archives": list(dict.fromkeys(archives))}
+
+
+def entry(name: str, content: bytes = b"", kind: bytes = tarfile.REGTYPE, **header: Any) -> Entry:
+    """An entry of a layer; a directory if the name ends with a slash. `header` has attributes of `TarInfo`."""
+    member = tarfile.TarInfo(name)
+    member.type, member.mode = (tarfile.DIRTYPE, 0o755) if name.endswith("/") else (kind, 0o644)
+    member.size = len(content)
+    for key, value in header.items():
+        setattr(member, key, value)
+    return member, content
+
+
+def tar_of(*entries: Entry) -> bytes:
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w") as archive:
+        for member, content in entries:
+            archive.addfile(member, io.BytesIO(content))
+    return packed.getvalue()
+
+
+@dataclass(frozen=True)
+class Layer:
+    """What is sent, and what the image says of it."""
+
+    blob: bytes
+    digest: str
+    diff_id: str
+
+    @classmethod
+    def of(
+        cls, *entries: Entry, pack: Callable[[bytes], bytes] = lambda tar: gzip.compress(tar, 1, mtime=0)
+    ) -> "Layer":
+        tar = tar_of(*entries)
+        blob = pack(tar)
+        return cls(blob, digest_of(blob), digest_of(tar))
+
+
+def blobs_of(layers: Sequence[Layer], config: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, bytes]]:
+    """The descriptor of an image's manifest, and all its blobs by their digests."""
+    blobs = {layer.digest: layer.blob for layer in layers}
+
+    def stored(media_type: str, document: object) -> dict[str, Any]:
+        content = json.dumps(document).encode()
+        blobs[digest_of(content)] = content
+        return {"mediaType": media_type, "digest": digest_of(content), "size": len(content)}
+
+    rootfs = {"type": "layers", "diff_ids": [layer.diff_id for layer in layers]}
+    manifest = {
+        "schemaVersion": 2,
+        "config": stored(CONFIG, {"config": config, "rootfs": rootfs}),
+        "layers": [{"mediaType": LAYER, "digest": layer.digest, "size": len(layer.blob)} for layer in layers],
+    }
+    return stored(MANIFEST, manifest), blobs
+
+
+def write_archive(path: Path, name: str, layers: Sequence[Layer], **config: Any) -> Path:
+    """An OCI layout with one image: a tar if the path ends so, else a directory."""
+    descriptor, blobs = blobs_of(layers, config)
+    index = {"manifests": [descriptor | {"annotations": {"org.opencontainers.image.ref.name": name}}]}
+    files = {f"blobs/{digest.replace(':', '/')}": blob for digest, blob in blobs.items()}
+    files["index.json"] = json.dumps(index).encode()
+    if path.suffix == ".tar":
+        path.write_bytes(tar_of(*(entry(member, content) for member, content in files.items())))
+    else:
+        for member, content in files.items():
+            (path / member).parent.mkdir(parents=True, exist_ok=True)
+            (path / member).write_bytes(content)
+    return path
+
+
+@dataclass
+class FakeRegistry:
+    """Serves what a real registry would refuse to store. Repositories below `private/` need the login BASIC.
+
+    `asked` has each method and the last part of each path. `instead` may answer a request for a tag or a digest.
+    """
+
+    address: str = ""
+    asked: list[tuple[str, str]] = field(default_factory=list)
+    instead: dict[str, Callable[[web.BaseRequest], Awaitable[web.StreamResponse | None]]] = field(default_factory=dict)
+    contents: dict[tuple[str, str], bytes] = field(default_factory=dict)
+
+    @classmethod
+    @asynccontextmanager
+    async def serving(cls) -> AsyncIterator["FakeRegistry"]:
+        registry = cls()
+        async with RawTestServer(registry.answer) as server:
+            registry.address = f"127.0.0.1:{server.port}"
+            yield registry
+
+    def push(self, repository: str, layers: Sequence[Layer], **config: Any) -> str:
+        """Store an image under the tag `latest`; its name."""
+        descriptor, blobs = blobs_of(layers, config)
+        self.contents |= {(repository, digest): blob for digest, blob in blobs.items()}
+        self.contents[repository, "latest"] = blobs[descriptor["digest"]]
+        return f"{self.address}/{repository}"
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        repository, _, last = request.path.removeprefix("/v2/").rsplit("/", 2)
+        if repository.startswith("private/") and request.headers.get("Authorization") != BASIC:
+            return web.Response(status=401, headers={"WWW-Authenticate": "Basic"})
+        self.asked.append((request.method, last))
+        if last in self.instead and (answer := await self.instead[last](request)) is not None:
+            return answer
+        if (content := self.contents.get((repository, last))) is None:
+            return web.Response(status=404)
+        if start := request.http_range.start:
+            part = f"bytes {start}-{len(content) - 1}/{len(content)}"
+            return web.Response(status=206, body=content[start:], headers={"Content-Range": part})
+        return web.Response(body=content)

@@ -39,6 +39,7 @@ from pistage.errors import Code, PistageError
 from pistage.wire import (
     Assign,
     Cancel,
+    EndHold,
     Evict,
     HeldAttempt,
     Hello,
@@ -140,6 +141,8 @@ class AgentService:
                 wait.cancel()
         if self._stopping.is_set():
             return
+        for runner in self._runners.values():
+            self._drain_holds(runner)
         wait_s = self._settings.drain_timeout
         log.info("leaving: %d attempts have up to %g s to end", len(self._entries) + len(self._pending), wait_s)
         if await self._wait_until_drained(wait_s) or self._runtime.is_lasting or not self._session.is_connected:
@@ -149,11 +152,24 @@ class AgentService:
             self._stop(Evict(attempt_id=assign.attempt_id, reason="its agent was stopped"))
         await self._wait_until_drained(self._settings.stop_grace + _LAST_WORDS_S)
 
+    def _drain_holds(self, runner: Runner) -> None:
+        if self._admission.leaving.is_set() and not self._leaves_holds:
+            runner.holds.drain()
+
+    @property
+    def _leaves_holds(self) -> bool:
+        """Whether held steps stay for the next agent process when this one leaves, as running steps do."""
+        return self._runtime.is_lasting and not self._settings.ephemeral
+
+    def _has_work_to_wait_for(self) -> bool:
+        left = [runner for runner in self._runners.values() if self._leaves_holds and runner.is_held]
+        return len(self._entries) > len(left) or bool(self._pending) or self._reports.has_any
+
     async def _wait_until_drained(self, wait_s: float) -> bool:
         """Wait until all attempts have ended and are reported, or a stop is requested; False after `wait_s`."""
         try:
             async with asyncio.timeout(wait_s):
-                while (self._entries or self._pending or self._reports.has_any) and not self._stopping.is_set():
+                while self._has_work_to_wait_for() and not self._stopping.is_set():
                     self._settled.clear()
                     await self._settled.wait()
         except TimeoutError:
@@ -244,6 +260,8 @@ class AgentService:
         for attempt_id, entry in list(self._entries.items()):
             if attempt_id not in self._runners:
                 self._start_runner(entry)
+            else:  # masters that went back to an older state would not know what waits for a person
+                self._runners[attempt_id].repeat_holds()
         for verdict in welcome.verdicts:
             if not verdict.is_kept:
                 self._abandon(verdict.attempt_id, verdict.reason or "the masters do not know it any more")
@@ -280,6 +298,8 @@ class AgentService:
                 self._refuse(message, f"the agent {self._name} is too old for a part of it ({part}): upgrade it")
             case Cancel() | Evict():
                 self._stop(message)
+            case EndHold(attempt_id=attempt_id) if attempt_id in self._runners:
+                self._runners[attempt_id].holds.take(message)
             case Reported(number=number, refused=refused):
                 self._on_reported(number, refused)
             case OutputAck():
@@ -364,6 +384,7 @@ class AgentService:
         for event in entry.events:
             self._reports.add(event)
         self._runners[entry.attempt_id] = runner
+        self._drain_holds(runner)
         self._run_in_background(self._run_attempt(runner, entry))
 
     async def _run_attempt(self, runner: Runner, entry: JournalEntry) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval
+from pistage.api_types.holds import Hold
 
 
 class NeededTask(TypedDict, total=False):
@@ -92,5 +93,6 @@ class ExplainedTask(TypedDict, total=False):
     waiting: Waiting | None
     approval: Approval | None
     running: Running | None
+    holds: list[Hold]  # of the steps that are held now
     cancelled: Cancellation | None
     attempts: list[ExplainedAttempt]

@@ -7,6 +7,7 @@ from typing import Any, NotRequired, TypedDict
 from pistage.api_types.approvals import Approval
 from pistage.api_types.common import Finding
 from pistage.api_types.explanations import ExplainedTask
+from pistage.api_types.holds import Hold
 
 
 class RunReference(TypedDict, total=False):
@@ -137,6 +138,7 @@ class Attempt(TypedDict, total=False):
     started_at: str | None
     finished_at: str | None
     steps: list[Step]
+    holds: list[Hold]  # also those that have ended
 
 
 class TestCounts(TypedDict, total=False):
@@ -161,6 +163,8 @@ class Task(TypedDict, total=False):
     queue_timeout_s: float | None
     on_partition: str
     retry_limits: dict[str, int]  # retries after each kind of failure
+    hold_s: int  # for how long a step that fails is held
+    holds: list[Hold]  # of the steps that are held now; they and the task are `running`
     waiting: str  # why a queued task waits
     is_placeable: bool  # whether an existing agent could ever take it
     background_steps: list[str]  # `async` steps that it still waits for, once all others have ended
@@ -193,6 +197,7 @@ class RunHead(TypedDict, total=False):
     reason: str
     is_cancelling: bool
     awaits_approval: list[str]  # the tasks that wait for one
+    held: list[str]  # the tasks that have a held step
     priority: int
     queue: str
     concurrency: ConcurrencyGroup | None

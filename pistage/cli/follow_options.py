@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from pistage.cli.arguments.parsed import Parsed
+from pistage.core.limits import HOLD_MAX_S
 from pistage.core.runtimes import RUNTIMES
 
 if TYPE_CHECKING:
@@ -61,6 +63,24 @@ def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in reversed(given):
         decorated = option(decorated)
     return decorated
+
+
+def hold_option(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the option `--hold`, which arrives as `hold_s`; None without it."""
+    text = (
+        "When a step fails, keep its container for this time, such as 30m, for `debug` and `resume`;"
+        f" at most {HOLD_MAX_S // 3600}h."
+    )
+    return click.option("--hold", "hold_s", metavar="DURATION", type=Parsed(_hold_s_of), help=text)(function)
+
+
+def _hold_s_of(text: str) -> int:
+    from pistage.core.values.durations import seconds_of
+
+    seconds = seconds_of(text.strip())
+    if seconds is None or not 1 <= seconds <= HOLD_MAX_S:
+        raise ValueError(f"expected a duration from 1s to {HOLD_MAX_S // 3600}h, such as 30m, got {text[:50]!r}")
+    return round(seconds)
 
 
 def require_detachable(connection: Connection, follow: FollowOptions) -> None:

@@ -47,13 +47,16 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
             if (orphaned := connection.orphaned) is not None:
                 workers.start(lambda client, _: _end_orphaned(client, orphaned, title))
             if follow.is_quiet:
-                return await run_follower.wait_until_over(workers, run, is_alone=connection.is_embedded)
+                return await run_follower.wait_until_over(
+                    workers, run, is_alone=connection.is_embedded, server_hint=follow.server_hint
+                )
             return await run_follower.show_until_over(
                 workers,
                 run,
                 is_plain=follow.is_plain,
                 is_alone=connection.is_embedded,
                 screen=follow.screen,
+                server_hint=follow.server_hint,
             )
     except PistageError as error:
         if error.code is Code.UNPLACEABLE and connection.is_embedded:  # its cluster ends with this command

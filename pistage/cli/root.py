@@ -63,6 +63,7 @@ VERBS: Final[dict[str, Verb]] = {
     "watch": Verb("runs.watch", "Follow a run until it is over.", _LOOK),
     "wait": Verb("runs.watch", "Wait until a run is over and exit with its code.", _LOOK),
     "approve": Verb("runs.approve", "Approve or reject a task that waits for a person.", _LOOK),
+    "resume": Verb("runs.resume", "Run the failed step of a held task again, and go on.", _LOOK),
     "retry": Verb("runs.retry", "Run an ended run again, all of it or what failed.", _LOOK),
     "cancel": Verb("runs.control", "Cancel a run or one of its tasks.", _LOOK),
     "priority": Verb("runs.control", "Change the priority of a waiting run.", _LOOK),

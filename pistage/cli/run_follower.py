@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self
 
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
+from pistage.cli.screen.holds import command_lines
 from pistage.cli.screen.log_lines import sentence
 from pistage.cli.screen.plain import PlainScreen
 from pistage.cli.screen.progress import RunProgress
@@ -70,6 +71,7 @@ async def show_until_over(
     is_plain: bool = False,
     is_alone: bool = False,
     screen: ScriptScreen | None = None,
+    server_hint: str = "",
 ) -> Run:
     """Show the run until it is over, on `screen` if given; returns the ended run.
 
@@ -80,6 +82,7 @@ async def show_until_over(
     printed = workers.start(lambda client, tell: _tell_output(client, run_id, tell))
     # An embedded cluster has told of its runtime when it began, but for scripts.
     progress = RunProgress(run, await client.fetch_plan(run_id), is_runtime_known=is_alone and screen is None)
+    progress.server_hint = server_hint
     is_live = screen is None and not is_plain and is_terminal()
     chosen: Screen = _screen(progress, is_live=is_live) if screen is None else screen.follow(progress)
     with chosen as shown:
@@ -112,9 +115,12 @@ async def _print_last_words(client: Client, run: Run) -> None:
                 terminal.echo("\n".join(shown))
 
 
-async def wait_until_over(workers: Workers, run: Run, *, is_alone: bool = False, timeout_s: float | None = None) -> Run:
-    """Wait until the run is over, and tell only of approvals; returns the ended run, TimeoutError after `timeout_s`.
+async def wait_until_over(
+    workers: Workers, run: Run, *, is_alone: bool = False, timeout_s: float | None = None, server_hint: str = ""
+) -> Run:
+    """Wait until the run is over, and tell only of what waits for a person; returns the ended run.
 
+    TimeoutError after `timeout_s`.
     PistageError `unplaceable` as soon as a task waits that no existing agent can ever take. With `is_alone` the only
     agent is that of this process, which gets a moment longer to register.
     """
@@ -125,9 +131,22 @@ async def wait_until_over(workers: Workers, run: Run, *, is_alone: bool = False,
         if isinstance(told, Event) and told.kind == "approval_asked" and told.fields["task"] not in decided:
             for line in request_lines(told.fields):
                 stdio.say(line, fg="yellow")
+        elif isinstance(told, Event) and told.kind == "step_held" and not _is_past(run, told):
+            task = told.fields["task"]
+            stdio.say(terminal.one_line(f"task {task}: held: {told.fields['reason']}"), fg="yellow")
+            for line in command_lines(f"{run['name']}#{run['number']}", task, server_hint):
+                stdio.say(f"  {line}", fg="yellow")
     if not events.is_over:
         raise TimeoutError
     return await workers.client.fetch_run(run["id"])
+
+
+def _is_past(run: Run, held: Event) -> bool:
+    """Whether the hold of an event had ended, or was about to, when `run` was fetched."""
+    attempts = (one for task in run.get("tasks") or [] for one in task.get("attempts") or [])
+    holds = (hold for one in attempts if one["id"] == held.fields["attempt"] for hold in one.get("holds") or [])
+    is_decided = any(hold["number"] == held.fields["number"] and hold["outcome"] for hold in holds)
+    return is_decided or bool(run.get("is_cancelling"))
 
 
 def _show(told: object, screen: Screen) -> None:

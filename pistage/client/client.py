@@ -37,9 +37,9 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
     # --- runs ----------------------------------------------------------------------------------------------
 
     async def submit_run(self, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
-        """Submit {"definition": text} or {"action": name}, with optional `with` and `start_node`; returns the new run.
+        """Submit {"definition": text} or {"action": name}, with optional `with`, `start_node` and `hold_s`.
 
-        A repeated `request_key` returns the same run. By default a fresh key protects the retries of this call.
+        Returns the new run, or for a repeated `request_key` the same. By default a fresh key protects its retries.
         """
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post("/runs", body, headers=headers, parameters={"now": "1"}))
@@ -106,16 +106,34 @@ class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls
         return cast("Why", await self._get(f"{_run_path(run)}/why", {} if task is None else {"task": task}))
 
     async def retry_run(
-        self, run: str, *, is_failed_only: bool = False, start: str | None = None, request_key: str | None = None
+        self,
+        run: str,
+        *,
+        is_failed_only: bool = False,
+        start: str | None = None,
+        request_key: str | None = None,
+        hold_s: int = 0,
     ) -> Run:
         """Run an ended run again: all of it, only what failed, or from the task `start` on. Returns the new run.
 
-        `request_key` is as for `submit_run`.
+        `request_key` is as for `submit_run`. With `hold_s` a step that fails is held for so many seconds.
         """
         body: dict[str, Any] = {"failed": True} if is_failed_only else {}
+        body |= {"hold_s": hold_s} if hold_s else {}
         headers = {"Idempotency-Key": request_key or fresh_key()}
         given = body if start is None else body | {"from": start}
         return cast("Run", await self._post(f"{_run_path(run)}/retry", given, headers=headers))
+
+    async def resume_task(
+        self, run: str, task: str, *, step: str | None = None, is_failed: bool = False, request_key: str | None = None
+    ) -> Run:
+        """Run the held steps of a task again, or the one with the id `step`; with `is_failed` let them fail now.
+
+        PistageError `conflict` if none is held. `request_key` is as for `submit_run`.
+        """
+        body = {"task": task, "step": step, "fail": is_failed}
+        headers = {"Idempotency-Key": request_key or fresh_key()}
+        return cast("Run", await self._post(f"{_run_path(run)}/resume", body, headers=headers))
 
     async def cancel_run(self, run: str, *, task: str | None = None, is_now: bool = False) -> Run:
         """Cancel a run, or one task of it; tasks end once their processes are gone.

@@ -29,6 +29,7 @@ _FEATURES: Final = {
     Feature.KEPT_PASSWORDS: "kept passwords of registries",
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
     Feature.FACTS: "runs of commits",
+    Feature.HOLD: "holds of failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
 }
@@ -104,6 +105,12 @@ def with_memory(demand: Demand, memory_bytes: int) -> Demand:
     )
 
 
+def with_hold(demand: Demand, *, is_held: bool) -> Demand:
+    """The same demand for a task that may be held, or may not."""
+    others = set(demand.features) - {Feature.HOLD}
+    return replace(demand, features=tuple(sorted(others | {Feature.HOLD} if is_held else others)))
+
+
 def has_inner_secrets(task: Task) -> bool:
     """Whether a step of the task has a secret inside a list or a mapping."""
     return any(INSIDE in secret.variable for step in task.steps() for secret in step.secrets)
@@ -171,6 +178,8 @@ def _features_of(task: Task) -> Iterator[Feature]:
         yield Feature.KEPT_PASSWORDS
     if has_inner_secrets(task):
         yield Feature.INNER_SECRETS
+    if task.hold_s:
+        yield Feature.HOLD
     if task.checkout is not None:
         yield Feature.CHECKOUT
         if task.checkout.has_lfs:

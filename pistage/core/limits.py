@@ -56,6 +56,8 @@ RUN_TASKS_MAX: Final = 5_000  # of a run with all its legs; each change of a run
 # --- execution -------------------------------------------------------------------------------------------
 TASK_TIMEOUT_DEFAULT_S: Final = 3_600
 TASK_TIMEOUT_MAX_S: Final = 7 * 24 * 3_600
+HOLD_MAX_S: Final = 24 * 3_600  # for which a failed step keeps its container and its reservation
+HOLDS_MAX: Final = 100  # of one attempt
 CLEANUP_S: Final = 300.0  # for cleanup work after a cancel or a timeout, during which others may have to wait
 RETRY_MAX: Final = 100
 STEP_RETRY_MAX: Final = 100

@@ -73,6 +73,7 @@ class Feature(StrEnum):
     VARIABLES = "variables"  # that steps hand to later ones
     INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
     FACTS = "facts"  # the variables of a run's commit, and its address
+    HOLD = "hold"  # a failed step waits in its container
     CHECKOUT = "checkout"  # only with the program git
     LFS = "lfs"  # only with git-lfs
 
@@ -84,6 +85,16 @@ class Trait(StrEnum):
     NETWORKS = "networks"  # between tasks
     SHARED_GPUS = "shared_gpus"  # containers that have the same GPU one after the other
     USERS = "users"  # root, a user by name, or several in one container
+
+
+class HoldOutcome(StrEnum):
+    """How the hold of a failed step ended. After any but the first, the step fails."""
+
+    RESUMED = "resumed"
+    FAILED = "failed"  # a person said so
+    EXPIRED = "expired"
+    DRAINED = "drained"  # its agent is drained, or stops
+    STOPPED = "stopped"  # the attempt was cancelled or lost
 
 
 class Starter(StrEnum):

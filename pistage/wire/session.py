@@ -16,7 +16,7 @@ from pydantic import Field
 
 from pistage.core import codec, limits
 from pistage.core.commands import AttemptEvent
-from pistage.core.model import INSTANT_MAX, AgentInfo, Instant
+from pistage.core.model import INSTANT_MAX, AgentInfo, HoldOutcome, Instant
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.errors import Code, PistageError
@@ -231,6 +231,17 @@ class Evict:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EndHold:
+    """End the hold `number` of a failed step like this, for the person `by`. A `HoldEnded` follows."""
+
+    kind: Literal["end_hold"] = "end_hold"
+    attempt_id: str
+    number: int
+    outcome: HoldOutcome
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Reported:
     """The events of report `number` are committed. `refused` attempts have a stale fence: stop and remove them."""
 
@@ -299,6 +310,7 @@ ToAgent = (
     | UnknownAssign
     | Cancel
     | Evict
+    | EndHold
     | Reported
     | OutputAck
     | OutputRefused
@@ -316,6 +328,7 @@ _MESSAGES: Mapping[str, type[Any]] = {
     "heartbeat_ack": HeartbeatAck,
     "cancel": Cancel,
     "evict": Evict,
+    "end_hold": EndHold,
     "reported": Reported,
     "log_ack": OutputAck,
     "log_refused": OutputRefused,

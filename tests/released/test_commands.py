@@ -22,6 +22,13 @@ ADDED[4] = {
     "events[attempt_waits].fence",
     "events[attempt_waits].reason",
     "secrets.shared",
+    "tasks.hold_s",
+    "retry_run.hold_s",
+    *(
+        f"events[step_held].{name}"
+        for name in ("at", "attempt_id", "fence", "number", "step", "step_name", "until", "result")
+    ),
+    *(f"events[hold_ended].{name}" for name in ("at", "attempt_id", "fence", "number", "outcome", "by")),
     "tasks.names_env",
     "tasks.approval",
     "tasks.checkout",

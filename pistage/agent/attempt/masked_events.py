@@ -21,7 +21,7 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
             return replace(event, notes=_notes(event.notes, masks))
         case commands.AttemptWaits():
             return replace(event, reason=_notes((event.reason,), masks)[0])
-        case commands.StepFinished():
+        case commands.StepFinished() | commands.StepHeld():
             return replace(event, result=results.masked(event.result, masks))
         case commands.Finished():
             reports = masked_summary(event.reports, masks)
@@ -29,8 +29,8 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
             return replace(event, result=result, reports=reports, notes=_notes(event.notes, masks))
         case commands.StepStarted():
             return replace(event, note=masks.in_text(event.note))
-        case commands.ArtifactStored() | commands.CacheStored():
-            return event  # their texts are of the plan, or hashes
+        case commands.ArtifactStored() | commands.CacheStored() | commands.HoldEnded():
+            return event  # their texts are of the plan or the masters, or hashes
         case _:
             assert_never(event)
 

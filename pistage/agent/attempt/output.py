@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 from pistage.agent.output.masking import Masker, Masks
 from pistage.agent.output.outbox import Outbox, StreamKey
@@ -19,6 +20,15 @@ from pistage.core.plans.plan import FailureClass
 from pistage.wire import GapReason
 
 _TAIL_BYTES = 1_000  # searched for why a step failed
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutputPlace:
+    """How far the master holds a step's output after some `commands`; each tuple is of stdout and stderr."""
+
+    commands: int
+    kept: tuple[tuple[int, int], ...]  # the length, and the bytes of it that are missing
+    last_bytes: tuple[bytes, ...]
 
 
 class StepOutput:
@@ -51,6 +61,32 @@ class StepOutput:
             async with stream.lock:
                 if stream.masker is not None:
                     await self._send(stream, stream.masker.finish())
+
+    async def place(self) -> OutputPlace:
+        """Where the output stands between two commands, once it is `kept`."""
+        await self.kept()
+        return OutputPlace(
+            commands=self.commands,
+            kept=tuple(self._outbox.kept_of(key) for key in self.keys),
+            last_bytes=tuple(stream.tail[-1:] for stream in self._streams.values()),
+        )
+
+    def skip_to(self, place: OutputPlace) -> None:
+        """Go on at the `place` of an earlier agent process. Call it before anything is written."""
+        self.commands = place.commands
+        for stream, kept, last in zip(self._streams.values(), place.kept, place.last_bytes, strict=True):
+            self._outbox.open(stream.key, is_new=False, kept=kept)
+            stream.length, stream.tail, stream.is_hashed = kept[0], last, not kept[0]
+
+    async def say(self, line: str) -> None:
+        """Write a line of ours to stderr between two commands; readers get it before what the next one prints."""
+        for stream in self._streams.values():
+            if stream.tail[-1:] not in {b"", b"\n"}:
+                await self._send(stream, b"\n")
+        await self._send(self._streams[STDERR], f"{self._masks.in_text(line)}\n".encode())
+        await self.kept()
+        for key in self.keys:
+            self._outbox.reopen(key)
 
     def length_of(self, stream: int) -> int:
         """How many bytes of the current command's `stream` were accepted."""
@@ -122,7 +158,8 @@ class StepOutput:
             # An earlier agent process read more than could be read again, so the full output is not known.
             return StreamEnd(length=kept_to, sha256="", missing=missing)
         missing += stream.length - kept_to
-        return StreamEnd(length=stream.length, sha256=stream.digest.hexdigest(), missing=missing)
+        sha256 = stream.digest.hexdigest() if stream.is_hashed else ""
+        return StreamEnd(length=stream.length, sha256=sha256, missing=missing)
 
 
 class _Stream:
@@ -132,6 +169,7 @@ class _Stream:
         self.gap_at = -1  # offset of the newest gap among those
         self.length = 0  # bytes sent, of all commands
         self.digest = hashlib.sha256()
+        self.is_hashed = True  # `digest` has seen all of them
         self.tail = b""  # the last bytes sent
         self.masker: Masker | None = None
         self.lock = asyncio.Lock()

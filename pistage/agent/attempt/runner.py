@@ -10,6 +10,7 @@ from contextlib import suppress
 from pistage.agent.attempt import environment, results
 from pistage.agent.attempt.caches import StepCaches
 from pistage.agent.attempt.checkout import AttemptCheckout
+from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.masked_events import masked
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.remarks import Remarks
@@ -28,7 +29,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login
 from pistage.core import limits
-from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished
+from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished, StepHeld
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
 from pistage.wire import now_ms
@@ -37,6 +38,7 @@ log = logging.getLogger(__name__)
 
 _REMOVAL_RETRY_S = 5.0
 _KILL_RETRY_S = 0.5
+_HELD_CHECK_S = 1.0  # between two looks at the time of a task that is held just before its timeout
 _PLACED = "placed"  # journal key: when the task's time began, if the attempt had to wait for a place
 _CLEANUP = frozenset({When.ALWAYS, When.FAILURE})
 
@@ -92,6 +94,7 @@ class Runner:
             report=self._report,
         )
         self._outbox = outbox
+        self._deadline: asyncio.TimerHandle | None = None
 
     @property
     def attempt_id(self) -> str:
@@ -106,6 +109,15 @@ class Runner:
         return self._assign.fence
 
     @property
+    def holds(self) -> AttemptHolds:
+        return self._steps.holds
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a step that has failed waits for a person."""
+        return bool(self.holds.open)
+
+    @property
     def finished(self) -> Finished | None:
         """The attempt's end, if it is recorded."""
         return next((event for event in self._entry.events if isinstance(event, Finished)), None)
@@ -117,6 +129,13 @@ class Runner:
         """
         stop = Stop(state=State.CANCELLED, reason=reason, spares=frozenset({When.ALWAYS}))
         self._brake.request(stop, cleanup_s=cleanup_s)
+
+    def repeat_holds(self) -> None:
+        """Report the steps that are held once more."""
+        numbers = {held.number for held in self.holds.open}
+        for event in self._entry.events if numbers else ():  # these are masked
+            if isinstance(event, StepHeld) and event.number in numbers:
+                self._publish(event)
 
     def evict(self, reason: str) -> None:
         """Stop it as lost, without cleanup: it is retried on another agent."""
@@ -281,13 +300,13 @@ class Runner:
     async def _execute(self) -> Result:
         self._steps.resume_stop()
         await self._wait_for_place()
-        deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
+        self._deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
         try:
             await self._prepare()
             async with self._files.checkpoints():
-                is_ok = await AttemptWalk(self._steps, self._brake).through(self._assign.task.body)
+                is_ok = await AttemptWalk(self._steps, self._brake, self.holds).through(self._assign.task.body)
         finally:
-            deadline.cancel()
+            self._deadline.cancel()
         stop = self._brake.stop
         # If the attempt ended by itself, that is its result, whatever was ordered meanwhile.
         is_late = stop is not None and stop.failure is FailureClass.TIMEOUT
@@ -298,13 +317,17 @@ class Runner:
 
     def _time_out(self) -> None:
         """Stop the attempt at the task's timeout; cleanup and `when: failure` steps get time of their own."""
+        if self.is_held or (self.holds.held_s() and self._time_left_s()):
+            wait_s = max(self._time_left_s(), _HELD_CHECK_S if self.is_held else 0.0)
+            self._deadline = asyncio.get_running_loop().call_later(wait_s, self._time_out)
+            return
         reason = f"the task exceeded its timeout of {results.seconds(self._assign.task.timeout_s)}"
         stop = Stop(state=State.FAILED, failure=FailureClass.TIMEOUT, reason=reason, spares=_CLEANUP)
         self._brake.request(stop, cleanup_s=self._assign.task.cleanup_s)
 
     def _time_left_s(self) -> float:
         began = self._entry.read(_PLACED) or self._accepted_at()
-        return max(0.0, self._assign.task.timeout_s - (now_ms() / 1000 - began / 1000))
+        return max(0.0, self._assign.task.timeout_s + self.holds.held_s() - (now_ms() / 1000 - began / 1000))
 
     def _accepted_at(self) -> int:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())

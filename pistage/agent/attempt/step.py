@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from pistage.agent.attempt import checkout, environment, hints, results
 from pistage.agent.attempt.caches import StepCaches
+from pistage.agent.attempt.holds import AttemptHolds, StepHold
 from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.secrets import AttemptSecrets
@@ -22,7 +23,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exi
 from pistage.core import codec
 from pistage.core.commands import AttemptEvent, StepFinished, StepStarted
 from pistage.core.inner_secrets import with_inner_secrets
-from pistage.core.model import Result, State, StreamEnd
+from pistage.core.model import HoldOutcome, Result, State, StreamEnd
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.core.usage import StepUsage
 from pistage.wire import now_ms
@@ -63,6 +64,7 @@ class StepRunner:
         self._grace_s = grace_s
         self.masks = Masks(())  # secrets to hide in output and results; set when the attempt begins
         self._report = report
+        self.holds = AttemptHolds(entry, brake, report)
         self._outputs: dict[str, StepOutput] = {}
         self._usage: dict[str, StepUsage] = {}
         self._failures: list[tuple[Step, Result]] = []
@@ -176,10 +178,13 @@ class StepRunner:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its output could not be kept: {refusal}")
         assert result is not None, "output that was refused once is not kept after all"
-        if result.failure is FailureClass.FAILURE and result.exit_code:
-            hint = hints.of_missing_file(self._assign.task, step, output.last_words())
-            result = replace(result, reason=f"{result.reason}{hint and '; '}{hint}")
-        return result
+        return self._with_hint(step, result, output)
+
+    def _with_hint(self, step: Step, result: Result, output: StepOutput) -> Result:
+        if result.failure is not FailureClass.FAILURE or not result.exit_code:
+            return result
+        hint = hints.of_missing_file(self._assign.task, step, output.last_words())
+        return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
         """The result, once outputs and variables are collected; a failure if a successful step left wrong ones."""
@@ -222,6 +227,7 @@ class StepRunner:
                 usage=self._usage.pop(step.id, None),
             )
         )
+        await self.holds.note_finished(step)
         self._left[step.context] -= 1
         if not self._left[step.context]:
             self._executor.retire(self._assign.task.context_of(step))
@@ -237,27 +243,58 @@ class StepRunner:
     # --- retries and hooks ----------------------------------------------------------------------------------
 
     async def _tries(self, step: Step, output: StepOutput, cases: Cases) -> Result:
-        """Run the command with its hooks, and again as `retries` allows; returns the last result."""
+        """Run the command with its hooks, again as `retries` allows, and for each resume; returns the last result."""
+        if (hold := self.holds.last_of(step)) is not None:  # of an earlier agent process
+            output.skip_to(hold.output)
+            result = hold.event.result
+        else:
+            result, tries = await self._own_tries(step, output, cases)
+            hold = await self._hold(step, result, tries, output)
+        while hold is not None and (end := await self.holds.wait(hold)).outcome is HoldOutcome.RESUMED:
+            with suppress(StoppedError):  # the command meets it as well
+                async with self._brake.scope(cases=cases):
+                    await output.say(f"--- pistage: resumed by {end.by}, try {hold.tries + 1} ---")
+            bounds = StopConditions(self._deadline(step, since=end.at), cases)
+            result = await self._result_of_try(step, hold.tries, output, bounds)
+            hold = await self._hold(step, result, hold.tries + 1, output)
+        if result.state is not State.SUCCEEDED:
+            after = StopConditions(self._deadline_from_now(step), cases | {When.FAILURE})
+            await self._hooks(step, "failed", step.failed, output, after)
+        return result
+
+    async def _own_tries(self, step: Step, output: StepOutput, cases: Cases) -> tuple[Result, int]:
+        """The result of the last try that `retries` allows, and how many there were."""
         bounds = StopConditions(self._deadline(step), cases)
-        context = self._assign.task.context_of(step)
-        on_failure = cases | {When.FAILURE}
-        result = Result(state=State.FAILED)
+        result, number = Result(state=State.FAILED), 0
         for number in range(step.retries + 1):
             if number and FailureClass.TIMEOUT in step.retried:
                 bounds = StopConditions(self._deadline_from_now(step), cases)
-            try:
-                result = results.result_of(await self._try(step, number, output, bounds), context)
-            except StoppedError as interruption:
-                if self._brake.is_over(on_failure):
-                    raise
-                result = self._interrupted(step, interruption)
-            if result.state is State.SUCCEEDED:
-                return result
+            result = await self._result_of_try(step, number, output, bounds)
             if result.failure not in step.retried or self._brake.is_over(cases):
                 break
-        after = StopConditions(self._deadline_from_now(step), on_failure)
-        await self._hooks(step, "failed", step.failed, output, after)
-        return result
+        return result, number + 1
+
+    async def _hold(self, step: Step, result: Result, tries: int, output: StepOutput) -> StepHold | None:
+        """Hold the step if it has failed and may be held. By then the master has all its output."""
+        if result.state is not State.FAILED or output.is_cut_off or not self.holds.may_hold(step):
+            return None
+        try:
+            async with self._brake.scope():
+                place = await output.place()
+        except (StoppedError, OutputRefusedError):
+            return None
+        if not self.holds.may_hold(step):  # any more
+            return None
+        return await self.holds.begin(step, self._with_hint(step, result, output), tries=tries, output=place)
+
+    async def _result_of_try(self, step: Step, number: int, output: StepOutput, bounds: StopConditions) -> Result:
+        try:
+            ended = await self._try(step, number, output, bounds)
+        except StoppedError as interruption:
+            if self._brake.is_over(bounds.cases | {When.FAILURE}):
+                raise
+            return self._interrupted(step, interruption)
+        return results.result_of(ended, self._assign.task.context_of(step))
 
     async def _try(self, step: Step, number: int, output: StepOutput, bounds: StopConditions) -> Exit:
         if number:
@@ -297,16 +334,17 @@ class StepRunner:
             secret_files=self._secrets.files(step),
             workdir=step.workdir,
             user=step.user,
-            is_resumed=step.id in self._resumed,
+            is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,  # after a hold none was reported
             variables_of=step.id if self._assign.task.hands_on_variables else "",
         )
 
-    def _deadline(self, step: Step) -> float | None:
-        """The step's deadline on the loop's clock; counts the time since an earlier agent process started it."""
+    def _deadline(self, step: Step, *, since: int | None = None) -> float | None:
+        """The step's deadline on the loop's clock; counts the time `since` a resume, or since it was started."""
         if step.timeout_s is None:
             return None
-        started = self._started.get(step.id)
-        used = now_ms() / 1000 - started.at / 1000 if started else 0.0
+        if since is None and step.id in self._started:
+            since = self._started[step.id].at
+        used = 0.0 if since is None else now_ms() / 1000 - since / 1000
         return asyncio.get_running_loop().time() + step.timeout_s - max(0.0, used)
 
     def _deadline_from_now(self, step: Step) -> float | None:
@@ -326,7 +364,7 @@ class StepRunner:
     async def _run(self, step: Step, command: StepCommand, output: StepOutput, bounds: StopConditions) -> Exit:
         output.begin_part()
         # A command that an earlier process started is looked up even if it is to be stopped: for its signal and output.
-        is_running = command.is_resumed and command.key == step.id
+        is_running = step.id in self._resumed and output.commands < self._commands_of(step)
         began, loop = asyncio.get_running_loop().time(), asyncio.get_running_loop()
         scope = nullcontext() if is_running else self._brake.scope(cases=bounds.cases)
         running = await self._start(step, command, scope)

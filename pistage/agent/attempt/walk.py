@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Sequence
 
 from pistage.agent.attempt import results
+from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.stop import NO_CASES, Brake, Cases
 from pistage.core.model import State
@@ -19,7 +20,8 @@ from pistage.core.plans.plan import Block, Node, Step, When
 class AttemptWalk:
     """Runs the tree of an attempt's steps, once."""
 
-    def __init__(self, steps: StepRunner, brake: Brake) -> None:
+    def __init__(self, steps: StepRunner, brake: Brake, holds: AttemptHolds | None = None) -> None:
+        self._holds = holds
         self._steps = steps
         self._brake = brake
 
@@ -38,6 +40,7 @@ class AttemptWalk:
             for place, child in enumerate(children):
                 if background and not has_failed and all(later.when is When.FAILURE for later in children[place:]):
                     await asyncio.wait(background)
+                await self._wait_for_holds(children, place)
                 has_failed = has_failed or any(task.done() and not task.result() for task in background)
                 # Cleanup comes after other work: a first step with `when: always` is stopped like any other.
                 node = self._node(child, cases | {child.when} if has_begun else cases, has_failed=has_failed)
@@ -47,6 +50,13 @@ class AttemptWalk:
                     has_failed = True
                 has_begun = has_begun or self._steps.has_begun(child)
         return not has_failed and all(task.result() for task in background)
+
+    async def _wait_for_holds(self, children: Sequence[Node], place: int) -> None:
+        """Wait before a child while a step is held, unless an earlier agent process had passed it."""
+        if self._holds is None or not self._holds.is_pausing:
+            return
+        if not self._steps.has_ended(children[place]) and not any(map(self._steps.has_begun, children[place:])):
+            await self._holds.wait_unpaused()
 
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)

@@ -79,9 +79,17 @@ class Outbox:
 
     # --- called by attempts ------------------------------------------------------------------------------------
 
-    def open(self, key: StreamKey, *, is_new: bool) -> None:
-        """Begin a stream. If not `is_new`, the master may already have part of it, and is asked how much."""
-        self._streams[key] = OutputStream(key, is_new=is_new)
+    def open(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
+        """Begin a stream. If not `is_new`, the master may already have part of it, and is asked how much.
+
+        `kept` is what `kept_of` said to an earlier agent process: the stream goes on from there.
+        """
+        self._streams[key] = OutputStream(key, is_new=is_new, kept=kept)
+
+    def reopen(self, key: StreamKey) -> None:
+        """More follows in a stream that has ended."""
+        if stream := self._streams.get(key):
+            stream.is_ended = False
 
     def drop(self, keys: Iterable[StreamKey]) -> None:
         """Drop streams and all output they hold."""

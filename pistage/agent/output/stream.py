@@ -103,11 +103,11 @@ class OutputStream:
     sends.
     """
 
-    def __init__(self, key: StreamKey, *, is_new: bool) -> None:
+    def __init__(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
         self.key = key
-        self.acked = 0  # how much the master holds durably
-        self.missing = 0  # how much of that is gaps
-        self.end = 0  # how much was printed
+        self.acked = kept[0]  # how much the master holds durably
+        self.missing = kept[1]  # how much of that is gaps
+        self.end = kept[0]  # how much was printed
         self.held = 0  # bytes waiting to be sent or answered
         self.held_back = 0  # bytes in the tail
         self.tail: deque[QueuedChunk | QueuedGap] | None = None

@@ -24,6 +24,10 @@ def _normalised_path(path: str) -> str:
 _AbsolutePath = Annotated[str, Field(max_length=4096), AfterValidator(_normalised_path)]
 
 
+#: For how many seconds a step that fails is held; 0 for not at all.
+_HoldSeconds = Annotated[int, Field(ge=0, le=limits.HOLD_MAX_S, strict=True)]
+
+
 class MountBody(BaseModel):
     """A directory or file of the agent's host, and its path in the containers."""
 
@@ -59,6 +63,7 @@ class SubmissionBody(RunSource):
     start_node: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
     mounts: tuple[MountBody, ...] = Field((), max_length=20)
     untrusted: StrictBool = False
+    hold_s: _HoldSeconds = 0
     working_tree: WorkingTreeBody | None = None
 
 
@@ -107,6 +112,15 @@ class RetryBody(Body):
 
     failed: bool = False
     start: str | None = Field(None, alias="from", max_length=limits.NAME_CHARS_MAX)
+    hold_s: _HoldSeconds = 0
+
+
+class ResumeBody(Body):
+    """The task whose held steps run again, or fail; `step` is the id of one of them."""
+
+    task: str = Field(max_length=limits.REASON_CHARS_MAX)
+    step: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
+    fail: bool = False
 
 
 class ApprovalBody(Body):

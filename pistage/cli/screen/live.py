@@ -25,12 +25,14 @@ if TYPE_CHECKING:
 _GLYPHS: Final = {
     "pending": "·",
     "queued": "○",
+    "held": "‖",
     "succeeded": "✓",
     "failed": "✗",
     "cancelled": "⊘",
     "lost": "?",
     "skipped": "↷",
 }
+_CURRENT: Final = frozenset({"running", "held", "failed"})
 _SPINNER: Final = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
 _PANEL_WIDTH_MIN: Final = 30
 _PANEL_WIDTH_MAX: Final = 56
@@ -38,7 +40,7 @@ _TAIL_SHOWN: Final = 8
 _REFRESH_PER_S: Final = 8
 _STEPS_SHOWN: Final = 12
 _LEGS_SHOWN: Final = 5
-_APPROVALS_SHOWN: Final = 3
+_ASKING_SHOWN: Final = 3  # tasks that wait for an approval, and as many that are held
 
 
 class LiveScreen:
@@ -105,7 +107,9 @@ class LiveScreen:
         yield from (Text(line, style="bright_black", no_wrap=True, overflow="ellipsis") for line in tail)
 
     def _notes(self) -> list[Text]:
-        asked = [task.asked for task in self._progress.tasks.values() if task.asked][:_APPROVALS_SHOWN]
+        asked = [task.asked for task in self._progress.tasks.values() if task.asked][:_ASKING_SHOWN]
+        held = [task for task in self._progress.every_task.values() if task.held][:_ASKING_SHOWN]
+        asked += map(self._progress.hold_lines, held)
         lines = [*(f"note: {note}" for note in self._progress.notes), *(line for one in asked for line in one)]
         return [Text(line, style="bold yellow") for line in lines]
 
@@ -141,7 +145,7 @@ class LiveScreen:
     def _panel(self, task: TaskProgress, now: datetime, height: int) -> Panel:
         title = Text(f"{_glyph(task, now)} {terminal.one_line(task.name)}", style=_style(task.state))
         again = f"attempt {task.attempts}" if task.attempts > 1 else ""
-        about = " · ".join(part for part in (again, task.elapsed(now)) if part)
+        about = " · ".join(part for part in ("held" if task.held else "", again, task.elapsed(now)) if part)
         needs = f"after {', '.join(task.needs)}" if task.needs else None
         lines = (
             [_leg_line(task), *_failed_legs(task)]
@@ -171,6 +175,8 @@ class LiveScreen:
         text.append(f"  {step.elapsed(now)}" if step.started_at else "", style="bright_black")
         if step.state == "failed" and step.exit_code is not None:
             text.append(f"  exit code {step.exit_code}", style="red")
+        elif step.state == "held":
+            text.append("  held", style=_style(step.state))
         return text
 
     def _list(self, levels: list[list[TaskProgress]], now: datetime, height: int) -> RenderableType:
@@ -198,6 +204,7 @@ class LiveScreen:
             text.append("  ").append_text(_leg_line(task))
         running = [step.name for step in task.steps.values() if step.state == "running"]
         text.append(f"  {', '.join(running)}" if running else "")
+        text.append("  held" if task.held else "", style=_style("held"))
         text.append(f"  {task.reason}" if task.reason else "", style="bright_black")
         return text
 
@@ -213,7 +220,7 @@ def _visible_rows(task: TaskProgress) -> list[Row]:
     rows = list(task.rows)
     if len(rows) <= _STEPS_SHOWN:
         return rows
-    current = [n for n, row in enumerate(rows) if row.step and task.steps[row.step].state in {"running", "failed"}]
+    current = [n for n, row in enumerate(rows) if row.step and task.steps[row.step].state in _CURRENT]
     last = max((n for n, row in enumerate(rows) if row.step and task.steps[row.step].state != "pending"), default=0)
     start = max(0, min((current[0] if current else last) - 3, len(rows) - _STEPS_SHOWN + 2))
     end = start + _STEPS_SHOWN - 2

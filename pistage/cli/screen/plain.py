@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import verdict
+from pistage.cli.screen.holds import outcome_text
 from pistage.cli.screen.log_lines import sentence
 from pistage.cli.screen.progress import ended, shortened, waits
 
@@ -110,6 +111,10 @@ class PlainScreen:
             case "step_started" if task and step:
                 note = terminal.one_line(str(fields.get("note") or ""))
                 line = f"step {name}: started{note and '; '}{note}"
+            case "step_held" if task:
+                line = "\n".join(progress.hold_lines(task))
+            case "hold_ended" if task and step:
+                line = f"step {name}: {outcome_text(fields['outcome'], fields['by'])}"
             case "step_finished" if task and step:
                 line = f"step {name}: {ended(step.state, step.elapsed(now), step.reason)}"
                 self._told += (step.reason,) if step.reason and step.reason not in self._told else ()

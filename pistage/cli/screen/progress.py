@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
+from pistage.cli.screen.holds import command_lines
 from pistage.core import limits
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class TaskProgress(Work):
         self.needs, self.rows, self.steps, self.retry_limits = needs, rows, steps, retry_limits
         self.attempts = 0
         self.asked: list[str] = []  # the request for its approval, while that waits
+        self.held: dict[str, str] = {}  # what is said of each step that is held, by its id
         self.legs: dict[str, TaskProgress] = {}  # of a matrix, once they have begun
 
     @property
@@ -80,6 +82,7 @@ class RunProgress:
 
     def __init__(self, run: Run, plan: Mapping[str, Any], *, is_runtime_known: bool = False) -> None:
         self._is_runtime_known = is_runtime_known
+        self.server_hint = ""  # how other commands find the run
         self.id = run["id"]
         self.title = f"{terminal.one_line(run['name'])}#{run['number']}"
         self.run = Work(self.title, state="queued", started_at=stdio.parse_time(run.get("created_at")))
@@ -119,6 +122,8 @@ class RunProgress:
                 has_time = self._cleanup_s and not fields.get("is_final")
                 time = f"; steps that run `always` may clean up for up to {self._cleanup_s / 60:g} minutes"
                 self.run.reason = f"being cancelled{time if has_time else ''}"
+            case "step_held" | "hold_ended" if task is not None:
+                _apply_hold(event, task)
             case _ if task is not None:
                 self._apply_to_task(event, task, at)
 
@@ -150,6 +155,11 @@ class RunProgress:
             case "task_finished":
                 task.asked = []
                 self._end(task, fields, at)
+
+    def hold_lines(self, task: TaskProgress) -> list[str]:
+        """Which steps of a task are held, and what to type; nothing if none is."""
+        commands = command_lines(self.title, task.name, self.server_hint) if task.held else []
+        return [*task.held.values(), *(f"  {line}" for line in commands)]
 
     def task(self, name: str) -> TaskProgress | None:
         """A task of the plan, or a leg of one with a matrix, which is made when it is first heard of."""
@@ -259,6 +269,17 @@ def cleanup_left_s(tasks: Sequence[Task]) -> float:
     """How long cancelled tasks may still clean up; 0 if none does."""
     ends = [one["cleanup_until"] for one in tasks if one.get("cleanup_until")]
     return max((-(stdio.elapsed_s({"started_at": end}) or 0.0) for end in ends), default=0.0)
+
+
+def _apply_hold(event: Event, task: TaskProgress) -> None:
+    fields, step_id = event.fields, str(event.fields["step"])
+    step = task.steps.setdefault(step_id, Work(step_id))
+    if event.kind == "step_held":
+        step.state, name = "held", f"{shortened(task.name)}/{shortened(step.name)}"
+        held = f"step {name}: held for {stdio.duration(fields['hold_s'])}: {fields['reason']}"
+        task.held[step_id] = terminal.one_line(held)
+    elif task.held.pop(step_id, None) is not None:
+        step.state = "running"
 
 
 def _is_cleanup(node: Mapping[str, Any]) -> bool:

@@ -24,6 +24,7 @@ STATE_COLOURS: Final = {
     "lost": "red",
     "cancelled": "yellow",
     "running": "cyan",
+    "held": "yellow",
     "queued": "blue",
     "pending": "bright_black",
     "skipped": "bright_black",

@@ -68,6 +68,7 @@ from pistage.core.commands.files import (
     RemoveCaches,
     UseCaches,
 )
+from pistage.core.commands.holds import HoldEnded, ResumeTask, StepHeld
 from pistage.core.commands.logins import (
     LogIn,
     LoginCommand,
@@ -254,6 +255,7 @@ __all__ = [
     "FoundCluster",
     "HeadCommand",
     "HeadMove",
+    "HoldEnded",
     "InviteAgents",
     "KeepGiven",
     "Leg",
@@ -306,6 +308,7 @@ __all__ = [
     "RepositoryCommand",
     "Resolution",
     "ResolveTasks",
+    "ResumeTask",
     "RetentionCommand",
     "RetryRun",
     "RevokeAgent",
@@ -322,6 +325,7 @@ __all__ = [
     "SetRunPriority",
     "SetupCommand",
     "StepFinished",
+    "StepHeld",
     "StepStarted",
     "StoredText",
     "SubmitRun",

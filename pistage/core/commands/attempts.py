@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Discriminator
 
+from pistage.core.commands.holds import HoldEnded, StepHeld
 from pistage.core.model import Count, Instant, Result, State, StreamEnd
 from pistage.core.usage import StepUsage
 
@@ -168,7 +169,15 @@ class CacheStored:
 
 
 AttemptEvent = Annotated[
-    Accepted | AttemptWaits | StepStarted | StepFinished | Finished | ArtifactStored | CacheStored,
+    Accepted
+    | AttemptWaits
+    | StepStarted
+    | StepHeld
+    | HoldEnded
+    | StepFinished
+    | Finished
+    | ArtifactStored
+    | CacheStored,
     Discriminator("kind"),
 ]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from pistage.core.commands.holds import ResumeTask
 from pistage.core.plans.plan import Constraint, Plan
 
 
@@ -91,7 +92,8 @@ class CancelTask:
 class RetryRun:
     """Make a new run of the plan of an ended one. Tasks in `kept` are not run again: their results are taken over.
 
-    Refused unless each task in `kept` has succeeded. `request_key` is as in `SubmitRun`.
+    Refused unless each task in `kept` has succeeded. `request_key` is as in `SubmitRun`. `hold_s` replaces that of
+    its tasks.
     """
 
     kind: Literal["retry_run"] = "retry_run"
@@ -100,6 +102,7 @@ class RetryRun:
     retry_of: str
     owner: str
     kept: tuple[str, ...] = ()
+    hold_s: int = 0
     request_key: str | None = None
     request_sha256: str = ""
 
@@ -163,4 +166,6 @@ class ResolveTasks:
     resolutions: tuple[Resolution, ...]
 
 
-RunCommand = SubmitRun | SubmitRuns | RetryRun | CancelRun | CancelTask | SetRunPriority | ExpireTask | ResolveTasks
+RunCommand = (
+    SubmitRun | SubmitRuns | RetryRun | CancelRun | CancelTask | ResumeTask | SetRunPriority | ExpireTask | ResolveTasks
+)

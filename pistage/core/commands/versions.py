@@ -34,6 +34,7 @@ from pistage.core.commands import (
     ForgetAudit,
     ForgetGiven,
     ForgetLog,
+    HoldEnded,
     InviteAgents,
     KeepGiven,
     LogIn,
@@ -58,10 +59,13 @@ from pistage.core.commands import (
     ReplaceTexts,
     RepositoryCommand,
     ResolveTasks,
+    ResumeTask,
+    RetryRun,
     RevokeAgent,
     RevokeInvitation,
     SealAnew,
     SetPassword,
+    StepHeld,
     SubmitRun,
     SubmitRuns,
     SyncSsoUser,
@@ -112,6 +116,7 @@ SINCE: Final[dict[type, int]] = (
     )
     | dict.fromkeys((RefreshCredentials, KeepGiven, ForgetGiven, ReplaceTexts, ForgetLog), 3)
     | dict.fromkeys((RecordAudit, ForgetAudit), 4)
+    | dict.fromkeys((ResumeTask,), 4)
     | dict.fromkeys((DecideApproval, ExpireApprovals), APPROVALS_SINCE)
     | dict.fromkeys((RevokeInvitation, NameAgent, AdoptAdmissions, ConfirmRestore, AssignAgent, SetPassword), 4)
     | dict.fromkeys(get_args(AccountCommand | ProjectCommand | SyncSsoUser), 4)
@@ -135,6 +140,8 @@ def _uses_fields_of_version_4(command: Command) -> bool:  # noqa: PLR0911 - one 
     match command:
         case SubmitRun(is_untrusted=True) | DeliverWebhook(pull_request=int()):
             return True
+        case RetryRun(hold_s=hold_s):
+            return bool(hold_s)
         case UseCaches(keys=keys) | RemoveCaches(keys=keys):
             return any(key.stranger or key.action or key.repository_id for key in keys)
         case PutSecret(rule=rule):
@@ -144,7 +151,7 @@ def _uses_fields_of_version_4(command: Command) -> bool:  # noqa: PLR0911 - one 
         case InviteAgents():
             return any((command.token, command.maker, command.name, command.labels, command.projects))
         case RecordEvents(events=events):
-            return any(isinstance(event, AttemptWaits) for event in events)
+            return any(isinstance(event, AttemptWaits | StepHeld | HoldEnded) for event in events)
         case MakeLoginLink(inviter=inviter):
             return bool(inviter)
         case _:
@@ -200,7 +207,8 @@ def _uses_fields_of_version_2(command: Command) -> bool:  # noqa: PLR0911 - one 
 
 
 def _is_of_version_4(task: Task) -> bool:
-    return task.names_env or has_inner_secrets(task) or any(one.text.has_structure for one in task.late)
+    has_structures = has_inner_secrets(task) or any(one.text.has_structure for one in task.late)
+    return task.names_env or bool(task.hold_s) or has_structures
 
 
 def _is_of_version_2(task: Task) -> bool:

@@ -11,7 +11,15 @@ the texts in this package must stay the same for as long as masters of both vers
 from pistage.core.machine.apply import apply
 from pistage.core.machine.masters import command_version, forget_all_but
 from pistage.core.machine.meta import Position, applied_index, position, set_position
-from pistage.core.machine.outcome import AccessChange, CancelAttempt, Effect, Outcome, ReleaseRun, SendAssignment
+from pistage.core.machine.outcome import (
+    AccessChange,
+    CancelAttempt,
+    Effect,
+    Outcome,
+    ReleaseRun,
+    SendAssignment,
+    SendHoldOutcome,
+)
 from pistage.core.machine.stored_texts import TEXTS, log_forgotten_to
 from pistage.core.machine.subjects import Subject
 from pistage.core.machine.tables import SCHEMA, create_tables
@@ -26,6 +34,7 @@ __all__ = [
     "Position",
     "ReleaseRun",
     "SendAssignment",
+    "SendHoldOutcome",
     "Subject",
     "applied_index",
     "apply",

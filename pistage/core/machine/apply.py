@@ -17,6 +17,7 @@ from pistage.core.machine.runs import (
     assignments,
     attempts,
     cancellation,
+    holds,
     kept_files,
     late_tasks,
     outputs,
@@ -93,6 +94,8 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return cancellation.cancel(tx, command)
         case c.CancelTask():
             return cancellation.cancel_task(tx, command)
+        case c.ResumeTask():
+            return holds.resume(tx, command)
         case c.SetRunPriority():
             return states.set_priority(tx, command)
         case c.ExpireTask():

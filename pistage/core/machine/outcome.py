@@ -11,6 +11,7 @@ from pistage.core import codec
 from pistage.core.access import Account, Project, Session, Token
 from pistage.core.changes import Change, TaskId
 from pistage.core.machine.subjects import Subject
+from pistage.core.model import HoldOutcome
 from pistage.errors import PistageError
 
 # Losing an agent with a hundred tasks can end as many runs, each of which skips up to 2,000 tasks. Event ids stay exact
@@ -37,6 +38,17 @@ class CancelAttempt:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SendHoldOutcome:
+    """Tell the agent how a hold of its attempt is to end, and who said so."""
+
+    attempt_id: str
+    agent_id: str
+    number: int
+    outcome: HoldOutcome
+    by: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ReleaseRun:
     """The run ended: these agents may remove the networks, volumes and containers that they made for it."""
 
@@ -44,7 +56,7 @@ class ReleaseRun:
     agent_ids: tuple[str, ...]
 
 
-Effect = SendAssignment | CancelAttempt | ReleaseRun
+Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun
 
 
 @dataclass(frozen=True, slots=True)

@@ -349,6 +349,26 @@ CREATE TABLE step (
   PRIMARY KEY (attempt_id, id)
 ) WITHOUT ROWID;
 
+-- Steps that failed and waited in their containers for a person.
+CREATE TABLE hold (
+  run_id TEXT NOT NULL,
+  attempt_id TEXT NOT NULL,
+  number INTEGER NOT NULL, -- in its attempt
+  task TEXT NOT NULL,
+  step TEXT NOT NULL,
+  held_at INTEGER NOT NULL,
+  until INTEGER NOT NULL,
+  failure TEXT,
+  exit_code INTEGER,
+  outcome TEXT, -- NULL while the step is held
+  decided_by TEXT,
+  request_key TEXT, -- a digest of the request that decided it
+  ended_at INTEGER, -- when its agent went on
+  step_name TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  PRIMARY KEY (run_id, attempt_id, number)
+);
+
 -- Files that tasks left, by name. Their content is in blocks on the disks of masters.
 CREATE TABLE artifact (
   run_id TEXT NOT NULL,

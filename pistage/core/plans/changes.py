@@ -38,6 +38,11 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
     return replace(plan, tasks=tuple(tasks))
 
 
+def with_hold(plan: Plan, hold_s: int) -> Plan:
+    """The plan, whose steps are held for `hold_s` when they fail."""
+    return replace(plan, tasks=tuple(replace(task, hold_s=hold_s) for task in plan.tasks)) if hold_s else plan
+
+
 def with_shared_mounts_read_only(task: Task, volumes: Sequence[Volume]) -> Task:
     """The task of an untrusted run, which only reads what outlasts it: external `volumes`, directories of the host."""
     external = {volume.name for volume in volumes if volume.is_external}

@@ -325,6 +325,7 @@ class Task:
     approval: Approval | None = None  # it waits for a person before it is queued
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: bool = False  # one of its steps names $PISTAGE_ENV
+    hold_s: int = 0  # for how long a step that fails is held; set by who starts the run, never by a definition
 
     @property
     def hands_on_variables(self) -> bool:
@@ -352,9 +353,9 @@ class Task:
         return tuple(dict.fromkeys(auth.password for auth in auths if auth is not None and auth.password))
 
     def is_shared(self, context: Context) -> bool:
-        """Whether the container outlives a command, because several commands run in it."""
+        """Whether the container outlives a command, because several commands run in it, or may after a hold."""
         steps = [step for step in self.steps() if step.context == context.id]
-        return len(steps) > 1 or any(step.retries or step.reentry or step.failed for step in steps)
+        return len(steps) > 1 or bool(self.hold_s) or any(step.retries or step.reentry or step.failed for step in steps)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

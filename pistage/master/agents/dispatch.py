@@ -14,7 +14,7 @@ from pistage import wire
 from pistage.core import scheduler
 from pistage.core.changes import AgentChanged, TaskId
 from pistage.core.commands import Assignment, AssignTasks, ExpireTask, RecordEvents
-from pistage.core.machine import CancelAttempt, Effect, Outcome, ReleaseRun, SendAssignment
+from pistage.core.machine import CancelAttempt, Effect, Outcome, ReleaseRun, SendAssignment, SendHoldOutcome
 from pistage.core.scheduler import Explainer, Explanation, Placement, View
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
@@ -137,6 +137,9 @@ class Dispatcher:
                     assigned.clear()
                     now = self._replica.now_ms()
                     self._sessions.send(agent_id, attempt_queries.cancellation(attempt_id, reason, until, now))
+                case SendHoldOutcome(attempt_id=attempt_id, agent_id=agent_id, number=number, outcome=outcome, by=by):
+                    order = wire.EndHold(attempt_id=attempt_id, number=number, outcome=outcome, by=by)
+                    self._sessions.send(agent_id, order)
                 case ReleaseRun(run_id=run_id, agent_ids=agent_ids):
                     released.append(run_id)
                     for agent_id in agent_ids:

@@ -25,7 +25,7 @@ from pistage.master.agents.own_files import OwnFiles
 from pistage.master.agents.traffic import AgentSession, SessionTraffic
 from pistage.master.group.replica import Replica
 from pistage.master.output.replication import OutputReplication
-from pistage.master.state.queries import assignment_queries, attempt_queries, cluster_queries
+from pistage.master.state.queries import assignment_queries, attempt_queries, cluster_queries, hold_queries
 
 log = logging.getLogger(__name__)
 
@@ -263,6 +263,7 @@ class Sessions:
             cluster_id = await cluster_queries.cluster_id(snapshot)
             live = await attempt_queries.live_attempts(snapshot, session.agent_id)
             live_runs = await attempt_queries.live_runs(snapshot, session.agent_id)
+            orders = await hold_queries.orders_for(snapshot, session.agent_id)
             fences = {attempt.attempt_id: attempt.fence for attempt in live}
             held_ids = {one.attempt_id for one in held if fences.get(one.attempt_id) == one.fence}
             untold = [one.attempt_id for one in live if one.attempt_id not in held_ids and not one.is_accepted]
@@ -294,7 +295,7 @@ class Sessions:
         cancels = [cancel for attempt in live if (cancel := attempt.cancel(now)) is not None]
         # Messages since the snapshot come after it: a cancellation is ignored if it arrives before its assignment.
         since = [session.outgoing.get_nowait() for _ in range(session.outgoing.qsize())]
-        for message in (*assigns, *cancels, *since):
+        for message in (*assigns, *cancels, *orders, *since):
             session.outgoing.put_nowait(message)
         forgotten = [one for one in live if one.is_accepted and one.attempt_id not in held_ids]
         ends.extend(_lost(forgotten))

@@ -52,6 +52,7 @@ from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.repositories.states import RepositoryStateHandlers
 from pistage.master.api.runs.actions import ActionHandlers
 from pistage.master.api.runs.events import EventHandlers
+from pistage.master.api.runs.holds import HoldHandlers
 from pistage.master.api.runs.retention import RetentionHandlers
 from pistage.master.api.runs.routes import RunHandlers
 from pistage.master.api.runs.sources import SourceHandlers
@@ -81,7 +82,7 @@ class OpenApiHandlers:
 
 #: Every route class, under its heading in the manual.
 ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
-    "Runs": (RunHandlers, WhyHandlers, SourceHandlers),
+    "Runs": (RunHandlers, WhyHandlers, HoldHandlers, SourceHandlers),
     "Approvals": (ApprovalHandlers,),
     "Artifacts and caches": (ArtifactHandlers, ShownFileHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
     "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),

@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any, Final, get_type_hints
 
 from pistage.core import commands as c
+from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.master.web.caller import TOKEN_PREFIX
 
@@ -49,9 +50,12 @@ _SHOWN: Final = {
     "definition": "pipeline",
     "action": "action",
     "task": "task",
+    "step": "step",
     "priority": "priority",
     "is_untrusted": "untrusted",
     "is_final": "now",
+    "hold_s": "hold_s",
+    "is_failed": "fail",
     "secret.version": "version",
     "rule.actions": "actions",
     "rule.approved_by": "approved_by",
@@ -131,10 +135,12 @@ def printable(text: str) -> str:
     return text if len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…"
 
 
-def _details_of_kind(command: c.Command) -> Details:
+def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one arm a kind
     match command:
         case c.SubmitRuns(runs=[first, *_]):
             return {"run": first.run_id, "runs": len(command.runs)}
+        case c.SubmitRun(plan=Plan(tasks=[task, *_])) if task.hold_s:
+            return {"hold_s": task.hold_s}
         case c.CreateToken():
             return {"token": command.id}
         case c.InviteAgents():

@@ -35,7 +35,7 @@ from pistage.core.definition import (
     meant_action,
 )
 from pistage.core.definition.document.names import with_plain_spaces
-from pistage.core.plans.changes import with_mounts, without_caches
+from pistage.core.plans.changes import with_hold, with_mounts, without_caches
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Mount
@@ -45,7 +45,7 @@ from pistage.core.values.parameters import loads
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
-from pistage.master.planning.runners import needs_editor, refuse_unless_for_runner
+from pistage.master.planning.runners import hold_needs_editor, needs_editor, refuse_unless_for_runner
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import action_queries
 from pistage.master.web.bodies import problem_of, unreadable
@@ -91,6 +91,7 @@ class Submission:
     names_secrets: bool = False  # its parameters are the owner's, so they may name stored secrets
     keeps_parameters: bool = False  # they will be stored, so they must name secrets instead of having them
     is_untrusted: bool = False  # its run is that of a stranger
+    hold_s: int = 0  # for how long a step that fails is held
     is_of_runner: bool = False  # see `of_runner`
     commit: Commit | None = None  # its file `commit.git.file` is planned; a submitter has only event `local`
 
@@ -98,7 +99,14 @@ class Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
         if self.action is None or self.mounts:
             raise needs_editor("a mount" if self.mounts else "a definition")
+        if self.hold_s:
+            raise hold_needs_editor()
         return replace(self, is_of_runner=True, names_secrets=False)
+
+    @property
+    def is_for_one_run(self) -> bool:
+        """Whether it asks for something that the runs of a trigger would not have."""
+        return self.is_untrusted or bool(self.hold_s)
 
     @property
     def size(self) -> int:
@@ -158,6 +166,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         mounts,
         names_secrets=True,
         is_untrusted=sent.untrusted,
+        hold_s=sent.hold_s,
         commit=None if sent.working_tree is None else _commit_of(sent.working_tree, sent.definition),
     )
 
@@ -218,7 +227,7 @@ class Planner:
                 keeps_parameters=submission.keeps_parameters,
                 secret_suffix=None if self._given is None else self._given.name,
             )
-            plan = with_mounts(planned.plan, submission.mounts)
+            plan = with_hold(with_mounts(planned.plan, submission.mounts), submission.hold_s)
             if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
                 plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
             return replace(planned, plan=plan), text

@@ -16,6 +16,11 @@ def needs_editor(what: str, hint: str = _HINT) -> PistageError:
     return PistageError(Code.FORBIDDEN, f"{what} needs the role editor", hint=hint)
 
 
+def hold_needs_editor() -> PistageError:
+    """The error for a runner who asks that failed steps are held."""
+    return needs_editor("holding a step that fails", "start it without --hold, or ask an editor")
+
+
 def refuse_unless_for_runner(
     action: ActionText, parameters: Iterable[Mapping[str, Any]], start_nodes: Collection[str | None]
 ) -> None:

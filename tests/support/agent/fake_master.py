@@ -11,8 +11,8 @@ from aiohttp import WSMsgType, web
 
 from pistage import wire
 from pistage.core import limits
-from pistage.core.commands import ArtifactStored, AttemptEvent, Finished, StepFinished
-from pistage.core.model import AgentInfo
+from pistage.core.commands import ArtifactStored, AttemptEvent, Finished, StepFinished, StepHeld
+from pistage.core.model import AgentInfo, HoldOutcome
 from pistage.core.plans.plan import Block, Context, Network, Node, Program, Step, Task, Volume
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess
 from pistage.wire.stored_files import pack_fields
@@ -188,6 +188,19 @@ class FakeMaster:
 
     async def run(self, task: Task, **fields: object) -> Finished:
         return await self.finished(await self.assign(task, **fields))
+
+    async def held(self, assign: wire.Assign, number: int = 1) -> StepHeld:
+        """Wait for this hold of an attempt."""
+
+        def holds() -> list[StepHeld]:
+            return [e for e in self.events if isinstance(e, StepHeld) and e.attempt_id == assign.attempt_id]
+
+        await self.until(lambda: len(holds()) >= number or self.end_of(assign) is not None)
+        assert len(holds()) >= number, self.end_of(assign)
+        return holds()[number - 1]
+
+    async def end_hold(self, held: StepHeld, outcome: HoldOutcome = HoldOutcome.RESUMED) -> None:
+        await self.send(wire.EndHold(attempt_id=held.attempt_id, number=held.number, outcome=outcome, by="ada"))
 
     def end_of(self, assign: wire.Assign) -> Finished | None:
         own = (e for e in self.events if isinstance(e, Finished) and e.attempt_id == assign.attempt_id)

@@ -14,7 +14,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import moments, options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
-from pistage.cli.screen import commits, stdio, terminal
+from pistage.cli.screen import commits, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
 
@@ -179,7 +179,7 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
 
 def _reason_of(run: Any) -> str:
-    return str(run.get("reason") or awaited_approvals(run))
+    return str(run.get("reason") or holds.held_tasks(run) or awaited_approvals(run))
 
 
 def _commit_and_reason_of(run: Any) -> str:
@@ -224,7 +224,7 @@ def _described(run: Run) -> Iterator[str]:
     ):
         yield f"  note     {RETRIES}"
     for task in run.get("tasks") or []:
-        yield from _task_lines(task)
+        yield from _task_lines(task, references.title_of(run))
     for notice in run.get("notices") or []:
         yield _notice_line(notice)
 
@@ -279,18 +279,21 @@ def _place_of(run: Any) -> str:
     return f"{run.get('queue') or '-'}{priority}"
 
 
-def _task_lines(task: Task) -> Iterator[str]:
+def _task_lines(task: Task, title: str) -> Iterator[str]:
     attempts = task.get("attempts") or []
     needs = f" (after {', '.join(task['needs'])})" if task.get("needs") else ""
     waiting = waits(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
     waiting = waiting or (awaited(steps) if (steps := task.get("background_steps")) else "")
-    yield _line(f"  {task['name']}{needs}", task["state"], "", waiting or task.get("reason") or "")
+    state = "held" if task.get("holds") else task["state"]
+    yield _line(f"  {task['name']}{needs}", state, "", waiting or task.get("reason") or "")
     yield from (f"    {line}" for line in approval_lines(task.get("approval")))
     for attempt in attempts:
         if len(attempts) > 1:
             where = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"
             yield _line(where, attempt["state"], stdio.elapsed_of(attempt), attempt.get("reason") or "")
         yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
+    if task.get("holds"):
+        yield from (f"    {line}" for line in holds.command_lines(title, task["name"]))
     if task.get("has_more_outputs"):
         yield "    outputs too large to be listed with those of all tasks: GET /api/v1/runs/ID?task=NAME has them"
     for name, value in (task.get("outputs") or {}).items():
@@ -308,11 +311,17 @@ def _notice_line(notice: NoticeOfRun) -> str:
 
 
 def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
+    held = {hold["step"]: hold for hold in attempt.get("holds") or [] if hold["outcome"] is None}
     for step in attempt.get("steps") or []:
         image = f" [{step['image']}]" if step.get("image") else ""
+        if step["id"] in held:
+            about = terminal.styled(holds.held_text(held[step["id"]]), fg=stdio.STATE_COLOURS["held"])
+            yield f"{indent}{terminal.one_line(step['name'] + image)}  {about}"
+            continue
         printed = (step.get("stdout_bytes") or 0) + (step.get("stderr_bytes") or 0)
         missing = (step.get("stdout_missing") or 0) + (step.get("stderr_missing") or 0)
         notes = [step.get("reason") or "", step.get("note") or ""]
+        notes += holds.notes_of_step(attempt.get("holds") or [], step["id"])
         notes += [f"{stdio.size(printed)} of output"] if printed else []
         notes += [f"{stdio.size(missing)} of that not kept"] if missing else []
         notes += [_used(usage)] if (usage := step.get("usage")) else []

@@ -9,7 +9,7 @@ import click
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.connection import connect
-from pistage.cli.follow_options import add_follow_options, require_detachable
+from pistage.cli.follow_options import add_follow_options, hold_option, require_detachable
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio
 
@@ -40,23 +40,36 @@ _WHY_AGAIN = (
 @click.option(
     "--from", "start", metavar="TASK", help="This task, those that depend on it, and those that did not succeed."
 )
+@hold_option
 @add_follow_options
 @options.client_options
 def retry_verb(
-    *, run: str, is_failed_only: bool, start: str | None, follow: FollowOptions, config: Config[ClientConfig]
+    *,
+    run: str,
+    is_failed_only: bool,
+    start: str | None,
+    hold_s: int | None = None,
+    follow: FollowOptions,
+    config: Config[ClientConfig],
 ) -> int:
     if is_failed_only and start is not None:
         raise click.UsageError("--failed and --from exclude each other; --from also retries tasks that did not succeed")
-    return signals.run(_retry(config, run, follow, is_failed_only=is_failed_only, start=start))
+    return signals.run(_retry(config, run, follow, is_failed_only=is_failed_only, start=start, hold_s=hold_s or 0))
 
 
 async def _retry(
-    config: Config[ClientConfig], name: str, follow: FollowOptions, *, is_failed_only: bool, start: str | None
+    config: Config[ClientConfig],
+    name: str,
+    follow: FollowOptions,
+    *,
+    is_failed_only: bool,
+    start: str | None,
+    hold_s: int,
 ) -> int:
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         old = await connection.client.fetch_run(name)
-        run = await connection.client.retry_run(old["id"], is_failed_only=is_failed_only, start=start)
+        run = await connection.client.retry_run(old["id"], is_failed_only=is_failed_only, start=start, hold_s=hold_s)
         stdio.say(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
         if is_failed_only and (again := _done_again(old, run)):
             stdio.say(f"{again} had succeeded and will run again: {_WHY_AGAIN}")

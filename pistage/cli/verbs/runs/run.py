@@ -14,7 +14,7 @@ from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
 from pistage.cli.connection import Connection, connect
-from pistage.cli.follow_options import FollowOptions, add_follow_options, require_detachable
+from pistage.cli.follow_options import FollowOptions, add_follow_options, hold_option, require_detachable
 from pistage.cli.local.home import Home
 from pistage.cli.local.tree_paths import tree_of
 from pistage.cli.process import signals
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
     Without a configured server or a running `pistage dev` it uses an embedded cluster. `-` reads the definition from
     stdin. A definition with a schedule (`schedule`, `crontab`) or `after` is registered to run by that, and does not
-    run now unless --now is given. Exit code: 0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no existing agent
-    can ever take a task. Ctrl-C detaches and the run continues; in an embedded cluster it is cancelled.
+    run now unless --now or --hold is given. Exit code: 0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no
+    existing agent can ever take a task. Ctrl-C detaches and the run continues; in an embedded cluster it is cancelled.
 
     In a working tree of Git, without FILE, it runs those files of .pistage/ that a push of the branch or its pull
     request would start. They run on this machine, on the files as they are; so does a FILE in .pistage/.
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     help="Mount a directory or file of this machine into every step, such as .:/src; repeatable.",
 )
 @click.option("--untrusted", "is_untrusted", is_flag=True, help="Run it now as that of a stranger: without secrets.")
+@hold_option
 @add_follow_options
 @click.option("-v", "--verbose", count=True, help="Log more to stderr.")
 @options.client_options
@@ -65,6 +66,7 @@ def run_verb(
     is_now: bool,
     mounts: tuple[dict[str, object], ...],
     is_untrusted: bool = False,
+    hold_s: int | None = None,
     follow: FollowOptions,
     verbose: int,
     config: Config[ClientConfig],
@@ -75,6 +77,7 @@ def run_verb(
         start_logging(verbose, quiet=True)
     given = documents.parameters(pairs, with_files)
     more = documents.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
+    more |= {"hold_s": hold_s} if hold_s else {}
     if (tree := tree_of(target)) is not None:
         from pistage.cli.tree_runs import chosen_files
 
@@ -84,7 +87,7 @@ def run_verb(
     assert target is not None, "without one there is a tree"
     body = documents.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
-    return signals.run(_run(config, target, body, follow, is_now=is_now or is_untrusted, again=again))
+    return signals.run(_run(config, target, body, follow, is_now=is_now or is_untrusted or bool(hold_s), again=again))
 
 
 def _at_once(

@@ -13,7 +13,8 @@ from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
-from pistage.cli.screen.progress import RETRIES, awaited, ended, is_retried_unasked
+from pistage.cli.screen.holds import command_lines, held_text
+from pistage.cli.screen.progress import RETRIES, awaited, ended, is_retried_unasked, shortened
 
 if TYPE_CHECKING:
     from pistage.client import Why
@@ -52,7 +53,7 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     again = f", a retry of {told['name']}#{told['retry_of_number']}" if told.get("retry_of_number") else ""
     yield _coloured(f"{title}  {terminal.one_line(ended(told['state'], '', told.get('reason') or ''))}{again}", told)
     for task in told["tasks"]:
-        yield from _task_lines(task)
+        yield from _task_lines(task, title)
     if any(
         attempt.get("retried_at") and is_retried_unasked(task.get("retry_limits"), attempt.get("failure"))
         for task in told["tasks"]
@@ -65,9 +66,9 @@ def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
         yield "  all its tasks have succeeded"
 
 
-def _task_lines(task: Any) -> Iterator[str]:
+def _task_lines(task: Any, title: str) -> Iterator[str]:
     yield _coloured(f"  {terminal.one_line(task['name'])}  {terminal.one_line(_state(task))}", task)
-    for line in (*approval_lines(task.get("approval")), *_ways(task), *_history(task)):
+    for line in (*approval_lines(task.get("approval")), *_holds(task, title), *_ways(task), *_history(task)):
         yield f"    {terminal.one_line(line)}"
 
 
@@ -77,11 +78,7 @@ def _state(task: Any) -> str:
         needs = [f"{need['task']} ({need['state']})" for need in task["needs"] if need["state"] != "succeeded"]
         return f"pending: needs {', '.join(needs)}" if needs else ended("pending", "", task.get("reason") or "")
     if running:
-        where = f"{running['agent_name'] or running['agent_id']}, attempt {running['attempt']}"
-        since = stdio.elapsed_of({"started_at": running["since"]})
-        if task.get("reason"):
-            return f"waits on {where}, for {since}: {task['reason']}"
-        return f"running on {where}, for {since}" if running["is_accepted"] else f"given to {where}, {since} ago"
+        return _state_on_agent(task, running)
     if waiting:
         left = stdio.elapsed_s({"started_at": waiting["until"]}) if waiting.get("until") else None
         gives_up = f", gives up in {stdio.duration(-left)}" if left is not None else ""
@@ -90,6 +87,22 @@ def _state(task: Any) -> str:
     if task["state"] == "queued":
         return "queued: the reason is not known yet; ask again"
     return ended(task["state"], "", task.get("reason") or "")
+
+
+def _state_on_agent(task: Any, running: Any) -> str:
+    where = f"{running['agent_name'] or running['agent_id']}, attempt {running['attempt']}"
+    since = stdio.elapsed_of({"started_at": running["since"]})
+    if task.get("holds"):
+        return f"held on {where}, where it keeps its reservation"
+    if task.get("reason"):
+        return f"waits on {where}, for {since}: {task['reason']}"
+    return f"running on {where}, for {since}" if running["is_accepted"] else f"given to {where}, {since} ago"
+
+
+def _holds(task: Any, title: str) -> Iterator[str]:
+    if holds := task.get("holds"):
+        yield from (f"step {hold['step']} ({shortened(hold['step_name'])}) is {held_text(hold)}" for hold in holds)
+        yield from command_lines(title, task["name"])
 
 
 def _ways(task: Any) -> Iterator[str]:

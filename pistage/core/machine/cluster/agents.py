@@ -12,7 +12,7 @@ from pistage.core import commands as c
 from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import attempts, states
+from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
@@ -107,6 +107,8 @@ def set_drain(tx: Transaction, command: c.SetAgentDrain) -> dict[str, object]:
     )
     if changed.rowcount == 0:
         raise _unknown(command.agent_id)
+    if command.is_draining:
+        holds.drain(tx, command.agent_id)
     _announce(tx, command.agent_id)
     return {}
 

@@ -174,6 +174,24 @@ CREATE TABLE approval (
 );
 CREATE INDEX approval_waiting ON approval (project, run_id, position) WHERE state = 'waiting';
 CREATE INDEX approval_by_end ON approval (until, run_id, position) WHERE state = 'waiting';
+CREATE TABLE hold (
+  run_id TEXT NOT NULL,
+  attempt_id TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  task TEXT NOT NULL,
+  step TEXT NOT NULL,
+  held_at INTEGER NOT NULL,
+  until INTEGER NOT NULL,
+  failure TEXT,
+  exit_code INTEGER,
+  outcome TEXT,
+  decided_by TEXT,
+  request_key TEXT,
+  ended_at INTEGER,
+  step_name TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  PRIMARY KEY (run_id, attempt_id, number)
+);
 ALTER TABLE cache RENAME TO former_cache;
 CREATE TABLE cache (
   project TEXT NOT NULL,

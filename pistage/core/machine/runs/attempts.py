@@ -14,7 +14,7 @@ from pistage.core import demand as demands
 from pistage.core.changes import AttemptEnded
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import cancellation, kept_files, legs, queued_tasks, states
+from pistage.core.machine.runs import cancellation, holds, kept_files, legs, queued_tasks, states
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
 from pistage.core.plans.changes import with_more_memory
@@ -49,6 +49,10 @@ def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> 
             _wait(tx, event, run_id, task)
         case c.StepStarted():
             _start_step(tx, event, run_id, task)
+        case c.StepHeld():
+            holds.begin(tx, event, run_id=run_id, task=task)
+        case c.HoldEnded():
+            holds.end(tx, event)
         case c.StepFinished():
             _finish_step(tx, event, run_id, task)
         case c.ArtifactStored():
@@ -279,6 +283,7 @@ def _close(tx: Transaction, attempt_id: str, result: Result, at: int) -> None:
         "UPDATE step SET state = ?, reason = ?, finished_at = ? WHERE attempt_id = ? AND state = 'running'",
         (State.LOST if result.state is State.SUCCEEDED else result.state, result.reason, at, attempt_id),
     )
+    holds.end_with_attempt(tx, attempt_id)
     tx.changes.append(AttemptEnded(attempt_id))
 
 

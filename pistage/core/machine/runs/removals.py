@@ -24,6 +24,7 @@ _RUN = f"SELECT state, is_pinned, {IS_SHOWN}, {IS_FOLLOWED}, {IS_UNPOSTED}, {KEP
 _WAITING = "SELECT position FROM delivery WHERE run_id = ? AND state = 'waiting' ORDER BY position"
 _ROWS = (
     "DELETE FROM step WHERE attempt_id IN (SELECT id FROM attempt WHERE run_id = ?)",
+    "DELETE FROM hold WHERE run_id = ?",
     "DELETE FROM attempt WHERE run_id = ?",
     "DELETE FROM task WHERE run_id = ?",
     "DELETE FROM task_values WHERE run_id = ?",

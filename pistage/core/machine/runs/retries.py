@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import json
 import shlex
+from dataclasses import replace
 
 from pistage.core import codec
 from pistage.core import commands as c
+from pistage.core import demand as demands
 from pistage.core.machine import commit_statuses
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, states, strangers
 from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
 from pistage.core.model import Starter, State, Trigger
-from pistage.core.plans.plan import Plan
+from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 
 _SOURCE = """
@@ -54,6 +56,13 @@ SELECT position, needs FROM task AS matrix WHERE run_id = ? AND legs_max IS NOT 
   SELECT 1 FROM task WHERE run_id = matrix.run_id AND leg_of = matrix.position)
 ORDER BY position
 """
+# Legs have no plan of their own, but they have the demand of their matrix.
+_HELD_OR_ALL = """
+SELECT position, spec, demand FROM task WHERE run_id = :run_id AND (:hold_s OR EXISTS (
+  SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{}'), '$.features') WHERE value = 'hold'))
+ORDER BY position
+"""
+_SET_HOLD = "UPDATE task SET spec = ?, demand = ? WHERE run_id = ? AND position = ?"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
 _KEEP = """
 UPDATE task SET state = 'succeeded', reason = :reason, finished_at = :at, kept_from = (
@@ -104,6 +113,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.db.execute(_COPY_RUN, about | apart | {"number": number, "owner": command.owner, "trigger": trigger})
     tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
     tx.db.execute(_COPY_LEGS, about)
+    _set_hold(tx, command)
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     commit_statuses.claim(tx, project, command.run_id, plan.git)
@@ -112,6 +122,16 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))
     remember_answer(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
+
+
+def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
+    """Give the new tasks the hold of the command. None is inherited: a runner may retry what an editor had held."""
+    asked = {"run_id": command.run_id, "hold_s": command.hold_s}
+    for position, spec, demand in tx.db.execute(_HELD_OR_ALL, asked).fetchall():
+        task: Task | None = codec.from_json(Task, spec) if spec else None
+        planned = "" if task is None else codec.to_json(Task, replace(task, hold_s=command.hold_s))
+        wanted = demands.to_json(demands.with_hold(demands.from_json(demand), is_held=bool(command.hold_s)))
+        tx.db.execute(_SET_HOLD, (planned, wanted, command.run_id, position))
 
 
 def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:

@@ -47,6 +47,7 @@ from pistage.master.api.views import runs
 from pistage.master.api.views.runs import plan_view
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
+from pistage.master.planning.runners import hold_needs_editor
 from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries import run_queries
@@ -87,13 +88,14 @@ class RunHandlers:
         Permission.SUBMITTER,
         By.LEADER,
         query="now",
-        not_in_query="action with schedules after untrusted",
+        not_in_query="action with schedules after untrusted hold_s",
         body=DEFINITION,
         answers={201: Run | TriggersSet, 200: Run},
     )
     @summary("""Make a run of a definition (YAML or JSON), or of {"action": name, "with": {...}}. A definition with
     a schedule or an `after` is set up instead, and answered with {"schedules": […], "after": {…}}; ?now=1 makes a
-    run of it at once. So does "untrusted": true, which marks the run as that of a stranger.""")
+    run of it at once. So do "untrusted": true, which marks the run as that of a stranger, and "hold_s", the
+    seconds for which a step that fails is held.""")
     async def submit(self, request: web.Request) -> web.Response:
         sent = await self._read_request(request)
 
@@ -144,7 +146,7 @@ class RunHandlers:
         submission = parse(sent.body)
         text = await self.given_values.take_passwords(submission.text, sent.project, sent.owner)
         submission = submission if text is submission.text else replace(submission, text=text)
-        is_now = by is None or http.is_set(by, "now") or submission.is_untrusted  # a trigger's runs would be trusted
+        is_now = by is None or http.is_set(by, "now") or submission.is_for_one_run
         if not (is_now or submission.is_of_working_tree) and may_have_triggers(submission):
             triggers = await set_up_triggers(self.replica, self.planner, submission, sent.project, sent.owner)
             if triggers is not None:
@@ -210,13 +212,13 @@ class RunHandlers:
         "/api/v1/runs/{id}/retry",
         Permission.RUNNER,
         By.LEADER,
-        not_in_query="failed from",
+        not_in_query="failed from hold_s",
         body=RetryBody,
         needs_body=False,
         answers={201: Run, 200: Run},
     )
     @summary("""Retry an ended run: all of it, {"failed": true} what failed, {"from": task} everything from that
-    task on.""")
+    task on. With "hold_s", which needs an editor, a step that fails is held for so many seconds.""")
     async def retry(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
@@ -225,6 +227,8 @@ class RunHandlers:
             return await self._answer_run(earlier[0][0], [], status=200)
         self.refuse_unless_space()
         wanted = parse_retry(sent.body)
+        if wanted.hold_s and not self.callers.may(request, Permission.EDITOR):
+            raise hold_needs_editor()
         async with self.replica.reader.snapshot() as snapshot:
             kept = await tasks_to_keep(snapshot, run_id, wanted)
         command = RetryRun(
@@ -232,6 +236,7 @@ class RunHandlers:
             retry_of=run_id,
             owner=sent.owner,
             kept=kept,
+            hold_s=wanted.hold_s,
             request_key=sent.key,
             request_sha256=sent.sha256,
         )

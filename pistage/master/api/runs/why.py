@@ -21,7 +21,7 @@ from pistage.master.api.views import runs
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import run_queries, task_queries
+from pistage.master.state.queries import hold_queries, run_queries, task_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
@@ -73,6 +73,7 @@ class WhyHandlers:
             "waiting": None if explanation is None else _waiting(row, explanation),
             "approval": approval,
             "running": _running(attempts[-1], in_background) if state is State.RUNNING and attempts else None,
+            "holds": hold_queries.held_now(facts.holds.get(attempts[-1]["id"], [])) if attempts else [],
             "cancelled": facts.cancelled_tasks.get(row["name"]) or _cancelled_with_run(row, facts),
             "attempts": [_attempt(attempt, facts.retries.get(attempt["id"], {})) for attempt in attempts],
         }
@@ -137,6 +138,7 @@ class _RunFacts:
     states: dict[str, str]
     attempts: dict[int, list[Row]]
     approvals: dict[int, dict[str, Any]]
+    holds: dict[str, list[dict[str, Any]]]  # by attempt
     retries: dict[str, dict[str, Any]]  # by attempt
     cancelled_tasks: dict[str, dict[str, Any]]
     cancelled_run: dict[str, Any] | None
@@ -163,6 +165,7 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
         states={task["name"]: task["state"] for task in tasks},
         attempts=attempts,
         approvals=await runs.approvals_of(snapshot, head["id"]),
+        holds=await hold_queries.holds_by_attempt(snapshot, head["id"]),
         retries=retries,
         cancelled_tasks=cancelled_tasks,
         cancelled_run=cancelled_run,

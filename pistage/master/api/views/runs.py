@@ -19,7 +19,7 @@ from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.api.views.usage import usage_by_step
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import approval_queries, notification_queries, run_queries, task_queries
+from pistage.master.state.queries import approval_queries, hold_queries, notification_queries, run_queries, task_queries
 from pistage.master.state.queries.artifact_queries import counts_of_tests
 from pistage.master.state.timestamps import rfc3339
 
@@ -42,6 +42,7 @@ def run_head(row: Row) -> dict[str, Any]:
         "reason": row["reason"],
         "is_cancelling": row["cancel_reason"] is not None and not State(row["state"]).is_terminal,
         "awaits_approval": json.loads(row["awaits_approval"]),
+        "held": json.loads(row["held"]),
         "priority": row["priority"],
         "queue": row["queue"],
         "concurrency": _concurrency(row),
@@ -93,6 +94,7 @@ async def show_run(
         [row for row in rows if row["state"] == State.QUEUED][:_EXPLAINED_MAX], why_waiting
     )
     tasks = [_task(task, attempts.get(task["position"], []), steps, waiting) for task in rows]
+    await _add_holds(snapshot, run_id, tasks)
     in_background = await background_steps(snapshot, run_id)
     tests = await counts_of_tests(snapshot, run_id)
     approvals = await approvals_of(snapshot, run_id) if any(row["is_late"] for row in rows) else {}
@@ -107,6 +109,15 @@ async def show_run(
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
     head = run_head(row) | {"git": git_view(row["git"], with_message=True)}
     return head | {"tasks": tasks, "notices": notices, "applied_index": row["applied_index"]}
+
+
+async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[dict[str, Any]]) -> None:
+    may_have_any = any(task["hold_s"] or task["kept_from"] for task in tasks)
+    holds = await hold_queries.holds_by_attempt(snapshot, run_id) if may_have_any else {}
+    for task in tasks:
+        for attempt in task["attempts"]:
+            attempt["holds"] = holds.get(attempt["id"], [])
+        task["holds"] = hold_queries.held_now(task["attempts"][-1]["holds"]) if task["attempts"] else []
 
 
 def hide_from_visitor(run: dict[str, Any]) -> None:
@@ -170,6 +181,7 @@ def _task(
         "queue_timeout_s": None if row["queue_timeout_ms"] is None else row["queue_timeout_ms"] / 1000,
         "on_partition": spec.on_partition,
         "retry_limits": spec.retry.limits,
+        "hold_s": spec.hold_s,
         "started_at": rfc3339(row["started_at"]),
         "finished_at": rfc3339(row["finished_at"]),
         "attempts": [_attempt(attempt, spec, steps.get(attempt["id"], {})) for attempt in attempts],

@@ -84,6 +84,8 @@ SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number A
   run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
   run.project, run.is_untrusted, task.demand, agent.info, approval.decided_by, approval.inputs,
   {HAS_WALLS} AS has_walls,
+  task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name
+                           AND hold.outcome IN ('failed', 'expired')) AS is_never_held,
   (SELECT value FROM meta WHERE key = 'cluster_id') AS cluster_id,
   (SELECT json_group_array(secret.name) FROM secret
    WHERE secret.project = run.project AND secret.name >= 'registry:' AND secret.name < 'registry;') AS logins
@@ -104,6 +106,8 @@ def _assignment(row: Row) -> wire.Assign:
         task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
     if task.approval is not None:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
+    if task.hold_s and row["is_never_held"]:
+        task = replace(task, hold_s=0)
     if row["is_untrusted"]:
         task = with_shared_mounts_read_only(task, head.volumes)
     return wire.Assign(

@@ -55,7 +55,7 @@ ROUTES = {
         POST runs/{id}/approve
     """,
     "editor": """
-        POST scripts, POST runs/{id}/priority, POST runs/{id}/pin, POST runs/{id}/unpin
+        POST scripts, POST runs/{id}/priority, POST runs/{id}/pin, POST runs/{id}/unpin, POST runs/{id}/resume
         DELETE runs/{id}/artifacts/{task}/{artifact}, DELETE caches/{name}, PUT actions/{name}, DELETE actions/{name}
         PUT schedules/{name}, DELETE schedules/{name}, POST schedules/{name}/pause, POST schedules/{name}/resume
         PUT webhooks/{name}, DELETE webhooks/{name}, DELETE afters/{name}

@@ -11,6 +11,7 @@ from pathlib import Path
 from jsonschema import Draft202012Validator
 
 from pistage import wire
+from pistage.core.model import Feature
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
 from pistage.wire.invitations import JOIN_PATH, invitation_in
@@ -23,6 +24,7 @@ from tests.support.master.exchanges import CheckedApi, Exchanges
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.bundles import a_run_with, store_bundle
+from tests.support.master.holds import a_held_run
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 from tests.support.master.sso.fake_provider import a_provider
@@ -67,6 +69,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
         await look_at_definitions(api)
         await look_at_artifacts(api)
         await reject_an_approval(api)
+        await let_a_held_task_fail(api)
         await add_and_remove_a_user(api)
         await set_what_starts_and_tells(api, receiver.url)
         waits = await api.submit()
@@ -150,6 +153,15 @@ async def reject_an_approval(api: CheckedApi) -> None:
     await waiting(api, run["id"])
     await ask(api, "GET", f"/api/v1/runs/{run['id']}/why")
     await ask(api, "POST", f"/api/v1/runs/{run['id']}/approve", json={"task": "main", "reject": True, "comment": "no"})
+
+
+async def let_a_held_task_fail(api: CheckedApi) -> None:
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        assign = await a_held_run(api, agent)
+        await ask(api, "GET", f"/api/v1/runs/{assign.run_id}/why")
+        await ask(api, "POST", f"/api/v1/runs/{assign.run_id}/resume", json={"task": "main", "fail": True})
+        await agent.finish(assign)
+    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
 
 
 async def look_at_artifacts(api: CheckedApi) -> None:

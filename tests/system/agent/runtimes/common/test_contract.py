@@ -124,6 +124,23 @@ async def test_steps_of_a_context_share_its_files(master: FakeMaster) -> None:
     assert master.stdout(end.attempt_id, "2") == b"kept\n"
 
 
+async def test_a_held_step_is_resumed_in_its_container_though_it_is_the_only_one_there(master: FakeMaster) -> None:
+    third_time = 'echo x >>tries; n=$(wc -l <tries); printf "try $n"; [ $n = 3 ]'
+    steps = script("echo once >>made"), script(third_time, id="2", context="c2"), script("cat made", id="3")
+    assign = await master.assign(task(*steps, hold_s=600))
+    held = await master.held(assign)
+    assert (held.step, held.result.exit_code, master.stdout(assign.attempt_id, "2")) == ("2", 1, b"try 1")
+    await master.end_hold(held)
+    await master.end_hold(await master.held(assign, 2))
+    end = await master.finished(assign)
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    assert master.stdout(end.attempt_id, "2") == b"try 1\ntry 2\ntry 3"
+    marks = [f"--- pistage: resumed by ada, try {number} ---" for number in (2, 3)]
+    assert master.stderr(end.attempt_id, "2").decode().splitlines() == marks
+    assert master.stdout(end.attempt_id, "3") == b"once\n"
+    master.check_output(end.attempt_id)
+
+
 async def test_contexts_do_not_share_files(master: FakeMaster) -> None:
     end = await master.run(task(script("echo mine > file"), script("ls", id="2", context="c2")))
     assert master.stdout(end.attempt_id, "2") == b""

@@ -1,0 +1,175 @@
+"""The holds of an attempt: a step that has failed waits, with its container, until it is resumed or its time is over.
+
+While a step is held no other begins, and the task's time stands still. A hold that ends without a resume is the last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
+
+from pistage.agent.attempt.output import OutputPlace
+from pistage.agent.attempt.stop import Brake, StoppedError
+from pistage.agent.journal.entries import JournalEntry
+from pistage.core import codec, limits
+from pistage.core.commands import AttemptEvent, HoldEnded, StepFinished, StepHeld
+from pistage.core.model import HoldOutcome, Result
+from pistage.core.plans.plan import Block, Step
+from pistage.wire import EndHold, now_ms
+
+_NOTE = "hold:"  # journal key, before the number of a hold: the tries of its step so far, and the place of its output
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepHold:
+    """A hold, with all that its step needs to go on: a later agent process looks at none of the earlier tries."""
+
+    event: StepHeld
+    tries: int
+    output: OutputPlace
+
+
+class AttemptHolds:
+    """Does nothing unless its task has a `hold_s`."""
+
+    def __init__(self, entry: JournalEntry, brake: Brake, report: Callable[[AttemptEvent], Awaitable[None]]) -> None:
+        self._entry = entry
+        self._assign = entry.assign
+        self._brake = brake
+        self._report = report
+        self._holds = [self._noted(event) for event in entry.events if isinstance(event, StepHeld)]
+        self._ends = {event.number: event for event in entry.events if isinstance(event, HoldEnded)}
+        self._orders: dict[int, EndHold] = {}
+        self._is_drained = False
+        self._changed = asyncio.Event()
+        finished = {event.step for event in entry.events if isinstance(event, StepFinished)}
+        last = {hold.event.step: self._ends.get(hold.event.number) for hold in self._holds}
+        #: Steps that keep others from beginning: from their hold until they are resumed, or have ended.
+        self._pausing = {step for step, end in last.items() if not _is_resume(end)} - finished
+
+    def _noted(self, event: StepHeld) -> StepHold:
+        tries, output = self._entry.read(f"{_NOTE}{event.number}")
+        return StepHold(event=event, tries=tries, output=codec.from_plain(OutputPlace, output))
+
+    @property
+    def open(self) -> tuple[StepHeld, ...]:
+        """The holds that have not ended, the oldest first."""
+        return tuple(hold.event for hold in self._holds if hold.event.number not in self._ends)
+
+    @property
+    def steps(self) -> tuple[str, ...]:
+        """The ids of the steps that are held now, the first to fail first."""
+        return tuple(event.step for event in self.open)
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether no step may begin now."""
+        return bool(self._pausing)
+
+    def held_s(self) -> float:
+        """For how long any step was held so far."""
+        held_ms = reached = 0
+        for hold in self._holds:
+            end = self._ends.get(hold.event.number)
+            ended_at = now_ms() if end is None else end.at
+            held_ms += max(0, ended_at - max(hold.event.at, reached))
+            reached = max(reached, ended_at)
+        return held_ms / 1000
+
+    def last_of(self, step: Step) -> StepHold | None:
+        """The newest hold of a step, whether it has ended or not."""
+        return next((hold for hold in reversed(self._holds) if hold.event.step == step.id), None)
+
+    def may_hold(self, step: Step) -> bool:
+        """Whether `step` is held if it fails now."""
+        task = self._assign.task
+        if not task.hold_s or self._is_drained or self._brake.stop is not None or len(self._holds) >= limits.HOLDS_MAX:
+            return False
+        return all(map(_is_resume, self._ends.values())) and step.id in _steps_that_must_succeed(task.body)
+
+    async def begin(self, step: Step, result: Result, *, tries: int, output: OutputPlace) -> StepHold:
+        """Hold a step that `may_hold` allows. Call `wait` next."""
+        at = now_ms()
+        event = StepHeld(
+            at=at,
+            attempt_id=self._assign.attempt_id,
+            fence=self._assign.fence,
+            number=len(self._holds) + 1,
+            step=step.id,
+            step_name=step.name[: limits.NAME_CHARS_MAX],
+            until=at + 1000 * self._assign.task.hold_s,
+            result=result,
+        )
+        self._entry.write(f"{_NOTE}{event.number}", [tries, codec.to_plain(OutputPlace, output)])
+        hold = StepHold(event=event, tries=tries, output=output)
+        self._holds.append(hold)
+        self._pausing.add(step.id)
+        await self._report(event)
+        return hold
+
+    async def wait(self, hold: StepHold) -> HoldEnded:
+        """Wait until the hold ends: by an order, a drain, its time, or a stop of the attempt."""
+        number = hold.event.number
+        if number in self._ends:
+            return self._ends[number]
+        deadline = asyncio.get_running_loop().time() + (hold.event.until - now_ms()) / 1000
+        try:
+            async with self._brake.scope(deadline):
+                while number not in self._orders and not self._is_drained:
+                    await self._changed.wait()
+        except StoppedError as stopped:
+            return await self._end(hold.event, HoldOutcome.EXPIRED if stopped.stop is None else HoldOutcome.STOPPED)
+        if (order := self._orders.get(number)) is None:
+            return await self._end(hold.event, HoldOutcome.DRAINED)
+        return await self._end(hold.event, order.outcome, order.by)
+
+    async def wait_unpaused(self) -> None:
+        """Wait until steps may begin."""
+        while self._pausing:
+            await self._changed.wait()
+
+    def take(self, order: EndHold) -> None:
+        """Take the masters' order for a hold; one for a hold that has ended changes nothing."""
+        if any(event.number == order.number for event in self.open):
+            self._orders.setdefault(order.number, order)
+            self._wake()
+
+    def drain(self) -> None:
+        """Let the held steps fail, and hold no other."""
+        self._is_drained = True
+        self._wake()
+
+    async def note_finished(self, step: Step) -> None:
+        """A step has ended: the others go on."""
+        if step.id not in self._pausing:
+            return
+        for event in self.open:
+            if event.step == step.id:  # it was skipped after a restart of the agent
+                await self._end(event, HoldOutcome.STOPPED)
+        self._pausing.discard(step.id)
+        self._wake()
+
+    async def _end(self, held: StepHeld, outcome: HoldOutcome, by: str = "") -> HoldEnded:
+        ended = self._ends[held.number] = HoldEnded(
+            at=now_ms(), attempt_id=held.attempt_id, fence=held.fence, number=held.number, outcome=outcome, by=by
+        )
+        await self._report(ended)
+        if _is_resume(ended):
+            self._pausing.discard(held.step)
+            self._wake()
+        return ended
+
+    def _wake(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+
+
+def _is_resume(end: HoldEnded | None) -> bool:
+    return end is not None and end.outcome is HoldOutcome.RESUMED
+
+
+def _steps_that_must_succeed(block: Block) -> Iterator[str]:
+    for child in block.children:
+        if not child.may_fail:
+            yield from _steps_that_must_succeed(child) if isinstance(child, Block) else (child.id,)

@@ -1,0 +1,50 @@
+"""Holds in words."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from pistage.cli.screen import stdio, terminal
+
+_OUTCOMES: Final = {
+    "resumed": "resumed",
+    "failed": "left to fail",
+    "expired": "the time of its hold is over",
+    "drained": "its hold has ended: the agent is drained or stops",
+    "stopped": "its hold has ended with the attempt",
+}
+
+
+def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:
+    """What to type for a task that is held; `title` is that of its run."""
+    what = shlex.quote(terminal.one_line(f"{title}/{task}"))
+    return [
+        f"to look into it: pistage debug {what}{server_hint}",
+        f"to run the step again: pistage resume {what} (--fail lets it fail now)",
+    ]
+
+
+def outcome_text(outcome: str, by: str | None) -> str:
+    """ "resumed by ada" """
+    return terminal.one_line(_OUTCOMES.get(outcome, outcome) + (f" by {by}" if by else ""))
+
+
+def held_text(hold: Mapping[str, Any]) -> str:
+    """ "held for 29m10s more: the command ended with exit code 1" """
+    left_s = -(stdio.elapsed_s({"started_at": hold["until"]}) or 0.0)
+    return terminal.one_line(f"held for {stdio.duration(left_s)} more: {hold['reason']}")
+
+
+def notes_of_step(holds: Sequence[Mapping[str, Any]], step: str) -> Iterator[str]:
+    """What became of the holds that a step has had."""
+    ended = [outcome_text(hold["outcome"], hold["by"]) for hold in holds if hold["step"] == step and hold["outcome"]]
+    for text in dict.fromkeys(ended):
+        yield text if ended.count(text) == 1 else f"{text} {ended.count(text)} times"
+
+
+def held_tasks(run: Mapping[str, Any]) -> str:
+    """Which tasks of a run are held; "" if none is."""
+    names = run.get("held")
+    return terminal.one_line(f"held: {', '.join(names)}") if names else ""

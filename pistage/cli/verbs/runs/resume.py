@@ -1,0 +1,73 @@
+"""The verb `resume`: runs the held step of a task again, or lets it fail."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING
+
+import click
+
+from pistage.cli import completion, references
+from pistage.cli.arguments import options
+from pistage.cli.connection import connect
+from pistage.cli.process import signals
+from pistage.cli.screen import stdio, terminal
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.client import Run
+    from pistage.config import ClientConfig, Config
+
+
+@click.command(
+    "resume",
+    help="""Run the step of a held task again, in the same container, and go on with the rest.
+
+    A task is held when a step fails in a run that was started with --hold. If the step fails again it is held again.
+    TASK can be left out if only one task of the run is held.
+    """,
+)
+@click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
+@click.option("--step", metavar="STEP", help="Only this step, by number or name, if several are held.")
+@click.option("--fail", "is_failed", is_flag=True, help="Let it fail now, as at the end of its hold.")
+@stdio.format_option("table", "json", "yaml")
+@options.client_options
+def resume_verb(*, what: str, step: str | None, is_failed: bool, fmt: str, config: Config[ClientConfig]) -> None:
+    run = signals.run(_resume(config, what, step, is_failed=is_failed))
+    if fmt != "table":
+        stdio.print_value(run, fmt=fmt)
+
+
+async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, is_failed: bool) -> Run:
+    async with connect(config) as connection:
+        run, named = await references.find_task(connection.client, what)
+        task, title = named or _only_held(run), references.title_of(run)
+        step_id = None if step is None else _id_of(run, task, step)
+        run = await connection.client.resume_task(run["id"], task, step=step_id, is_failed=is_failed)
+        how = "no agent runs here now; to go on" if connection.is_embedded else "to follow it"
+        done = "is left to fail" if is_failed else "is resumed"
+        stdio.say(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
+        return run
+
+
+def _only_held(run: Run) -> str:
+    title, names = references.title_of(run), run.get("held") or []
+    if not names:
+        again = f"pistage retry --failed --hold 30m {shlex.quote(title)} holds a step that fails"
+        hint = again if run["state"] in {"failed", "lost"} else f"see pistage why {shlex.quote(title)}"
+        raise PistageError(Code.CONFLICT, f"no task of {title} is held", hint=hint)
+    if len(names) > 1:
+        message = f"several tasks of {title} are held: {', '.join(names)}"
+        raise PistageError(Code.USAGE, message, hint=f"name one: pistage resume {shlex.quote(f'{title}/{names[0]}')}")
+    return names[0]
+
+
+def _id_of(run: Run, task: str, step: str) -> str:
+    """The id of a step; of several with that name, one that is held."""
+    shown = next(one for one in run["tasks"] if one["name"] == task)
+    held = {hold["step"] for hold in shown.get("holds") or []}
+    found = [one["id"] for one in shown["steps"] if one["id"] == step]
+    found = found or [one["id"] for one in shown["steps"] if one["name"] == step]
+    if not found:
+        raise references.unknown("step", step, (f"{one['id']} ({one['name']})" for one in shown["steps"]))
+    return next((one for one in found if one in held), found[0])

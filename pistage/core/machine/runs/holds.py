@@ -1,0 +1,146 @@
+"""Records the holds of attempts, and decides them for people and for drains.
+
+A hold is a fact of an attempt that stays `running`. Its step is held while it has no `outcome`. One that has an outcome
+and no `ended_at` is an order that the agent has yet to confirm: it is sent again in each of the agent's sessions.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import Final, NamedTuple
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.machine.outcome import SendHoldOutcome, Transaction
+from pistage.core.machine.runs.cancellation import CANCEL_REASON
+from pistage.core.model import HoldOutcome
+from pistage.errors import Code, PistageError
+
+_HOLDS: Final = """
+SELECT hold.run_id, hold.attempt_id, hold.number, hold.task, hold.step, hold.outcome, attempt.agent_id
+FROM attempt JOIN hold ON hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id
+WHERE hold.ended_at IS NULL AND {} ORDER BY hold.attempt_id, hold.number
+"""
+_OF_ATTEMPT: Final = _HOLDS.format("attempt.id = ?")
+_OF_TASK: Final = _HOLDS.format("hold.run_id = ? AND hold.task = ? AND hold.outcome IS NULL")
+_OF_AGENT: Final = _HOLDS.format("attempt.agent_id = ? AND attempt.state = 'running' AND hold.outcome IS NULL")
+_BEGIN: Final = """
+INSERT INTO hold (run_id, attempt_id, number, task, step, held_at, until, failure, exit_code, step_name, reason)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run_id, attempt_id, number) DO NOTHING
+"""
+_DECIDE: Final = """
+UPDATE hold SET outcome = ?, decided_by = ?, request_key = COALESCE(?, request_key)
+WHERE run_id = ? AND attempt_id = ? AND number = ?
+"""
+_END: Final = "UPDATE hold SET ended_at = ? WHERE run_id = ? AND attempt_id = ? AND number = ?"
+_DRAINING: Final = "SELECT agent.id FROM attempt JOIN agent ON agent.id = agent_id WHERE attempt.id = ? AND is_draining"
+_TASK: Final = f"""
+SELECT run.name, run.number, task.state, {CANCEL_REASON} FROM run JOIN task ON task.run_id = run.id
+WHERE run.id = ? AND task.name = ?
+"""
+_IS_REPEAT: Final = "SELECT 1 FROM hold WHERE run_id = ? AND request_key = ?"
+
+
+class _Hold(NamedTuple):
+    """A hold that its agent has not ended."""
+
+    run_id: str
+    attempt_id: str
+    number: int
+    task: str
+    step: str
+    outcome: str | None
+    agent_id: str
+
+    @property
+    def key(self) -> tuple[str, str, int]:
+        return self.run_id, self.attempt_id, self.number
+
+
+def begin(tx: Transaction, event: c.StepHeld, *, run_id: str, task: str) -> None:
+    """Record that a step is held. On an agent that is drained it is let go at once."""
+    result, name = event.result, event.step_name[: limits.NAME_CHARS_MAX]
+    reason = result.reason[: limits.REASON_CHARS_MAX]
+    key = (run_id, event.attempt_id, event.number)
+    row = (*key, task, event.step, event.at, event.until, result.failure, result.exit_code, name, reason)
+    if not tx.db.execute(_BEGIN, row).rowcount:
+        return
+    for hold in _holds(tx, _OF_ATTEMPT, event.attempt_id):
+        if hold.step == event.step and hold.number < event.number:  # a state that was restored may lack its end
+            _end(tx, hold, HoldOutcome.RESUMED, event.at)
+    about = {"number": event.number, "hold_s": (event.until - event.at) // 1000, "exit_code": result.exit_code}
+    tx.record(run_id, "step_held", task=task, attempt=event.attempt_id, step=event.step, reason=reason, **about)
+    for (agent_id,) in tx.db.execute(_DRAINING, (event.attempt_id,)).fetchall():
+        drain(tx, agent_id)
+
+
+def end(tx: Transaction, event: c.HoldEnded) -> None:
+    """Record how a hold has ended. The agent's word counts: an order may have come after the time was over."""
+    for hold in _holds(tx, _OF_ATTEMPT, event.attempt_id):
+        if hold.number == event.number:
+            _end(tx, hold, event.outcome, event.at)
+
+
+def end_with_attempt(tx: Transaction, attempt_id: str) -> None:
+    """End the holds that an attempt still has when it ends, as one that is lost does."""
+    for hold in _holds(tx, _OF_ATTEMPT, attempt_id):
+        _end(tx, hold, HoldOutcome.STOPPED, tx.at)
+
+
+def drain(tx: Transaction, agent_id: str) -> None:
+    """Let the steps fail that are held on an agent, which is to become empty."""
+    for hold in _holds(tx, _OF_AGENT, agent_id):
+        _order(tx, hold, HoldOutcome.DRAINED)
+
+
+def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
+    """Order that the held steps of a task run again, or fail. A repeated request changes nothing."""
+    row = tx.db.execute(_TASK, (command.run_id, command.task)).fetchone()
+    if row is None:
+        raise PistageError(Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage ps")
+    if command.request_key and tx.db.execute(_IS_REPEAT, (command.run_id, command.request_key)).fetchone():
+        return {"is_new": False}
+    name, number, state, cancel_reason = row
+    title = f"{name}#{number}"
+    held = [] if cancel_reason is not None else _holds(tx, _OF_TASK, command.run_id, command.task)
+    if not held:
+        state = "being cancelled" if cancel_reason is not None and state == "running" else state
+        again = f"pistage retry --failed --hold 30m {shlex.quote(title)} holds a step that fails"
+        hint = again if state in {"failed", "lost"} else f"see pistage why {shlex.quote(title)}"
+        raise PistageError(Code.CONFLICT, f"{title}/{command.task} is not held: it is {state}", hint=hint)
+    chosen = [hold for hold in held if command.step in {None, hold.step}]
+    if not chosen:
+        message = f"step {command.step} of {title}/{command.task} is not held"
+        raise PistageError(Code.CONFLICT, message, hint=f"held is step {', '.join(hold.step for hold in held)}")
+    outcome = HoldOutcome.FAILED if command.is_failed else HoldOutcome.RESUMED
+    for hold in chosen:
+        _order(tx, hold, outcome, by=command.owner, request_key=command.request_key or None)
+    return {"is_new": True}
+
+
+def _holds(tx: Transaction, sql: str, *values: str) -> list[_Hold]:
+    return [_Hold(*row) for row in tx.db.execute(sql, values).fetchall()]
+
+
+def _order(
+    tx: Transaction, hold: _Hold, outcome: HoldOutcome, *, by: str | None = None, request_key: str | None = None
+) -> None:
+    _decide(tx, hold, outcome, by, request_key)
+    tx.effects.append(
+        SendHoldOutcome(
+            attempt_id=hold.attempt_id, agent_id=hold.agent_id, number=hold.number, outcome=outcome, by=by or ""
+        )
+    )
+
+
+def _end(tx: Transaction, hold: _Hold, outcome: HoldOutcome, at: int) -> None:
+    if outcome != hold.outcome:
+        _decide(tx, hold, outcome, None, None)
+    tx.db.execute(_END, (at, *hold.key))
+
+
+def _decide(tx: Transaction, hold: _Hold, outcome: HoldOutcome, by: str | None, request_key: str | None) -> None:
+    tx.db.execute(_DECIDE, (outcome, by, request_key, *hold.key))
+    tx.record(
+        hold.run_id, "hold_ended", task=hold.task, attempt=hold.attempt_id, step=hold.step, outcome=outcome, by=by
+    )

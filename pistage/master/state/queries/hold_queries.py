@@ -1,0 +1,49 @@
+"""Queries for holds: as people see them, and the orders that agents have yet to carry out."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Any, Final
+
+from pistage import wire
+from pistage.core.model import HoldOutcome
+from pistage.master.state.database import Snapshot
+from pistage.master.state.timestamps import rfc3339
+
+
+async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[dict[str, Any]]]:
+    """The holds of each attempt that a run shows, in JSON, the oldest first."""
+    found: dict[str, list[dict[str, Any]]] = {}
+    for row in await snapshot.rows(_OF_RUN, (run_id,)):
+        found.setdefault(row["attempt_id"], []).append(_view(row))
+    return found
+
+
+def held_now(holds: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Those of the holds whose steps wait."""
+    return [hold for hold in holds if hold["outcome"] is None]
+
+
+async def orders_for(snapshot: Snapshot, agent_id: str) -> list[wire.EndHold]:
+    """The messages for holds that were decided, and that the agent has not ended."""
+    return [
+        wire.EndHold(attempt_id=attempt_id, number=number, outcome=HoldOutcome(outcome), by=by or "")
+        for attempt_id, number, outcome, by in await snapshot.rows(_ORDERS, (agent_id,))
+    ]
+
+
+def _view(row: Row) -> dict[str, Any]:
+    facts = {key: row[key] for key in ("number", "step", "step_name", "failure", "exit_code", "reason", "outcome")}
+    return facts | {"by": row["decided_by"]} | {key: rfc3339(row[key]) for key in ("held_at", "until", "ended_at")}
+
+
+_OF_RUN: Final = """
+SELECT attempt_id, number, step, step_name, held_at, until, failure, exit_code, reason, outcome, decided_by, ended_at
+FROM hold WHERE run_id IN (SELECT COALESCE(kept_from, run_id) FROM task WHERE run_id = ?) ORDER BY attempt_id, number
+"""
+_ORDERS: Final = """
+SELECT hold.attempt_id, hold.number, hold.outcome, hold.decided_by
+FROM attempt JOIN hold ON hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id
+WHERE attempt.agent_id = ? AND attempt.state = 'running' AND hold.outcome IS NOT NULL AND hold.ended_at IS NULL
+ORDER BY hold.attempt_id, hold.number
+"""

@@ -1,0 +1,150 @@
+"""Holds by the API: who may ask for them, what people see, and what agents are told."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.model import Feature, HoldOutcome
+from tests.support.core.machine.cluster import FAILED
+from tests.support.master.api.chains import retry, work
+from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
+from tests.support.master.holds import a_held_run, hold, key_of, resume
+from tests.support.master.people import a_user
+
+NEW = {"features": tuple(Feature)}
+RETRIED = "name: Twice\nimage: busybox\nretry: {limit: 1, backoff: 0}\nuses: {main: {run: x}}\n"
+LEGS = "name: Legs\nimage: busybox\nretry: 0\nuses: {main: {matrix: {a: [1]}, run: x}}\n"
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[Api]:
+    async with a_master(tmp_path) as api:
+        yield api
+
+
+async def shown(api: Api, run_id: str, path: str = "") -> Any:
+    return (await api.call("GET", f"/api/v1/runs/{run_id}{path}"))[1]
+
+
+async def test_a_held_task_runs_on_and_is_shown_as_held_until_it_is_resumed(api: Api) -> None:
+    ada = await a_user(api, "ada", default="editor")
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(ada, agent)
+        run, why = await shown(api, assign.run_id), await shown(api, assign.run_id, "/why")
+        (task,), (listed,) = run["tasks"], (await api.call("GET", "/api/v1/runs"))[1]["items"]
+        assert (task["state"], task["hold_s"], listed["held"]) == ("running", 600, ["main"])
+        assert [(one["step"], one["exit_code"], one["outcome"]) for one in task["holds"]] == [("1", 1, None)]
+        assert why["tasks"][0]["holds"] == task["holds"] == task["attempts"][0]["holds"]
+        assert (await resume(ada, assign.run_id, step="2"))[0] == 409
+
+        status, run = await resume(ada, assign.run_id, key="once")
+        assert (status, run["held"], run["tasks"][0]["holds"]) == (202, [], [])
+        order = wire.EndHold(attempt_id=assign.attempt_id, number=1, outcome=HoldOutcome.RESUMED, by="ada")
+        assert await agent.receive(wire.EndHold) == order
+        assert (await resume(ada, assign.run_id))[0] == 409
+        ended = c.HoldEnded(**key_of(assign), number=1, outcome=HoldOutcome.RESUMED, by="ada")
+        await agent.report(ended)
+        await hold(agent, assign, 2)
+        await hold(agent, assign, 1)  # a restarted agent repeats all
+        await agent.report(ended)
+        status, run = await resume(ada, assign.run_id, key="once")
+        assert (status, run["held"]) == (202, ["main"]), "a repeated request does not resume the next hold"
+    kinds = [event["kind"] for event in (await shown(api, assign.run_id, "/events"))["items"]]
+    assert kinds[-3:] == ["step_held", "hold_ended", "step_held"]
+    rows = [row for row in (await api.call("GET", "/api/v1/audit?user=ada"))[1]["items"] if row["outcome"] == "done"]
+    assert [(row["action"], row["details"].get("hold_s")) for row in rows] == [
+        ("runs.resume", None),
+        ("runs.create", 600),
+    ]
+
+
+async def test_an_order_is_sent_in_each_session_until_the_agent_has_ended_the_hold(api: Api) -> None:
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent)
+    await resume(api, assign.run_id, fail=True)
+    held = (wire.HeldAttempt(attempt_id=assign.attempt_id, run_id=assign.run_id, fence=assign.fence),)
+    for _ in range(2):
+        async with an_agent(api, agent_id=agent.id, held=held, **NEW) as (again, _):
+            assert (await again.receive(wire.EndHold)).outcome is HoldOutcome.FAILED
+
+
+async def test_the_agents_word_counts_if_the_time_was_over_before_an_order_came(api: Api) -> None:
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent)
+        await resume(api, assign.run_id)
+        await agent.report(c.HoldEnded(**key_of(assign), number=1, outcome=HoldOutcome.EXPIRED))
+    (one,) = (await shown(api, assign.run_id))["tasks"][0]["attempts"][0]["holds"]
+    assert (one["outcome"], one["by"], bool(one["ended_at"])) == ("expired", None, True)
+
+
+async def test_a_drain_ends_holds_and_those_that_begin_later(api: Api) -> None:
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent)
+        await api.call("POST", f"/api/v1/agents/{agent.id}/drain", json={})
+        await hold(agent, assign, 2, step="2")
+        orders = [await agent.receive(wire.EndHold) for _ in range(2)]
+    assert [(one.number, one.outcome) for one in orders] == [(1, "drained"), (2, "drained")]
+
+
+async def test_a_task_that_is_cancelled_or_lost_cannot_be_resumed(api: Api) -> None:
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent)
+        await api.call("POST", f"/api/v1/runs/{assign.run_id}/cancel")
+        status, refusal = await resume(api, assign.run_id)
+        assert (status, refusal["detail"]) == (409, "Hello#1/main is not held: it is being cancelled")
+    await api.call("DELETE", f"/api/v1/agents/{agent.id}?force=1")
+    run = await api.ended(assign.run_id)
+    assert (run["held"], run["tasks"][0]["attempts"][0]["holds"][0]["outcome"]) == ([], "stopped")
+
+
+@pytest.mark.parametrize(("outcome", "hold_s"), [("expired", 0), ("failed", 0), ("drained", 600)])
+async def test_a_task_that_was_given_up_is_retried_without_a_hold(api: Api, outcome: str, hold_s: int) -> None:
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent, RETRIED)
+        key = key_of(assign)
+        await agent.report(c.HoldEnded(**key, number=1, outcome=HoldOutcome(outcome)), c.Finished(**key, result=FAILED))
+        assert (await agent.receive(wire.Assign)).task.hold_s == hold_s
+
+
+@pytest.mark.parametrize("text", [HELLO_YAML + "retry: 0\n", LEGS], ids=["task", "legs"])
+async def test_a_retry_holds_only_if_it_says_so_and_then_needs_a_new_agent(api: Api, text: str) -> None:
+    run = await api.submit(text)
+    async with an_agent(api, features=tuple(set(Feature) - {Feature.HOLD})) as (old, _):
+        await work(old, b"no\n", exit_code=1)
+        await api.ended(run["id"])
+        _, run = await retry(api, run["id"], {"failed": True, "hold_s": 60})
+        async with an_agent(api, **NEW) as (new, _):
+            assert (await work(new, b"no\n", exit_code=1)).task.hold_s == 60
+            await api.ended(run["id"])
+        await retry(api, run["id"], {"failed": True})
+        assign = await old.receive(wire.Assign)
+        assert (assign.run_number, assign.task.hold_s) == (3, 0)
+
+
+async def test_only_editors_hold_and_for_a_limited_time(api: Api) -> None:
+    bob = await a_user(api, "bob", default="runner")
+    await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
+    run = await api.submit()
+    refusals = [
+        await bob.call("POST", "/api/v1/runs", json={"action": "Hello", "hold_s": 60}),
+        await retry(bob, run["id"], {"hold_s": 60}),
+    ]
+    assert {(status, said["detail"]) for status, said in refusals} == {
+        (403, "holding a step that fails needs the role editor")
+    }
+    for wrong in (limits.HOLD_MAX_S + 1, -1, "30m", True):
+        status, said = await api.call("POST", "/api/v1/runs", json={"action": "Hello", "hold_s": wrong})
+        assert (status, "hold_s" in said["detail"]) == (422, True)
+    assert (await api.call("POST", "/api/v1/runs", data=HELLO_YAML + "hold_s: 60\n"))[0] == 422
+
+
+async def test_a_hold_makes_a_run_and_no_schedule(api: Api) -> None:
+    body = {"definition": HELLO_YAML + "schedule: '0 2 * * *'\n", "hold_s": 60}
+    _, run = await api.call("POST", "/api/v1/runs", json=body)
+    assert run["tasks"][0]["hold_s"] == 60
+    assert (await api.call("GET", "/api/v1/schedules"))[1]["items"] == []

@@ -1,0 +1,32 @@
+"""Runs whose step a fake agent holds."""
+
+from typing import Any
+
+from pistage import wire
+from pistage.core.commands import StepHeld
+from tests.support.core.machine.cluster import FAILED
+from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent
+
+
+def key_of(assign: wire.Assign) -> dict[str, Any]:
+    return {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+
+
+async def hold(agent: FakeAgent, assign: wire.Assign, number: int = 1, *, step: str = "1") -> None:
+    key = key_of(assign)
+    until = key["at"] + 1000 * assign.task.hold_s
+    await agent.report(StepHeld(**key, number=number, step=step, step_name="make", until=until, result=FAILED))
+
+
+async def a_held_run(api: Api, agent: FakeAgent, text: str = HELLO_YAML) -> wire.Assign:
+    status, run = await api.call("POST", "/api/v1/runs", json={"definition": text, "hold_s": 600})
+    assert status == 201, run
+    assign: wire.Assign = await agent.receive(wire.Assign)
+    await agent.accept(assign)
+    await hold(agent, assign)
+    return assign
+
+
+async def resume(api: Api, run_id: str, *, key: str = "", **body: object) -> tuple[int, Any]:
+    headers = {"Idempotency-Key": key} if key else {}
+    return await api.call("POST", f"/api/v1/runs/{run_id}/resume", json={"task": "main", **body}, headers=headers)

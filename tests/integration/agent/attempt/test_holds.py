@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from pistage.agent.attempt.runner import Runner
 from pistage.core import limits
 from pistage.core.commands import Finished, HoldEnded, StepHeld
 from pistage.core.model import HoldOutcome, Result, State
@@ -183,7 +184,7 @@ async def test_a_step_is_held_at_its_own_timeout_but_not_at_that_of_its_task(tmp
         await held(attempt)
     assert holds(attempt)[0].result.failure is FailureClass.TIMEOUT
     attempt = await an_attempt(tmp_path / "task", script("make"))
-    attempt.machine.does["make"] = lambda: attempt.runner._time_out()
+    attempt.machine.does["make"] = lambda: Runner._time_out(attempt.runner)
     assert ((await attempt.run()).failure, holds(attempt)) == (FailureClass.TIMEOUT, [])
 
 

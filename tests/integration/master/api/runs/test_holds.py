@@ -17,7 +17,7 @@ from tests.support.master.holds import a_held_run, hold, key_of, resume
 from tests.support.master.people import a_user
 
 NEW = {"features": tuple(Feature)}
-RETRIED = "name: Twice\nimage: busybox\nretry: {limit: 1, backoff: 0}\nuses: {main: {run: x}}\n"
+RETRIED = "name: Twice\nimage: busybox\nretry: {limit: 1, backoff: {initial: 10ms}}\nuses: {main: {run: x}}\n"
 LEGS = "name: Legs\nimage: busybox\nretry: 0\nuses: {main: {matrix: {a: [1]}, run: x}}\n"
 
 
@@ -111,7 +111,7 @@ async def test_a_task_that_was_given_up_is_retried_without_a_hold(api: Api, outc
         assert (await agent.receive(wire.Assign)).task.hold_s == hold_s
 
 
-@pytest.mark.parametrize("text", [HELLO_YAML + "retry: 0\n", LEGS], ids=["task", "legs"])
+@pytest.mark.parametrize("text", [HELLO_YAML, LEGS], ids=["task", "legs"])
 async def test_a_retry_holds_only_if_it_says_so_and_then_needs_a_new_agent(api: Api, text: str) -> None:
     run = await api.submit(text)
     async with an_agent(api, features=tuple(set(Feature) - {Feature.HOLD})) as (old, _):
@@ -140,7 +140,7 @@ async def test_only_editors_hold_and_for_a_limited_time(api: Api) -> None:
     for wrong in (limits.HOLD_MAX_S + 1, -1, "30m", True):
         status, said = await api.call("POST", "/api/v1/runs", json={"action": "Hello", "hold_s": wrong})
         assert (status, "hold_s" in said["detail"]) == (422, True)
-    assert (await api.call("POST", "/api/v1/runs", data=HELLO_YAML + "hold_s: 60\n"))[0] == 422
+    assert (await api.submit(HELLO_YAML + "hold_s: 60\n"))["tasks"][0]["hold_s"] == 0, "no definition can ask for it"
 
 
 async def test_a_hold_makes_a_run_and_no_schedule(api: Api) -> None:

@@ -1,0 +1,65 @@
+"""Held steps when their agent leaves, starts again, or meets masters that went back."""
+
+import asyncio
+
+import pytest
+
+from pistage.agent.service import AgentService
+from pistage.core.commands import HoldEnded
+from pistage.core.model import HoldOutcome, State
+from pistage.core.plans.plan import When
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent, nothing_left
+
+SECOND_TIME = 'echo x >>tries; n=$(wc -l <tries); printf "try $n"; echo said >&2; [ $n = 2 ]'
+
+
+@pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine)])
+async def test_the_next_agent_process_resumes_a_held_step(
+    request: pytest.FixtureRequest,
+    master: FakeMaster,
+    start_agent: StartAgent,
+    running: dict[AgentService, asyncio.Task[None]],
+    runtime: str,
+) -> None:
+    settings = {"engine": request.getfixturevalue("engine")} if runtime == "docker" else {}
+    agent = await start_agent(runtime, drain_timeout=3600.0, **settings)
+    assign = await master.assign(task(script(SECOND_TIME), script("cat tries", id="2"), hold_s=600))
+    held = await master.held(assign)
+    if runtime == "docker":
+        agent.request_leave()  # which does not wait for what is held
+    else:
+        agent.request_stop()
+    await master.until(running[agent].done)
+    await start_agent(runtime, **settings)
+    await master.end_hold(held)
+    end = await master.finished(assign)
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    assert master.stdout(end.attempt_id) == b"try 1\ntry 2"
+    assert master.stderr(end.attempt_id) == b"said\n--- pistage: resumed by ada, try 2 ---\nsaid\n"
+    told = master.steps_of(end.attempt_id)["1"].stdout
+    assert told is not None
+    assert (told.length, told.missing, master.gaps(end.attempt_id)) == (len(b"try 1\ntry 2"), 0, [])
+    if runtime == "docker":
+        await nothing_left(settings["engine"], agent.agent_id)
+
+
+async def test_an_agent_whose_steps_end_with_it_lets_held_ones_fail_when_it_leaves(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
+    agent = await start_agent("host", drain_timeout=3600.0)
+    assign = await master.assign(task(script("exit 3"), script("echo clean", id="2", when=When.ALWAYS), hold_s=600))
+    await master.held(assign)
+    agent.request_leave()
+    end = await master.finished(assign)
+    assert (end.result.state, end.result.exit_code, master.stdout(end.attempt_id, "2")) == (State.FAILED, 3, b"clean\n")
+    assert [event.outcome for event in master.events if isinstance(event, HoldEnded)] == [HoldOutcome.DRAINED]
+
+
+async def test_masters_that_went_back_hear_of_a_hold_again(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    assign = await master.assign(task(script("exit 3"), hold_s=600))
+    held = await master.held(assign)
+    master.events.remove(held)
+    await master.hang_up()
+    assert await master.held(assign) == held

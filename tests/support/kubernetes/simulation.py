@@ -24,7 +24,7 @@ from typing import Any
 import trustme
 from aiohttp import WSMsgType, web
 
-from pistage.agent.runtimes.kubernetes.frames import PodAnswer, PodOrder, frame
+from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, frame
 
 _HEAD = struct.Struct(">cI")
 _PODS_A_NODE = 50
@@ -54,7 +54,9 @@ class SimulatedCluster:
     async def _send_end(self, socket: web.WebSocketResponse) -> None:
         if socket in self._followers:
             trailer = b"\x01" + self.running[self._followers.pop(socket)] + b":0\n"
-            await socket.send_bytes(b"\x01" + frame(PodAnswer.STDOUT, trailer) + frame(PodAnswer.STDERR, trailer))
+            await socket.send_bytes(
+                b"\x01" + frame(SupervisorAnswer.STDOUT, trailer) + frame(SupervisorAnswer.STDERR, trailer)
+            )
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         kind, name, part = [*request.path.split("/namespaces/")[1].split("/")[1:], "", ""][:3]
@@ -128,13 +130,15 @@ class SimulatedCluster:
                 orders += message.data[1:] if message.type is WSMsgType.BINARY else b""
                 while len(orders) >= _HEAD.size and len(orders) >= (end := _HEAD.size + _HEAD.unpack_from(orders)[1]):
                     kind, words, orders = chr(orders[0]), orders[_HEAD.size : end].split(b"\0"), orders[end:]
-                    if kind == PodOrder.PING:
-                        await socket.send_bytes(b"\x01" + frame(PodAnswer.CLOCK, b"%d" % (10 * time.monotonic())))
-                    elif kind == PodOrder.START:
+                    if kind == SupervisorOrder.PING:
+                        await socket.send_bytes(
+                            b"\x01" + frame(SupervisorAnswer.CLOCK, b"%d" % (10 * time.monotonic()))
+                        )
+                    elif kind == SupervisorOrder.START:
                         self.running[pod] = words[int(words[0]) + 2]
-                    elif kind == PodOrder.FOLLOW:
-                        printed = frame(PodAnswer.STDOUT, b"at work\n"[int(words[1]) :])
-                        await socket.send_bytes(b"\x01" + frame(PodAnswer.BEGUN, b"") + printed)
+                    elif kind == SupervisorOrder.FOLLOW:
+                        printed = frame(SupervisorAnswer.STDOUT, b"at work\n"[int(words[1]) :])
+                        await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.BEGUN, b"") + printed)
                         self._followers[socket] = pod
                         if self._is_finished:
                             await self._send_end(socket)

@@ -15,15 +15,12 @@ import stat
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
-from pistage.agent.runtimes.common.contract import SETS_BIND_PATHS, ExecutionError
+from pistage.agent.runtimes.common.binds import allowed_bind, open_bind, refuse_engine_socket
+from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.docker import mounts
 from pistage.core import ids
 from pistage.core.plans.plan import FailureClass
-
-_SOCKETS: Final = frozenset({"docker.sock", "podman.sock", "containerd.sock"})
-_WITHOUT_ENGINE: Final = "the action 'Build and Push Image' needs no engine, and tests have 'services'"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,16 +52,7 @@ class BindPolicy:
 
     def pin(self, attempt_id: str, source: str, *, is_read_only: bool = False) -> str:
         """A path that the engine can mount for `source`; ExecutionError `refused` if the policy forbids it."""
-        path = posixpath.normpath(source)
-        roots = [*self._allowed, *self._opened()]
-        root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)
-        if posixpath.basename(path) in _SOCKETS:
-            raise _refused(f"{source} opens the whole machine, so no step gets it: {_WITHOUT_ENGINE}")
-        if not path.startswith("/") or root is None:
-            raise _refused(
-                f"{source} of the host is not open to tasks: list it, or a directory above it, in bind_paths of the"
-                f" agent ({SETS_BIND_PATHS})"
-            )
+        root, path = allowed_bind(source, [*self._allowed, *self._opened()])
         if self._engine_socket is None:
             raise _refused("the engine is on another machine, whose directories this agent cannot check")
         wish = _BindRequest(attempt_id=attempt_id, source=source, root=root, path=path, is_read_only=is_read_only)
@@ -87,9 +75,9 @@ class BindPolicy:
 
     def _pinned(self, wish: _BindRequest, home: tuple[int, int] | None) -> str:
         """As `pin`, in the engine's mount namespace; `home` identifies the agent's directory of mounts."""
-        descriptor = _open_beneath(wish.root, posixpath.relpath(wish.path, wish.root), wish.source)
+        descriptor = open_bind(wish.root, wish.path, wish.source)
         try:
-            self._refuse_engine_socket(descriptor, wish.source)
+            refuse_engine_socket(descriptor, wish.source, self._engine_socket or "")
             is_open_below = wish.is_read_only and not self.engine_closes_below and any(mounts.below(Path(wish.path)))
             if wish.path == wish.root and not is_open_below:
                 return str(Path(f"/proc/self/fd/{descriptor}").readlink())
@@ -99,15 +87,6 @@ class BindPolicy:
             return self._mount(descriptor, wish)
         finally:
             os.close(descriptor)
-
-    def _refuse_engine_socket(self, descriptor: int, source: str) -> None:
-        opened = os.fstat(descriptor)
-        if not (stat.S_ISDIR(opened.st_mode) or stat.S_ISREG(opened.st_mode)):
-            raise _refused(f"{source} is neither a directory nor a file: sockets and devices cannot be mounted")
-        # Compared by identity, not by name: names may change meanwhile.
-        socket = Path(os.path.realpath(self._engine_socket or ""))
-        if any(above.exists() and os.path.samestat(opened, above.stat()) for above in socket.parents):
-            raise _refused(f"{source} contains the engine's own socket, which gives access to the whole machine")
 
     def _mount(self, descriptor: int, wish: _BindRequest) -> str:
         assert ids.is_id(wish.attempt_id), "the directory is named by an id of ours"
@@ -148,26 +127,6 @@ class BindPolicy:
             for directory in list(self._pins.iterdir()):
                 if ids.is_id(directory.name) and directory.name not in attempts:
                     self.unpin(directory.name)
-
-
-def _open_beneath(root: str, below: str, source: str) -> int:
-    """Open `below` under `root` without following links in it. Links in `root` itself are the administrator's."""
-    flags = os.O_PATH | os.O_CLOEXEC
-    try:
-        descriptor = os.open(root, flags | os.O_DIRECTORY)
-        for part in [] if below == "." else below.split("/"):
-            parent = descriptor
-            try:
-                descriptor = os.open(part, flags | os.O_NOFOLLOW, dir_fd=parent)
-            finally:
-                os.close(parent)
-            # With O_PATH the link itself is opened; it is refused here, whether it is the last part or not.
-            if stat.S_ISLNK(os.fstat(descriptor).st_mode):
-                os.close(descriptor)
-                raise _refused(f"{source} leads through a symbolic link ({part}), which is not followed")
-    except OSError as error:
-        raise _refused(f"{source} cannot be mounted: {error.strerror}") from None
-    return descriptor
 
 
 def _remove_empty(file: Path) -> None:

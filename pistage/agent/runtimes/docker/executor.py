@@ -24,6 +24,7 @@ from pistage.agent.runtimes.common.contract import (
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.volumes import declared, own_volumes, physical_volume, volume_names
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
@@ -104,7 +105,7 @@ class DockerExecutor:
             elif network.name in networks and policy.may_be_id(name):
                 policy.refuse_unless_name(name, await self._resources.objects.network_names())
         for index, volume in enumerate(self._assign.volumes):
-            name = policy.physical_volume(volume, self._assign.run_id, index)
+            name = physical_volume(volume, self._assign.run_id, index)
             if volume.name in volumes and not volume.is_external:
                 await self._resources.objects.make_volume(name, volume.driver, of_run)
         of_attempt = of_run | {"pistage.attempt": self._assign.attempt_id}
@@ -159,7 +160,7 @@ class DockerExecutor:
                 name=f"{self._prefix}-{context.id}",
                 workdirs=tuple(dict.fromkeys(step.workdir for step in steps)),
                 # The engine may have created the workspace, for a volume below it.
-                own=(*self._own_volumes(context), WORKSPACE),
+                own=(*own_volumes(self._assign, context), WORKSPACE),
                 users=tuple(step.user or "" for step in steps),
             )
         return self._shared[context.id]
@@ -203,12 +204,6 @@ class DockerExecutor:
                 await retry_during_shortage(lambda: self._engine.start(name))
                 self._workspace_container = name
         return name
-
-    def _own_volumes(self, context: Context) -> tuple[str, ...]:
-        """Mount points of the run's own volumes that are writable."""
-        own = {volume.name for volume in self._assign.volumes if not volume.is_external}
-        mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)
-        return tuple(mount.target for mount in mounts if mount.source in own)
 
     async def _start_own(self, context: Context, command: StepCommand) -> Running:
         """Start the command as the container's main process."""
@@ -346,7 +341,7 @@ class DockerExecutor:
             for index, network in enumerate(self._assign.networks)
         }
         joined: list[tuple[str, Sequence[str]]] = [
-            (_declared(names, attachment.network, "network"), attachment.aliases) for attachment in context.networks
+            (declared(names, attachment.network, "network"), attachment.aliases) for attachment in context.networks
         ]
         if self._assign.task.services:
             joined.append((self._prefix, ()))
@@ -354,10 +349,7 @@ class DockerExecutor:
 
     def _mounts(self, context: Context) -> tuple[list[policy.VolumeMount], tuple[str, ...]]:
         """The context's mounts by their names in the engine, and the vetted binds among them."""
-        names = {
-            volume.name: policy.physical_volume(volume, self._assign.run_id, index)
-            for index, volume in enumerate(self._assign.volumes)
-        }
+        names = volume_names(self._assign)
         mounts, vetted = [], []
         for mount in context.mounts:
             if mount.kind == "bind":
@@ -365,7 +357,7 @@ class DockerExecutor:
                 source = pin(self._assign.attempt_id, mount.source, is_read_only=mount.is_read_only)
                 vetted.append(source)
             else:
-                source = _declared(names, mount.source, "volume")
+                source = declared(names, mount.source, "volume")
             mounts.append(
                 policy.VolumeMount(
                     source=source, target=mount.target, is_read_only=mount.is_read_only, is_bind=mount.kind == "bind"
@@ -453,10 +445,3 @@ class DockerExecutor:
         self._programs.let_go()
         self._resources.binds.unpin(self._assign.attempt_id)
         self._gpus.release_all()
-
-
-def _declared(names: Mapping[str, str], name: str, kind: str) -> str:
-    """The name in the engine. An undeclared name is refused, because it could belong to somebody else."""
-    if name not in names:
-        raise ExecutionError(FailureClass.REFUSED, f"the plan declares no {kind} {name!r}")
-    return names[name]

@@ -15,16 +15,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from pistage.agent.gpus import DESCRIBED, KFD, Gpu, device_request
+from pistage.agent.runtimes.common import volumes
 from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.volumes import NAME, OURS
 from pistage.core import limits
-from pistage.core.plans.plan import FailureClass, HealthCheck, Network, Resources, Volume
+from pistage.core.plans.plan import FailureClass, HealthCheck, Network, Resources
 
 #: Network drivers that stay within the engine; others reach the host's interfaces.
 NETWORK_DRIVERS = ("bridge", "overlay")
-_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 _ID_START = re.compile(r"[0-9a-f]+")
-_OURS = "pistage-"
 _NO_NETWORK = "none"
+physical_volume = volumes.physical_volume  # a released name
 
 _TOP_LEVEL = frozenset(
     {
@@ -185,7 +186,7 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
 
 
 def _check_network_name(name: str) -> None:
-    if name in {"host", "none"} or not _NAME.fullmatch(name):
+    if name in {"host", "none"} or not NAME.fullmatch(name):
         raise _refused(f"the network {name!r} is not one that a task may join")
 
 
@@ -195,7 +196,7 @@ def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:
     if not str(mount["Target"]).startswith("/"):
         raise _refused(f"a mount needs an absolute path in the container, not {mount['Target']!r}")
     match mount["Type"]:
-        case "volume" if _NAME.fullmatch(mount["Source"]):
+        case "volume" if NAME.fullmatch(mount["Source"]):
             return
         case "bind" if mount["Source"] in vetted_binds:
             return
@@ -205,13 +206,13 @@ def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:
 def physical_network(network: Network, run_id: str, index: int) -> str:
     """The engine's name of a plan's network; ExecutionError `refused` for one that no task may use."""
     if network.is_external:
-        if network.name.startswith(_OURS):
+        if network.name.startswith(OURS):
             raise _refused(f"the network {network.name} belongs to another run")
         _check_network_name(network.name)
         return network.name
     if network.driver not in NETWORK_DRIVERS:
         raise _refused(f"network driver {network.driver!r} is not allowed, only {' and '.join(NETWORK_DRIVERS)}")
-    return f"{_OURS}{run_id}-{index}"
+    return f"{OURS}{run_id}-{index}"
 
 
 def may_be_id(network: str) -> bool:
@@ -223,17 +224,6 @@ def refuse_unless_name(network: str, names: Collection[str]) -> None:
     """ExecutionError `refused` unless the engine, whose networks have these `names`, has this one by name."""
     if network not in names:
         raise _refused(f"the engine has no network with the name {network!r}, and an id does not count")
-
-
-def physical_volume(volume: Volume, run_id: str, index: int) -> str:
-    """The engine's name of a plan's volume; ExecutionError `refused` for one that no task may use."""
-    if volume.is_external:
-        if volume.name.startswith(_OURS):
-            raise _refused(f"the volume {volume.name} belongs to another run")
-        if not _NAME.fullmatch(volume.name):
-            raise _refused(f"{volume.name!r} is not the name of a volume")
-        return volume.name
-    return f"{_OURS}{run_id}-{index}"
 
 
 def _refused(reason: str) -> ExecutionError:

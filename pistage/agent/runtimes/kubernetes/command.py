@@ -9,15 +9,15 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.frames import PodAnswer, PodOrder, order
 from pistage.agent.runtimes.kubernetes.link import ContainerLink
 from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS
+from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.orders import start_words
 from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
 from pistage.core.plans.plan import FailureClass
 
-_STREAMS: Final = {PodAnswer.STDOUT: STDOUT, PodAnswer.STDERR: STDERR}
-_TAIL_BYTES: Final = 8_192
+_STREAMS: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: STDERR}
 
 
 class PodCommand:
@@ -42,9 +42,8 @@ class PodCommand:
         launch: LaunchGate | None = None,
     ) -> None:
         """Start it after the orders `before`, unless that has been done."""
-        variables = [f"{name}={value}" for name, value in env.items()]
-        about = (self._key, self.nonce, workdir, stdin or "/dev/null")
-        start = order(PodOrder.START, len(variables), *variables, *about, *words)
+        about = start_words(words, env, key=self._key, nonce=self.nonce, workdir=workdir, stdin=stdin)
+        start = order(SupervisorOrder.START, *about)
 
         async def send() -> None:
             link = await self._pod.open(self._container)
@@ -77,22 +76,24 @@ class PodCommand:
         offsets = {number: sink.length_of(number) for number in scanners}
         has_begun = False
         try:
-            await link.send(order(PodOrder.FOLLOW, self._key, *offsets.values()))
+            await link.send(order(SupervisorOrder.FOLLOW, self._key, *offsets.values()))
             while (code := scanners[STDOUT].code) is None or scanners[STDERR].code is None:
                 kind, data = await link.next()
                 if (number := _STREAMS.get(kind)) is not None:
                     if text := scanners[number].feed(data):
                         await sink.write(number, offsets[number], text)
                         offsets[number] += len(text)
-                elif kind is PodAnswer.BEGUN:
+                elif kind is SupervisorAnswer.BEGUN:
                     has_begun = True
-                elif kind is PodAnswer.UNKNOWN or (has_begun and kind in {PodAnswer.GONE, PodAnswer.OVER}):
+                elif kind is SupervisorAnswer.UNKNOWN or (
+                    has_begun and kind in {SupervisorAnswer.GONE, SupervisorAnswer.OVER}
+                ):
                     return await self._untold(kind, data.decode(errors="replace"), has_begun=has_begun)
         finally:
             self._pod.drop(link)
         return Exit(code=code, is_oom=scanners[STDOUT].is_oom, usage=scanners[STDOUT].usage)
 
-    async def _untold(self, kind: PodAnswer, why: str, *, has_begun: bool) -> Exit:
+    async def _untold(self, kind: SupervisorAnswer, why: str, *, has_begun: bool) -> Exit:
         """Without a trailer a command has no result of its own, unless the kernel has killed all of its container."""
         if why == RESTARTED and await self._pod.was_oom(self._container):
             if has_begun:
@@ -101,7 +102,7 @@ class PodCommand:
             raise ExecutionError(FailureClass.OOM, reason)
         if why:
             reason = ENDS.get(why, "its container has ended")
-        elif kind is PodAnswer.GONE:
+        elif kind is SupervisorAnswer.GONE:
             reason = "what ran it has ended without its result: it was killed, or the disk of its node is full"
         else:
             reason = f"a step has removed what was in {SPOOLS}"
@@ -110,26 +111,4 @@ class PodCommand:
     async def signal(self, name: str) -> None:
         """See `Running`."""
         with suppress(KubernetesGoneError, ExecutionError):  # the caller repeats it
-            await self._pod.try_once(self._container, order(PodOrder.SIGNAL, name, self._key))
-
-
-class OutputTail:
-    """A `Sink` that keeps the end of both streams together, for a message."""
-
-    is_discarding = False
-
-    def __init__(self) -> None:
-        self.text = b""
-        self._lengths = {STDOUT: 0, STDERR: 0}
-
-    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
-        """See `Sink`."""
-        self._lengths[stream] = offset + len(chunk)
-        self.text = (self.text + chunk)[-_TAIL_BYTES:]
-
-    def length_of(self, stream: int) -> int:
-        """See `Sink`."""
-        return self._lengths[stream]
-
-    async def note_gap(self, stream: int, offset: int) -> None:
-        """See `Sink`."""
+            await self._pod.try_once(self._container, order(SupervisorOrder.SIGNAL, name, self._key))

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.containers import WORKSPACE, DirectoryOwner, owner_of, secret_paths, words_of
+from pistage.agent.runtimes.common.containers import WORKSPACE, owner_of, secret_paths, words_of
 from pistage.agent.runtimes.common.contract import (
     ExecutionError,
     FetchLogin,
@@ -21,18 +21,20 @@ from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
+from pistage.agent.runtimes.common.volumes import own_volumes
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.command import PodCommand
-from pistage.agent.runtimes.kubernetes.files import PodTree, file_orders
-from pistage.agent.runtimes.kubernetes.frames import PodOrder, order
+from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_orders, secret_removals
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
 from pistage.wire import Assign
@@ -128,14 +130,12 @@ class KubernetesExecutor:
             command, files = await scripts.prepared(command, command.program)
             before += files
         before.append(await self._become(container, command.user))
-        paths = secret_paths(command)
-        for name, content in command.secret_files.items():
-            before += file_orders(paths[name], content.encode())
+        before += secret_orders(command)
         is_complete = command.script is not None or command.entrypoint is not None
         image = ImageConfiguration(digest="") if is_complete else await self._image(container)
         await running.start(
             words_of(command, image.entrypoint, image.command),
-            {**output_files.with_directories(self._assign.task, command).env, **paths},
+            {**output_files.with_directories(self._assign.task, command).env, **secret_paths(command)},
             workdir=command.workdir,
             stdin=command.input,
             before=before,
@@ -151,15 +151,7 @@ class KubernetesExecutor:
             return []
         steps = [step for step in self._assign.task.steps() if step.context == context.id]
         owner = owner_of([await self._user(container, step.user) for step in steps]) if container.switches else ""
-        own = {one.name for one in self._assign.volumes if not one.is_external}
-        volumes = [one.target for one in context.mounts if one.source in own and not one.is_read_only]
-        workdirs = dict.fromkeys(step.workdir for step in steps)
-        return [
-            order(PodOrder.DIRECTORIES, owner, *workdirs, "--", *volumes),
-            order(
-                PodOrder.DIRECTORIES, DirectoryOwner.SEVERAL, *output_files.directories_of(self._assign.task, context)
-            ),
-        ]
+        return directory_orders(self._assign.task, context, owner, own_volumes(self._assign, context))
 
     async def _image(self, container: specs.PodContainer) -> ImageConfiguration:
         return await self._images.of(container, self._pod().container(container.name).image_id)
@@ -170,12 +162,11 @@ class KubernetesExecutor:
     async def _become(self, container: specs.PodContainer, user: str | None) -> bytes:
         """The order to become a step's user; none in a container that has only one."""
         name = await self._user(container, user) if container.switches else ""
-        return order(PodOrder.USER, name) if name else b""
+        return order(SupervisorOrder.USER, name) if name else b""
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         """See `Executor`."""
-        removals = (order(PodOrder.REMOVE, path) for path in secret_paths(command).values())
-        await self._pod().carry_out(context.id, *removals)
+        await self._pod().carry_out(context.id, *secret_removals(command))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
         """See `Executor`."""
@@ -213,7 +204,7 @@ class KubernetesExecutor:
 
     async def _kill_leftovers(self, container: str) -> None:
         with suppress(KubernetesGoneError, ExecutionError):  # they end with the pod at the latest
-            await self._pod().try_once(container, order(PodOrder.SIGNAL, "KILL", ""))
+            await self._pod().try_once(container, order(SupervisorOrder.SIGNAL, "KILL", ""))
 
     async def kill(self) -> None:
         """See `Executor`."""

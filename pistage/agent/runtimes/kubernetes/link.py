@@ -7,14 +7,21 @@ import json
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 import aiohttp
 
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.frames import FrameReader, PodAnswer, PodFrame, PodOrder, order
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
+from pistage.agent.runtimes.supervisor.frames import (
+    FrameReader,
+    SupervisorAnswer,
+    SupervisorFrame,
+    SupervisorOrder,
+    order,
+)
+from pistage.agent.runtimes.supervisor.listed_files import VerbOutput
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
@@ -24,13 +31,6 @@ _MESSAGE_BYTES: Final = 256 * limits.KIB
 _STDIN: Final = b"\0"
 _STATUS: Final = 3  # the channel on which the exec says how it has ended
 _SAID_BYTES: Final = 4_096
-
-
-class VerbOutput(NamedTuple):
-    """What a verb has printed."""
-
-    stream: int
-    data: bytes
 
 
 class ContainerLink:
@@ -45,7 +45,7 @@ class ContainerLink:
         self.socket = socket
         self._lease = lease
         self._on_over = on_over
-        self._frames = FrameReader()
+        self._frames = FrameReader(KubernetesGoneError)
         self._asked: deque[float] = deque()  # when, for each ping without an answer
         self._asked_at = 0.0
         self._is_verb = False
@@ -70,9 +70,9 @@ class ContainerLink:
     async def _ping(self, *before: bytes) -> None:
         self._asked_at = asyncio.get_running_loop().time()
         self._asked.append(self._asked_at)
-        await self.send(*before, order(PodOrder.PING))
+        await self.send(*before, order(SupervisorOrder.PING))
 
-    async def next(self) -> PodFrame:
+    async def next(self) -> SupervisorFrame:
         """The next answer. One comes at least as often as the lease is renewed."""
         while (found := self._frames.next()) is None:
             left_s = self._asked_at + self._lease.interval_s - asyncio.get_running_loop().time()
@@ -86,13 +86,13 @@ class ContainerLink:
                     async with asyncio.timeout(left_s):
                         await self._receive()
         match found.kind:
-            case PodAnswer.CLOCK if self._asked and found.data.isdigit() and len(found.data) <= 10:
+            case SupervisorAnswer.CLOCK if self._asked and found.data.isdigit() and len(found.data) <= 10:
                 asked_at = self._asked.popleft()
                 if not self._is_verb and (until := self._lease.renew(int(found.data), asked_at=asked_at)) is not None:
-                    await self.send(order(PodOrder.LEASE, until))
-            case PodAnswer.OVER:
+                    await self.send(order(SupervisorOrder.LEASE, until))
+            case SupervisorAnswer.OVER:
                 self._on_over(found.data.decode(errors="replace"))
-            case PodAnswer.ERROR:
+            case SupervisorAnswer.ERROR:
                 raise ExecutionError(FailureClass.FAILURE, found.data.decode(errors="replace"))
         return found
 
@@ -113,8 +113,8 @@ class ContainerLink:
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
         """From here on the link is the streams of a verb for files."""
         self._is_verb = True
-        await self.send(before, order(PodOrder.VERB, *words))
-        while (await self.next()).kind is not PodAnswer.VERB:
+        await self.send(before, order(SupervisorOrder.VERB, *words))
+        while (await self.next()).kind is not SupervisorAnswer.VERB:
             pass
 
     async def read_out(self) -> VerbOutput:
@@ -135,7 +135,7 @@ class ContainerLink:
         """End the supervisor's process, as far as it can be reached."""
         with suppress(KubernetesGoneError, TimeoutError):
             async with asyncio.timeout(1.0):
-                await self.send(order(PodOrder.QUIT))
+                await self.send(order(SupervisorOrder.QUIT))
 
 
 def _status_in(text: bytes) -> str:

@@ -16,11 +16,11 @@ from typing import Final, TypeVar
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState
-from pistage.agent.runtimes.kubernetes.frames import PodOrder, order
 from pistage.agent.runtimes.kubernetes.link import SILENCE_S, ContainerLink
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.site import PodSite
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
 
 T = TypeVar("T")
@@ -228,7 +228,7 @@ class AttemptPod:
                 with suppress(KubernetesGoneError, ExecutionError):
                     async with self.linked(container) as link:
                         while container in self._busy:
-                            await link.carry_out(order(PodOrder.KILL) if self._is_to_kill else b"")
+                            await link.carry_out(order(SupervisorOrder.KILL) if self._is_to_kill else b"")
                             await asyncio.sleep(_RETRY_MIN_S)
             await asyncio.sleep(_RETRY_MAX_S)
 

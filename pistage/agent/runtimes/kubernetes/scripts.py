@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -11,10 +11,11 @@ from urllib.parse import urlsplit
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.agent.runtimes.common.file_trees import Piece
-from pistage.agent.runtimes.kubernetes.command import OutputTail, PodCommand
-from pistage.agent.runtimes.kubernetes.files import PodTree, file_orders
-from pistage.agent.runtimes.kubernetes.frames import PodOrder, order
+from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.agent.runtimes.kubernetes.command import PodCommand
+from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
+from pistage.agent.runtimes.supervisor.orders import program_orders
 from pistage.config import AgentConfig, Interpreter
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, Program
@@ -37,7 +38,7 @@ class PodScripts:
         """The command with its words, and the orders that write its files. Its requirements are installed."""
         directory = programs.directory_of(command, program)
         packages = await self._install(program) if program.requirements else ""
-        return programs.in_container(command, program, packages), list(_orders(program, directory, packages))
+        return programs.in_container(command, program, packages), list(program_orders(program, directory, packages))
 
     async def _install(self, program: Program) -> str:
         """Returns the directory of the packages."""
@@ -91,10 +92,3 @@ class PodScripts:
 
 def _sizes_in(directory: Path) -> dict[Path, int]:
     return {file: file.stat().st_size for file in sorted(directory.iterdir()) if file.is_file()}
-
-
-def _orders(program: Program, directory: str, packages: str) -> Iterator[bytes]:
-    for name, content in programs.files_of(program).items():
-        yield from file_orders(f"{directory}/{name}", content, 0o644)
-    for name, target in programs.links_of(program, packages).items():
-        yield order(PodOrder.LINK, f"{directory}/{name}", target)

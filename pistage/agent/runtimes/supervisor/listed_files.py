@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from pistage.agent.runtimes.common.contract import STDERR, FileChangedError, refuse_too_many
 from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, in_order
@@ -26,6 +26,13 @@ class Printed(Protocol):
 
     @property
     def data(self) -> bytes: ...
+
+
+class VerbOutput(NamedTuple):
+    """What a verb has printed."""
+
+    stream: int
+    data: bytes
 
 
 class VerbStreams(Protocol):

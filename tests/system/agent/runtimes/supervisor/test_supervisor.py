@@ -16,9 +16,9 @@ import pytest
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes.files import file_orders
-from pistage.agent.runtimes.kubernetes.frames import FrameReader, PodAnswer, PodOrder, order
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.agent.runtimes.process.namespaces import SYSTEM
+from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
 from tests.support.paths import ROOT
 
 HERE = Path(supervisor.__file__).parent
@@ -220,14 +220,14 @@ def test_in_a_pod_a_command_runs_once_as_its_user_and_has_no_trailer_if_the_pod_
     looks = 'cat in/link; stat -c "%a %Y" in/file; echo "$A"; echo "$(id -u) $(id -G) $HOME" >who'
     command = f"{looks}; trap 'exit 0' TERM; : >on; while :; do sleep 0.01; done"
     orders = [
-        order(PodOrder.LEASE, before + 6_000),
-        order(PodOrder.USER, "builder") if is_root else b"",
-        order(PodOrder.DIRECTORY, "/data/in/file/replaced"),
+        order(SupervisorOrder.LEASE, before + 6_000),
+        order(SupervisorOrder.USER, "builder") if is_root else b"",
+        order(SupervisorOrder.DIRECTORY, "/data/in/file/replaced"),
         *file_orders("/data/in/file", b"text\n"),
-        order(PodOrder.MODE, "/data/in/file", 0o640, 1_000_000_000, 5),
-        order(PodOrder.LINK, "/data/in/link", "file"),
-        *[order(PodOrder.START, 1, "A=a b", "key", "nonce", "/data", "/dev/null", "sh", "-c", command)] * 2,
-        order(PodOrder.PING),
+        order(SupervisorOrder.MODE, "/data/in/file", 0o640, 1_000_000_000, 5),
+        order(SupervisorOrder.LINK, "/data/in/link", "file"),
+        *[order(SupervisorOrder.START, 1, "A=a b", "key", "nonce", "/data", "/dev/null", "sh", "-c", command)] * 2,
+        order(SupervisorOrder.PING),
     ]
     (tmp_path / "data/orders").write_bytes(b"".join(orders))
     script = """
@@ -237,10 +237,10 @@ def test_in_a_pod_a_command_runs_once_as_its_user_and_has_no_trailer_if_the_pod_
     inside(script, is_first=True)
     assert (tmp_path / ".pistage/key/out").read_text() == "text\n640 1000000000\na b\n"
     assert not is_root or (tmp_path / "data/who").read_text() == "1234 7 88 /home/b\n"
-    answers = FrameReader()
+    answers = FrameReader(ConnectionError)
     answers.feed((tmp_path / "data/answers").read_bytes())
     ((kind, clock),) = iter(answers.next, None)
-    assert kind is PodAnswer.CLOCK
+    assert kind is SupervisorAnswer.CLOCK
     assert before <= int(clock) <= 10 * time.clock_gettime(time.CLOCK_BOOTTIME)
 
 

@@ -6,14 +6,13 @@ from random import Random
 import pytest
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.frames import FrameReader, PodAnswer, PodOrder, frame, order
+from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, frame, order
 
 
 def test_frames_are_read_in_any_pieces() -> None:
     for seed in range(200):
-        rng, reader, read = Random(seed), FrameReader(), []
-        sent = [(rng.choice(list(PodAnswer)), rng.randbytes(rng.choice((0, 1, 300)))) for _ in range(8)]
+        rng, reader, read = Random(seed), FrameReader(ConnectionError), []
+        sent = [(rng.choice(list(SupervisorAnswer)), rng.randbytes(rng.choice((0, 1, 300)))) for _ in range(8)]
         data = b"".join(frame(*one) for one in sent)
         while data:
             cut = rng.randint(1, 400)
@@ -25,20 +24,20 @@ def test_frames_are_read_in_any_pieces() -> None:
 
 def test_other_bytes_are_frames_of_bounded_size_or_an_error() -> None:
     for seed in range(500):
-        rng, reader = Random(seed), FrameReader()
+        rng, reader = Random(seed), FrameReader(ConnectionError)
         reader.feed(bytes(rng.choice(b"\0\0\0\1\2C1O\xff") for _ in range(40)))
-        with suppress(KubernetesGoneError):
+        with suppress(ConnectionError):
             assert sum(5 + len(one.data) for one in iter(reader.next, None)) + len(reader.rest()) == 40
 
 
 def test_a_message_of_the_node_in_place_of_a_frame_is_quoted() -> None:
-    reader = FrameReader()
+    reader = FrameReader(ConnectionError)
     reader.feed(b"OCI runtime exec failed")
-    with pytest.raises(KubernetesGoneError, match="it says: OCI runtime exec failed"):
+    with pytest.raises(ConnectionError, match="it says: OCI runtime exec failed"):
         reader.next()
 
 
 def test_a_word_cannot_become_two() -> None:
-    assert order(PodOrder.LINK, "a\udcff", 7) == b"Y\0\0\0\5a\xff\x007\0"
+    assert order(SupervisorOrder.LINK, "a\udcff", 7) == b"Y\0\0\0\5a\xff\x007\0"
     with pytest.raises(ExecutionError, match="zero byte"):
-        order(PodOrder.START, "A=1\0B=2")
+        order(SupervisorOrder.START, "A=1\0B=2")

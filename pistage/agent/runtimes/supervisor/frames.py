@@ -1,23 +1,23 @@
-"""The frames between the agent and the supervisor in a pod (attend.c): a letter, a length, and the rest.
+"""The frames between the agent and the supervisor in a container (attend.c): a letter, a length, and the rest.
 
-Pods outlive the agent that made them, so a letter never changes its meaning.
+Containers outlive the agent that made them, so a letter never changes its meaning.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from enum import StrEnum
 from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.core.plans.plan import FailureClass
 
 _HEAD: Final = struct.Struct(">cI")
 _ANSWER_BYTES_MAX: Final = 65_536
 
 
-class PodOrder(StrEnum):
+class SupervisorOrder(StrEnum):
     """What the supervisor is told, with the words that follow."""
 
     PING = "P"  # answered by CLOCK, once all orders before it are carried out
@@ -38,7 +38,7 @@ class PodOrder(StrEnum):
     QUIT = "Q"
 
 
-class PodAnswer(StrEnum):
+class SupervisorAnswer(StrEnum):
     """What the supervisor says."""
 
     CLOCK = "C"  # tenths of a second since the node's boot
@@ -52,14 +52,14 @@ class PodAnswer(StrEnum):
     ERROR = "E"  # an order has failed, and no more are carried out
 
 
-class PodFrame(NamedTuple):
+class SupervisorFrame(NamedTuple):
     """An answer."""
 
-    kind: PodAnswer
+    kind: SupervisorAnswer
     data: bytes
 
 
-def order(kind: PodOrder, *words: object) -> bytes:
+def order(kind: SupervisorOrder, *words: object) -> bytes:
     """An order with words; ExecutionError for one that no process can be given."""
     encoded = [str(word).encode("utf-8", "surrogateescape") for word in words]
     if any(b"\0" in word for word in encoded):
@@ -67,37 +67,38 @@ def order(kind: PodOrder, *words: object) -> bytes:
     return frame(kind, b"".join(word + b"\0" for word in encoded))
 
 
-def frame(kind: PodOrder | PodAnswer, data: bytes | bytearray | memoryview) -> bytes:
+def frame(kind: SupervisorOrder | SupervisorAnswer, data: bytes | bytearray | memoryview) -> bytes:
     """A frame with these bytes."""
     return _HEAD.pack(kind.encode(), len(data)) + data
 
 
 class FrameReader:
-    """Cuts what the supervisor prints into frames."""
+    """Cuts what the supervisor prints into frames. `broken` makes the error for anything else."""
 
-    def __init__(self) -> None:
+    def __init__(self, broken: Callable[[str], Exception]) -> None:
+        self._broken = broken
         self._buffer = bytearray()
 
     def feed(self, data: bytes | memoryview) -> None:
         """Take the next bytes."""
         self._buffer += data
 
-    def next(self) -> PodFrame | None:
-        """The next frame, if it is whole. KubernetesGoneError for what is none, such as a message of the node."""
+    def next(self) -> SupervisorFrame | None:
+        """The next frame, if it is whole. Raises for what is none, such as a message of a node."""
         if len(self._buffer) < _HEAD.size:
             return None
         letter, length = _HEAD.unpack_from(self._buffer)
         try:
-            kind = PodAnswer(letter.decode("latin-1"))
+            kind = SupervisorAnswer(letter.decode("latin-1"))
         except ValueError:
             kind = None
         if kind is None or length > _ANSWER_BYTES_MAX:
-            raise KubernetesGoneError(f"it says: {self._buffer[:200].decode(errors='replace')}")
+            raise self._broken(f"it says: {self._buffer[:200].decode(errors='replace')}")
         if len(self._buffer) < (end := _HEAD.size + length):
             return None
         data = bytes(self._buffer[_HEAD.size : end])
         del self._buffer[:end]
-        return PodFrame(kind, data)
+        return SupervisorFrame(kind, data)
 
     def rest(self) -> bytes:
         """All that was not read as frames."""

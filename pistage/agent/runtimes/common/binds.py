@@ -1,0 +1,76 @@
+"""Which directories of the host a container may mount, and how they are opened without following a task's links."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import SETS_BIND_PATHS, ExecutionError
+from pistage.core.plans.plan import FailureClass
+
+_SOCKETS: Final = frozenset({"docker.sock", "podman.sock", "containerd.sock"})
+_WITHOUT_ENGINE: Final = "the action 'Build and Push Image' needs no engine, and tests have 'services'"
+
+
+def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
+    """The one of `roots` that has `source`, and its normalised path; ExecutionError `refused` if it is not allowed."""
+    path = posixpath.normpath(source)
+    root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)
+    if posixpath.basename(path) in _SOCKETS:
+        raise _refused(f"{source} opens the whole machine, so no step gets it: {_WITHOUT_ENGINE}")
+    if not path.startswith("/") or root is None:
+        raise _refused(
+            f"{source} of the host is not open to tasks: list it, or a directory above it, in bind_paths of the"
+            f" agent ({SETS_BIND_PATHS})"
+        )
+    return root, path
+
+
+def open_bind(root: str, path: str, source: str) -> int:
+    """A descriptor of the directory or file at `path`, below `root`; ExecutionError `refused` for anything else."""
+    descriptor = _open_beneath(root, posixpath.relpath(path, root), source)
+    if stat.S_IFMT(os.fstat(descriptor).st_mode) not in {stat.S_IFDIR, stat.S_IFREG}:
+        os.close(descriptor)
+        raise _refused(f"{source} is neither a directory nor a file: sockets and devices cannot be mounted")
+    return descriptor
+
+
+def refuse_engine_socket(descriptor: int, source: str, socket_path: str) -> None:
+    """ExecutionError `refused` if the open directory contains the socket of an engine."""
+    if contains(descriptor, Path(socket_path)):
+        raise _refused(f"{source} contains the engine's own socket, which gives access to the whole machine")
+
+
+def contains(descriptor: int, path: Path) -> bool:
+    """Whether an open directory is above `path`. Compared by identity, not by name: names may change meanwhile."""
+    opened = os.fstat(descriptor)
+    above = Path(os.path.realpath(path)).parents
+    return any(os.path.exists(one) and os.path.samestat(opened, one.stat()) for one in above)  # noqa: PTH110 - never raises
+
+
+def _open_beneath(root: str, below: str, source: str) -> int:
+    """Open `below` under `root` without following links in it. Links in `root` itself are the administrator's."""
+    flags = os.O_PATH | os.O_CLOEXEC
+    try:
+        descriptor = os.open(root, flags | os.O_DIRECTORY)
+        for part in [] if below == "." else below.split("/"):
+            parent = descriptor
+            try:
+                descriptor = os.open(part, flags | os.O_NOFOLLOW, dir_fd=parent)
+            finally:
+                os.close(parent)
+            # With O_PATH the link itself is opened; it is refused here, whether it is the last part or not.
+            if stat.S_ISLNK(os.fstat(descriptor).st_mode):
+                os.close(descriptor)
+                raise _refused(f"{source} leads through a symbolic link ({part}), which is not followed")
+    except OSError as error:
+        raise _refused(f"{source} cannot be mounted: {error.strerror}") from None
+    return descriptor
+
+
+def _refused(reason: str) -> ExecutionError:
+    return ExecutionError(FailureClass.REFUSED, reason)

@@ -1,0 +1,31 @@
+"""The end of what a command prints that is no step, such as an installer or the check of a service."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT
+
+_TAIL_BYTES: Final = 8_192
+
+
+class OutputTail:
+    """A `Sink` that keeps the end of both streams together, for a message."""
+
+    is_discarding = False
+
+    def __init__(self) -> None:
+        self.text = b""
+        self._lengths = {STDOUT: 0, STDERR: 0}
+
+    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
+        """See `Sink`."""
+        self._lengths[stream] = offset + len(chunk)
+        self.text = (self.text + chunk)[-_TAIL_BYTES:]
+
+    def length_of(self, stream: int) -> int:
+        """See `Sink`."""
+        return self._lengths[stream]
+
+    async def note_gap(self, stream: int, offset: int) -> None:
+        """See `Sink`."""

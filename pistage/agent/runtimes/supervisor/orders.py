@@ -1,0 +1,60 @@
+"""The orders by which a command gets its directories and files, and starts, wherever the supervisor starts it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+from pistage.agent.runtimes.common import output_files, programs
+from pistage.agent.runtimes.common.containers import DirectoryOwner, secret_paths
+from pistage.agent.runtimes.common.contract import StepCommand
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, frame, order
+from pistage.core import limits
+from pistage.core.plans.plan import Context, Program, Task
+
+PIECE_BYTES: Final = 256 * limits.KIB
+
+
+def start_words(
+    words: Sequence[str], env: Mapping[str, str], *, key: str, nonce: str, workdir: str, stdin: str = ""
+) -> list[object]:
+    """The words of an order that starts a command."""
+    variables = [f"{name}={value}" for name, value in env.items()]
+    return [len(variables), *variables, key, nonce, workdir, stdin or "/dev/null", *words]
+
+
+def directory_orders(task: Task, context: Context, owner: str, own: Sequence[str]) -> list[bytes]:
+    """The orders that make the directories of a context's steps, and open those and the `own` ones to `owner`."""
+    workdirs = dict.fromkeys(step.workdir for step in task.steps() if step.context == context.id)
+    return [
+        order(SupervisorOrder.DIRECTORIES, owner, *workdirs, "--", *own),
+        order(SupervisorOrder.DIRECTORIES, DirectoryOwner.SEVERAL, *output_files.directories_of(task, context)),
+    ]
+
+
+def file_orders(path: str, content: bytes, mode: int | None = None) -> Iterator[bytes]:
+    """The orders that write a file; without a mode only its owner can read it."""
+    yield order(SupervisorOrder.FILE, path)
+    for at in range(0, len(content), PIECE_BYTES):
+        yield frame(SupervisorOrder.APPEND, content[at : at + PIECE_BYTES])
+    if mode is not None:
+        yield order(SupervisorOrder.MODE, path, mode)
+
+
+def secret_orders(command: StepCommand) -> Iterator[bytes]:
+    """The orders that write the secrets that a command has as files."""
+    for name, path in secret_paths(command).items():
+        yield from file_orders(path, command.secret_files[name].encode())
+
+
+def secret_removals(command: StepCommand) -> list[bytes]:
+    """The orders that remove them."""
+    return [order(SupervisorOrder.REMOVE, path) for path in secret_paths(command).values()]
+
+
+def program_orders(program: Program, directory: str, packages: str) -> Iterator[bytes]:
+    """The orders that write the directory of a script."""
+    for name, content in programs.files_of(program).items():
+        yield from file_orders(f"{directory}/{name}", content, 0o644)
+    for name, target in programs.links_of(program, packages).items():
+        yield order(SupervisorOrder.LINK, f"{directory}/{name}", target)

@@ -1,7 +1,7 @@
 """The driver of the Raft core: executes its actions on this master's disk, state and links, in their order.
 
 The docstring of `pistage.raft` defines that order. One event loop owns the node, and only `step` reaches it. The log
-and the state have a thread each: while one batch is synced or applied, the next one collects.
+and the state have a thread each for their disk: while one batch is synced or applied, the next one collects.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Observer(Protocol):
         """Another master's snapshot replaced the state, which is at `index` now."""
 
     def role_changed(self) -> None:
-        """Role, term or leader changed, or the state of a new leader has caught up with its log."""
+        """Role, term, leader or the applied membership changed, or a new leader's state has caught up with its log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,8 +112,9 @@ class Driver:
         self._durable = asyncio.Event()  # set and replaced after each write
         self._wanted_snapshot: raft.InstallSnap | None = None
         self._snapshot_wanted = asyncio.Event()
+        self._wants_ticks = asyncio.Event()
         self.is_closed = False
-        self.lag_s = 0.0
+        self._lag_s = self._lag_until = 0.0
 
     # --- lifetime -------------------------------------------------------------------------------------------------
 
@@ -191,10 +192,23 @@ class Driver:
         while self._is_alone and self.node.role is raft.RoleName.FOLLOWER:
             self.step(raft.Tick())
 
+    @property
+    def _needs_ticks(self) -> bool:
+        """The leader of a group of one has nobody to hear from, and only a write to wait for."""
+        return bool(self._writes) or self.node.leadership is None or bool(self.node.leadership.followers)
+
+    @property
+    def lag_s(self) -> float:
+        """The longest delay of a tick in the last ten seconds."""
+        return self._lag_s if time.monotonic() < self._lag_until else 0.0
+
     async def _tick(self) -> None:
-        worst_s, forget_at = 0.0, 0.0
         due = time.monotonic()
         while True:
+            if not self._needs_ticks:
+                self._wants_ticks.clear()
+                await self._wants_ticks.wait()
+                due = time.monotonic()
             due = max(due, time.monotonic() - self._timing.tick_s) + self._timing.tick_s  # missed ticks are not made up
             await asyncio.sleep(due - time.monotonic())
             late_s = time.monotonic() - due
@@ -205,9 +219,8 @@ class Driver:
                 # Answers that arrived meanwhile are still in the sockets. Read them before counting anybody as silent.
                 for _ in range(3):
                     await asyncio.sleep(0)
-            if due > forget_at:
-                worst_s, forget_at = 0.0, due + 10
-            self.lag_s = worst_s = max(worst_s, late_s)
+            if late_s >= self.lag_s:
+                self._lag_s, self._lag_until = late_s, time.monotonic() + 10
             self.step(raft.Tick())
 
     async def _watch_for_failure(self) -> None:
@@ -256,6 +269,8 @@ class Driver:
             self._execute(self.node.step(event))
             self._write_next()
             self._apply_next()
+            if self._needs_ticks:
+                self._wants_ticks.set()
 
     @contextmanager
     def _stop_on_error(self) -> Iterator[None]:
@@ -357,8 +372,19 @@ class Driver:
         self._is_applying = True
         self._applying_since = time.monotonic()
         self._apply_idle.clear()
-        applying = asyncio.get_running_loop().run_in_executor(self._apply_thread, self.state.apply, batch)
-        applying.add_done_callback(lambda done: self._apply_done(batch, done))
+        asyncio.get_running_loop().call_soon(self._prepare, batch)
+
+    def _prepare(self, batch: Sequence[raft.Entry]) -> None:
+        """Small commands run on the loop: on the thread, each statement would hand the GIL over and back."""
+        if self.is_closed:
+            return
+        loop = asyncio.get_running_loop()
+        with self._stop_on_error():
+            if self.state.prepare(batch):
+                loop.call_soon(self._prepare, batch)
+                return
+            applying = loop.run_in_executor(self._apply_thread, self.state.apply, batch)
+            applying.add_done_callback(lambda done: self._apply_done(batch, done))
 
     def _apply_done(self, batch: Sequence[raft.Entry], done: asyncio.Future[AppliedBatch]) -> None:
         with self._stop_on_error():
@@ -376,7 +402,8 @@ class Driver:
         applied = done.result()
         self._observer.applied(batch, applied.outcomes)
         leadership = self.node.leadership
-        if leadership is not None and batch[0].index <= leadership.first_index <= batch[-1].index:
+        has_caught_up = leadership is not None and batch[0].index <= leadership.first_index <= batch[-1].index
+        if has_caught_up or any(entry.kind is raft.EntryKind.CONFIG for entry in batch):
             self._observer.role_changed()
         self.step(raft.Applied(index=batch[-1].index, digests=applied.digests))
         self._compact(batch)

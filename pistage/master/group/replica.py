@@ -252,7 +252,7 @@ class Replica:
         self._snapshot_listeners.append(listener)
 
     async def until_role_changes(self) -> None:
-        """Wait until role, term, leader or `is_leading` may have changed."""
+        """Wait until role, term, leader, `is_leading` or the applied membership may have changed."""
         await self._role_changed.wait()
 
     async def until_leading(self) -> None:

@@ -1,4 +1,4 @@
-"""The replicated state on disk, `state.db`: one thread applies commands, and any task reads through `Reader`."""
+"""The replicated state on disk, `state.db`: one writer applies commands, and any task reads through `Reader`."""
 
 from __future__ import annotations
 
@@ -8,29 +8,34 @@ import logging
 import os
 import sqlite3
 import threading
+import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-import aiosqlite
-
 from pistage import raft, wire
-from pistage.core import machine
+from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
 from pistage.core.machine import Outcome, Subject
 from pistage.errors import PistageError
 from pistage.master.state.checksums import PageSums, damaged, is_disk_full, open_error, open_read_only
-from pistage.master.state.directories import disk_full, read_only_uri, sync_directory
+from pistage.master.state.directories import disk_full, sync_directory
+from pistage.master.state.read_connection import LoopTurn, ReadConnection
+from pistage.master.state.step_budget import StepBudget
 
 log = logging.getLogger(__name__)
 
 _CHECKPOINT_BYTES = 8 << 20  # of the write-ahead log
 _CHECKPOINT_ENTRIES = 2_000
 _SPACE_RETRY_S = 1.0
-_READERS = 4  # each has a thread; further reads wait for a free connection
+_SMALL_ENTRY_BYTES = 16 * limits.KIB
+_SLICE_S = 0.005  # of the event loop, for which `prepare` goes on to further entries
+_UNWRITTEN_PAGES = 4_000  # of a transaction, before SQLite writes some ahead of its commit
+_DIGESTED = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
+_READERS = 4  # each has a thread for long queries; further reads wait for a free connection
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +44,16 @@ class AppliedBatch:
 
     outcomes: list[Outcome]
     digests: tuple[bytes, ...]
+
+
+@dataclass(slots=True)
+class _OpenBatch:
+    """The entries that a transaction has so far."""
+
+    position: machine.Position
+    outcomes: list[Outcome] = field(default_factory=list)
+    digests: list[bytes] = field(default_factory=list)
+    settings: tuple[int, int] | None = None  # `command_version` and `log_forgotten_to`, once only the commit is left
 
 
 class StateDatabase:
@@ -61,12 +76,15 @@ class StateDatabase:
             self._db.execute("PRAGMA journal_mode = WAL")
             self._db.execute("PRAGMA synchronous = NORMAL")  # after a power loss the Raft log restores the newest part
             self._db.execute("PRAGMA wal_autocheckpoint = 0")
+            self._db.execute(f"PRAGMA cache_spill = {_UNWRITTEN_PAGES}")
             self._db.execute("BEGIN IMMEDIATE")
             machine.create_tables(self._db)
             self._db.execute("COMMIT")
             self.position = machine.position(self._db)
         except sqlite3.DatabaseError as error:
             raise open_error(path, error) from None
+        self._budget = StepBudget(self._db)
+        self._prepared: _OpenBatch | None = None
         self.durable_index = 0  # the Raft log is needed only after this index
         if not self.position.membership:
             self.position = replace(self.position, membership=membership)
@@ -81,6 +99,27 @@ class StateDatabase:
         if not path.exists():
             raise damaged(path, "it was fetched, and is gone")
         return cls(path)
+
+    def prepare(self, entries: Sequence[raft.Entry]) -> bool:
+        """Do a slice of the work of `apply` in memory, so that it has only the commit left. For the event loop.
+
+        Returns whether to call it again. Call `apply` with the same entries next. A batch with an entry that is large,
+        takes long or fails is left to that as a whole.
+        """
+        if self._prepared is None and any(len(entry.payload) > _SMALL_ENTRY_BYTES for entry in entries):
+            return False
+        until_s = time.monotonic() + _SLICE_S
+        try:
+            batch = self._prepared = self._prepared or self._begin(undo_in="MEMORY")
+            for entry in entries[len(batch.outcomes) :]:
+                with self._budget.enforced():
+                    self._add(batch, entry)
+                if time.monotonic() > until_s and entry is not entries[-1]:
+                    return True
+            batch.settings = self._finish(batch)
+        except Exception:  # `apply` has no budget; it meets any other error again, and reports it
+            self._roll_back()
+        return False
 
     def apply(self, entries: Sequence[raft.Entry]) -> AppliedBatch:
         """Apply committed entries, and their position in the log, in one transaction.
@@ -104,25 +143,41 @@ class StateDatabase:
             return None
 
     def _apply(self, entries: Sequence[raft.Entry]) -> AppliedBatch:
-        position = self.position
-        outcomes, digests = [], []
-        self._db.execute("BEGIN IMMEDIATE")
+        batch = self._prepared or self._begin(undo_in="DEFAULT")
         try:
-            for entry in entries:
-                if entry.index != position.index + 1:
-                    raise AssertionError(f"entry {entry.index} is not the one after {position.index}")
-                position, outcome = self._apply_one(position, entry)
-                outcomes.append(outcome)
-                digests.append(position.digest)
-            machine.set_position(self._db, position)
+            for entry in entries[len(batch.outcomes) :]:
+                self._add(batch, entry)
+            if batch.settings is None:
+                batch.settings = self._finish(batch)
             self._db.execute("COMMIT")
         finally:
-            if self._db.in_transaction:
-                self._db.execute("ROLLBACK")
-        self.position = position
-        self.command_version = machine.command_version(self._db)
-        self.log_forgotten_to = machine.log_forgotten_to(self._db)
-        return AppliedBatch(outcomes, tuple(digests))
+            self._roll_back()
+        self.position = batch.position
+        self.command_version, self.log_forgotten_to = batch.settings
+        return AppliedBatch(batch.outcomes, tuple(batch.digests))
+
+    def _begin(self, *, undo_in: str) -> _OpenBatch:
+        """`undo_in` is where SQLite keeps what undoes a refused command; by default in a file, from 64 KiB on."""
+        self._db.execute(f"PRAGMA temp_store = {undo_in}")
+        self._db.execute("BEGIN IMMEDIATE")
+        return _OpenBatch(self.position)
+
+    def _add(self, batch: _OpenBatch, entry: raft.Entry) -> None:
+        if entry.index != batch.position.index + 1:
+            raise AssertionError(f"entry {entry.index} is not the one after {batch.position.index}")
+        batch.position, outcome = self._apply_one(batch.position, entry)
+        batch.outcomes.append(outcome)
+        batch.digests.append(batch.position.digest)
+
+    def _finish(self, batch: _OpenBatch) -> tuple[int, int]:
+        machine.set_position(self._db, batch.position)
+        return machine.command_version(self._db), machine.log_forgotten_to(self._db)
+
+    def _roll_back(self) -> None:
+        """Drop what is not committed."""
+        self._prepared = None
+        if self._db.in_transaction:
+            self._db.execute("ROLLBACK")
 
     def _apply_one(self, position: machine.Position, entry: raft.Entry) -> tuple[machine.Position, Outcome]:
         outcome, at, membership = Outcome(index=entry.index), position.at, position.membership
@@ -176,6 +231,7 @@ class StateDatabase:
 
     def close(self) -> None:
         """Close the file. Close every reader first."""
+        self._roll_back()
         self._sums.close(self._db, self.position.index)
 
 
@@ -195,7 +251,7 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome) -> bytes:
     """The digest after an entry, of all commands and outcomes so far: equal on every master at the same index."""
     result = [dict(outcome.value), outcome.error and [outcome.error.code, outcome.error.message]]
     head = b"%d.%d." % (entry.index, entry.term)
-    encoded = json.dumps(result, sort_keys=True, separators=(",", ":")).encode()
+    encoded = _DIGESTED.encode(result).encode()
     return blake2b(b"".join((before, head, entry.payload, encoded)), digest_size=16).digest()
 
 
@@ -217,9 +273,9 @@ def offline_transaction(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 class Snapshot:
-    """A consistent view of the state, for as long as its `async with` lasts."""
+    """A consistent view of the state, for as long as its `async with` lasts. A query need not suspend its task."""
 
-    def __init__(self, db: aiosqlite.Connection) -> None:
+    def __init__(self, db: ReadConnection) -> None:
         self._db = db
 
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
@@ -246,46 +302,33 @@ class Reader:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._free: asyncio.Queue[aiosqlite.Connection] = asyncio.Queue()
+        self._free: asyncio.LifoQueue[ReadConnection] = asyncio.LifoQueue()  # the last one used is warm
         self._open = 0
-        self._unfinished: set[aiosqlite.Connection] = set()
+        self._turn = LoopTurn()
         self._moving = asyncio.Lock()
 
     async def open(self) -> None:
         """Open the connections, on the event loop that will read."""
         for _ in range(_READERS):
-            db = await aiosqlite.connect(read_only_uri(self.path), uri=True, isolation_level=None)
-            db.row_factory = sqlite3.Row
-            self._free.put_nowait(db)
+            self._free.put_nowait(await ReadConnection.open(self.path, self._turn))
             self._open += 1
-            await db.execute("PRAGMA wal_autocheckpoint = 0")
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:
         """A view of everything applied before this call."""
         db = await self._free.get()
-        is_unfinished = db in self._unfinished
-        self._unfinished.add(db)
         try:
-            # A cancelled reader (its client hung up) leaves its transaction open, since the connection's thread may
-            # still be busy with the last query. The next user of the connection ends it.
-            if is_unfinished:
-                await db.rollback()
-            await db.execute("BEGIN")
+            db.begin()
             yield Snapshot(db)
-            await db.rollback()
-            self._unfinished.discard(db)
         finally:
             self._free.put_nowait(db)
+            db.end()
 
     @asynccontextmanager
     async def single(self) -> AsyncIterator[Snapshot]:
-        """A view for a single query. It needs no transaction to be consistent, which saves two thread hops."""
+        """A view for a single query, which needs no transaction to be consistent."""
         db = await self._free.get()
         try:
-            if db in self._unfinished:
-                await db.rollback()
-                self._unfinished.discard(db)
             yield Snapshot(db)
         finally:
             self._free.put_nowait(db)
@@ -302,5 +345,4 @@ class Reader:
         while self._open:
             db = await self._free.get()
             self._open -= 1
-            self._unfinished.discard(db)
             await db.close()

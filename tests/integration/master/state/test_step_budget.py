@@ -1,0 +1,118 @@
+"""Short SQL runs on the event loop, and long SQL on a thread, with the same results."""
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from pistage import raft, wire
+from pistage.core import commands as c
+from pistage.master.group.replica import Replica
+from pistage.master.state.database import StateDatabase
+from tests.support.core.plans import a_plan, a_task
+from tests.support.master.costs import costs_of, without_clocks
+from tests.support.master.fakes import a_replica
+
+RUNS = "SELECT COUNT(*) FROM run"
+COUNT_TO = f"WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) SELECT MAX(i), ({RUNS}) FROM n"
+LONG, ENDLESS = 50_000, 1 << 60
+
+
+@pytest.fixture
+async def replica(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Replica]:
+    without_clocks(monkeypatch)
+    async with a_replica(tmp_path) as replica:
+        yield replica
+
+
+def a_run(run_id: str, tasks: int = 1, key: str | None = None) -> c.SubmitRun:
+    plan = a_plan(*(a_task(f"t{n}") for n in range(tasks)))
+    return c.SubmitRun(
+        at=1, run_id=run_id, project="default", owner="o", plan=plan, source="", request_key=key, request_sha256=run_id
+    )
+
+
+async def test_only_a_long_query_moves_to_a_thread_and_it_keeps_its_view(replica: Replica) -> None:
+    async with replica.reader.snapshot() as snapshot:
+        assert await snapshot.value(RUNS) == 0
+        await replica.propose(a_run("r1"))
+        for count, hand_overs in ((10, 0), (LONG, 1), (10, 0)):
+            with costs_of(replica) as costs:
+                assert tuple(await snapshot.row(COUNT_TO, (count,))) == (count, 0)
+            assert costs["hand_overs"] == hand_overs
+    async with replica.reader.snapshot() as snapshot:
+        assert await snapshot.value(RUNS) == 1
+
+
+async def test_a_cancelled_query_ends_and_blocks_no_checkpoint(replica: Replica) -> None:
+    async def read(has_begun: asyncio.Event) -> None:
+        async with replica.reader.snapshot() as snapshot:
+            await snapshot.value(RUNS)
+            has_begun.set()
+            await snapshot.row(COUNT_TO, (ENDLESS,))
+
+    for turns in range(6):  # more than there are connections; before, while and after the thread takes the query
+        async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+            reading = tasks.create_task(read(has_begun := asyncio.Event()))
+            await has_begun.wait()
+            for _ in range(turns * turns):
+                await asyncio.sleep(0)
+            reading.cancel()
+    await replica.propose(a_run("r1"))
+    state = replica._driver.state
+    state.checkpoint()
+    assert state.durable_index == state.position.index
+    async with replica.reader.snapshot() as snapshot:
+        assert tuple(await snapshot.row(COUNT_TO, (LONG,))) == (LONG, 1)
+
+
+async def test_a_loop_of_short_queries_lets_others_run(replica: Replica) -> None:
+    has_run = asyncio.Event()
+    asyncio.get_running_loop().call_soon(has_run.set)
+    for _ in range(100_000):
+        async with replica.reader.single() as snapshot:
+            await snapshot.value(RUNS)
+        if has_run.is_set():
+            break
+    assert has_run.is_set()
+
+
+async def test_a_wrong_query_is_an_error_and_no_long_one(replica: Replica) -> None:
+    with pytest.raises(sqlite3.OperationalError, match="no such table"):
+        async with replica.reader.snapshot() as snapshot:
+            await snapshot.rows("SELECT * FROM nowhere")
+
+
+def test_a_batch_gives_the_same_state_however_much_of_it_is_prepared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands = [a_run("r1", key="k"), a_run("r2", key="k"), a_run("r3", 8), a_run("r4")]  # the second is refused
+    entries = [
+        raft.Entry(index=n, term=1, kind=raft.EntryKind.NORMAL, payload=wire.pack_command(one))
+        for n, one in enumerate(commands, 1)
+    ]
+    monkeypatch.setattr("pistage.master.state.database._SLICE_S", -1.0)
+    monkeypatch.setattr("pistage.master.state.step_budget._CHECK_EVERY", 1)
+    without_clocks(monkeypatch)
+    results, prepared = set(), set()
+    for steps in (0, *range(1, 3_000, 211), 100_000):
+        monkeypatch.setattr("pistage.master.state.step_budget.STEPS_MAX", steps)
+        with closing(StateDatabase(tmp_path / f"{steps}.db")) as state:
+            while steps and state.prepare(entries):
+                pass
+            prepared.add((steps > 0, state._db.in_transaction))
+            results.add((state.apply(entries).digests, tuple(state._db.iterdump())))
+    assert len(results) == 1
+    assert prepared == {(False, False), (True, False), (True, True)}
+
+
+def test_what_is_prepared_and_not_committed_is_gone_after_the_end(tmp_path: Path) -> None:
+    entry = raft.Entry(index=1, term=1, kind=raft.EntryKind.NORMAL, payload=wire.pack_command(a_run("r1")))
+    with closing(StateDatabase(tmp_path / "state.db")) as state:
+        state.prepare([entry])
+        assert state.position.index == 0
+    with closing(StateDatabase(tmp_path / "state.db")) as state:
+        assert state.apply([entry]).outcomes[0].value["number"] == 1

@@ -1,0 +1,57 @@
+"""Counts what a master in this process does: statements, SQLite's steps, commits, hand-overs between threads."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from pistage.master.group.replica import Replica
+from pistage.master.state.read_connection import ReadConnection
+from pistage.master.state.step_budget import StepBudget
+
+
+def without_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the counts of a master that starts after this the same on every machine."""
+    monkeypatch.setattr("pistage.master.state.step_budget.SECONDS_MAX", math.inf)
+    for name in ("agents.failure_detector._CHECK_EVERY_S", "group.due_work._CHECK_EVERY_S"):
+        monkeypatch.setattr(f"pistage.master.{name}", 3_600.0)
+    monkeypatch.setattr("pistage.master.group.members._REFRESH_EVERY_S", 3_600.0)
+
+
+@contextmanager
+def costs_of(replica: Replica) -> Iterator[Counter[str]]:
+    """What the block costs.
+
+    `appends` to the log, `commits` of the state, its `writes` (any statement of its writer) and those of them
+    `off_loop`, `reads`, the `steps` of SQL on the loop, and `hand_overs` from a thread to the loop.
+    """
+    costs: Counter[str] = Counter()
+    loop, here, driver = asyncio.get_running_loop(), threading.get_ident(), replica._driver
+
+    def count(owner: Any, name: str, *kinds: str) -> None:
+        real = getattr(owner, name)
+
+        def counted(*arguments: Any, **more: Any) -> Any:
+            costs.update(kinds)
+            if "writes" in kinds:
+                costs.update(commits=int(arguments[0] == "COMMIT"), off_loop=int(threading.get_ident() != here))
+            return real(*arguments, **more)
+
+        patch.setattr(owner, name, counted)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("pistage.master.state.step_budget._CHECK_EVERY", 1)
+        count(StepBudget, "_is_spent", "steps")
+        count(ReadConnection, "execute_fetchall", "reads")
+        count(driver._log, "write", "appends")
+        count(driver.state._db, "execute", "writes")
+        count(driver.state._db, "executemany", "writes")
+        count(loop, "call_soon_threadsafe", "hand_overs")
+        yield costs

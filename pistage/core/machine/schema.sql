@@ -277,6 +277,48 @@ CREATE INDEX task_leg ON task (run_id, leg_of, state) WHERE leg_of IS NOT NULL;
 CREATE INDEX task_matrix ON task (run_id, state) WHERE legs_max IS NOT NULL;
 CREATE INDEX task_due ON task (run_id, position) WHERE late_state = 'due' AND state = 'pending';
 
+-- How many runs and tasks there are of each state, so that nobody has to count them. Triggers keep these tables.
+CREATE TABLE run_count (
+  state TEXT NOT NULL,
+  queue TEXT NOT NULL, -- this and the next are '' for runs that have ended
+  project TEXT NOT NULL,
+  count INTEGER NOT NULL, -- never 0
+  PRIMARY KEY (state, queue, project)
+) WITHOUT ROWID;
+CREATE TABLE task_count (
+  state TEXT PRIMARY KEY,
+  count INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE TRIGGER run_added AFTER INSERT ON run BEGIN
+  INSERT INTO run_count (state, queue, project, count)
+  VALUES (new.state, IIF(new.finished_at IS NULL, new.queue, ''), IIF(new.finished_at IS NULL, new.project, ''), 1)
+  ON CONFLICT (state, queue, project) DO UPDATE SET count = count + 1;
+END;
+CREATE TRIGGER run_moved AFTER UPDATE OF state, queue, project, finished_at ON run BEGIN
+  INSERT INTO run_count (state, queue, project, count)
+  VALUES (new.state, IIF(new.finished_at IS NULL, new.queue, ''), IIF(new.finished_at IS NULL, new.project, ''), 1)
+  ON CONFLICT (state, queue, project) DO UPDATE SET count = count + 1;
+  UPDATE run_count SET count = count - 1 WHERE (state, queue, project)
+    = (old.state, IIF(old.finished_at IS NULL, old.queue, ''), IIF(old.finished_at IS NULL, old.project, ''));
+END;
+CREATE TRIGGER run_removed AFTER DELETE ON run BEGIN
+  UPDATE run_count SET count = count - 1 WHERE (state, queue, project)
+    = (old.state, IIF(old.finished_at IS NULL, old.queue, ''), IIF(old.finished_at IS NULL, old.project, ''));
+END;
+CREATE TRIGGER run_count_emptied AFTER UPDATE ON run_count WHEN new.count = 0 BEGIN
+  DELETE FROM run_count WHERE (state, queue, project) = (new.state, new.queue, new.project);
+END;
+CREATE TRIGGER task_added AFTER INSERT ON task BEGIN
+  INSERT INTO task_count (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+END;
+CREATE TRIGGER task_moved AFTER UPDATE OF state ON task BEGIN
+  INSERT INTO task_count (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+  UPDATE task_count SET count = count - 1 WHERE state = old.state;
+END;
+CREATE TRIGGER task_removed AFTER DELETE ON task BEGIN
+  UPDATE task_count SET count = count - 1 WHERE state = old.state;
+END;
+
 -- What became known of tasks while their runs went on.
 CREATE TABLE task_values (
   run_id TEXT NOT NULL,

@@ -46,6 +46,9 @@ def _known(db: sqlite3.Connection) -> int:
 
 
 def _run(db: sqlite3.Connection, name: str) -> None:
-    for statement in files("pistage.core.machine").joinpath(name).read_text(encoding="utf-8").split(";\n"):
-        if statement.strip():
+    statement = ""
+    for part in files("pistage.core.machine").joinpath(name).read_text(encoding="utf-8").split(";\n"):
+        statement += f"{part};\n"
+        if sqlite3.complete_statement(statement):  # a trigger has several parts
             db.execute(statement)
+            statement = ""

@@ -226,6 +226,50 @@ CREATE TABLE agent_projects (
   agent_id TEXT PRIMARY KEY,
   projects TEXT NOT NULL
 ) WITHOUT ROWID;
+CREATE TABLE run_count (
+  state TEXT NOT NULL,
+  queue TEXT NOT NULL,
+  project TEXT NOT NULL,
+  count INTEGER NOT NULL,
+  PRIMARY KEY (state, queue, project)
+) WITHOUT ROWID;
+CREATE TABLE task_count (
+  state TEXT PRIMARY KEY,
+  count INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE TRIGGER run_added AFTER INSERT ON run BEGIN
+  INSERT INTO run_count (state, queue, project, count)
+  VALUES (new.state, IIF(new.finished_at IS NULL, new.queue, ''), IIF(new.finished_at IS NULL, new.project, ''), 1)
+  ON CONFLICT (state, queue, project) DO UPDATE SET count = count + 1;
+END;
+CREATE TRIGGER run_moved AFTER UPDATE OF state, queue, project, finished_at ON run BEGIN
+  INSERT INTO run_count (state, queue, project, count)
+  VALUES (new.state, IIF(new.finished_at IS NULL, new.queue, ''), IIF(new.finished_at IS NULL, new.project, ''), 1)
+  ON CONFLICT (state, queue, project) DO UPDATE SET count = count + 1;
+  UPDATE run_count SET count = count - 1 WHERE (state, queue, project)
+    = (old.state, IIF(old.finished_at IS NULL, old.queue, ''), IIF(old.finished_at IS NULL, old.project, ''));
+END;
+CREATE TRIGGER run_removed AFTER DELETE ON run BEGIN
+  UPDATE run_count SET count = count - 1 WHERE (state, queue, project)
+    = (old.state, IIF(old.finished_at IS NULL, old.queue, ''), IIF(old.finished_at IS NULL, old.project, ''));
+END;
+CREATE TRIGGER run_count_emptied AFTER UPDATE ON run_count WHEN new.count = 0 BEGIN
+  DELETE FROM run_count WHERE (state, queue, project) = (new.state, new.queue, new.project);
+END;
+CREATE TRIGGER task_added AFTER INSERT ON task BEGIN
+  INSERT INTO task_count (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+END;
+CREATE TRIGGER task_moved AFTER UPDATE OF state ON task BEGIN
+  INSERT INTO task_count (state, count) VALUES (new.state, 1) ON CONFLICT (state) DO UPDATE SET count = count + 1;
+  UPDATE task_count SET count = count - 1 WHERE state = old.state;
+END;
+CREATE TRIGGER task_removed AFTER DELETE ON task BEGIN
+  UPDATE task_count SET count = count - 1 WHERE state = old.state;
+END;
+INSERT INTO run_count (state, queue, project, count)
+SELECT state, IIF(finished_at IS NULL, queue, ''), IIF(finished_at IS NULL, project, ''), COUNT(*) FROM run
+GROUP BY 1, 2, 3;
+INSERT INTO task_count (state, count) SELECT state, COUNT(*) FROM task GROUP BY state;
 CREATE TABLE removed_project (
   name TEXT PRIMARY KEY,
   at INTEGER NOT NULL

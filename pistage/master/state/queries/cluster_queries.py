@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from sqlite3 import Row
-from typing import Literal
+from typing import Final, Literal
 
 from pistage.master.state.database import Snapshot
 
@@ -27,7 +27,14 @@ async def losses_paused_until(snapshot: Snapshot) -> int:
 
 async def counts_by_state(snapshot: Snapshot, table: Literal["run", "task", "agent"]) -> dict[str, int]:
     """How many rows there are of each state that has any."""
-    return {row[0]: row[1] for row in await snapshot.rows(f"SELECT state, COUNT(*) FROM {table} GROUP BY state")}
+    return {state: count for state, count in await snapshot.rows(_COUNTS[table]) if count}
+
+
+_COUNTS: Final = {
+    "run": "SELECT state, SUM(count) FROM run_count GROUP BY state",
+    "task": "SELECT state, count FROM task_count",
+    "agent": "SELECT state, COUNT(*) FROM agent GROUP BY state",
+}
 
 
 async def named(snapshot: Snapshot, table: Literal["agent", "schedule"], ids: Sequence[str]) -> dict[str, Row]:

@@ -145,7 +145,4 @@ async def queues(
     ]
 
 
-_LIVE_IN_QUEUES = """
-SELECT queue, project, state, COUNT(*) AS count FROM run WHERE state IN ('pending', 'queued', 'running')
-GROUP BY queue, project, state
-"""
+_LIVE_IN_QUEUES = "SELECT queue, project, state, count FROM run_count WHERE state IN ('pending', 'queued', 'running')"

@@ -241,7 +241,7 @@ def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> No
         "SELECT tables.name FROM sqlite_master AS tables, pragma_table_info(tables.name) AS columns"
         " WHERE tables.type = 'table' AND columns.name IN ('project', 'projects')"
     )
-    of_runs = {"run", "pipeline", "approval", "delivery", "cache", "retention", "project_stored"}
+    of_runs = {"run", "pipeline", "approval", "delivery", "cache", "retention", "project_stored", "run_count"}
     of_definitions = {"action", "secret", "schedule", "webhook", "after_rule", "after_pipeline", "receiver"}
     of_definitions |= {"forge", "repository"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}

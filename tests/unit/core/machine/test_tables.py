@@ -12,10 +12,10 @@ from tests.support.paths import RELEASED
 
 
 def described(db: sqlite3.Connection) -> dict[str, object]:
-    """Every table with its columns, in any order, and every index."""
+    """Every table with its columns, in any order, and every index and trigger."""
     tables = db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
     columns = {name: sorted(row[1:] for row in db.execute(f"PRAGMA table_info({name})")) for (name,) in tables}
-    indexes = db.execute("SELECT name, sql FROM sqlite_master WHERE type = 'index' AND sql IS NOT NULL").fetchall()
+    indexes = db.execute("SELECT name, sql FROM sqlite_master WHERE type != 'table' AND sql IS NOT NULL").fetchall()
     return columns | {name: re.sub(r"IF NOT EXISTS |\s+", " ", sql).split() for name, sql in indexes}
 
 

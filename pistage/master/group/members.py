@@ -68,6 +68,7 @@ class Members:
     async def serve(self) -> None:
         """Keep the other masters' URLs up to date; join the group if this master is not a member yet."""
         while True:
+            index = self._replica.applied_index
             await self._refresh()
             if not self._replica.membership.members and self._replica.leader is None:
                 if (refusal := await self._key_refusal()) is not None:
@@ -80,7 +81,15 @@ class Members:
                 await asyncio.sleep(_ASK_EVERY_S)
             else:
                 self.is_removed = False
-                await asyncio.sleep(_REFRESH_EVERY_S)
+                await self._pause(index)
+
+    async def _pause(self, index: int) -> None:
+        """Wait after a look at the state at `index`. A group of one has no news until that changes."""
+        replica = self._replica
+        if replica.is_leading and len(replica.membership.members) == 1 and replica.applied_index == index:
+            await replica.until_role_changes()
+        else:
+            await asyncio.sleep(_REFRESH_EVERY_S)
 
     def _has_lost_contact(self) -> bool:
         contact_s = self._replica.leader_contact_s
@@ -162,6 +171,7 @@ class Members:
         """Keep URLs and versions up to date and promote learners that have caught up, until cancelled."""
         began = asyncio.get_running_loop().time()
         while True:
+            index = self._replica.applied_index
             try:
                 await self._refresh()
                 await self._register_all()
@@ -171,7 +181,9 @@ class Members:
                 await self._promote()
             except PistageError as refusal:  # a change of leader, or of the membership by somebody else
                 log.debug("members: %s", refusal)
-            await asyncio.sleep(_REFRESH_EVERY_S)
+                await asyncio.sleep(_REFRESH_EVERY_S)
+            else:
+                await self._pause(index)
 
     async def found_cluster(self) -> None:
         """Give the cluster its id if it has none, and let a single master use the newest commands at once."""
@@ -204,6 +216,8 @@ class Members:
 
     async def until_known(self) -> None:
         """On a new leader: wait until it knows what the other masters can do, but not for long."""
+        if self._is_introduced.is_set():
+            return
         with suppress(TimeoutError):
             async with asyncio.timeout(_INTRODUCTION_S):
                 await self._is_introduced.wait()

@@ -76,7 +76,7 @@ class ReplicationGroup(Protocol):
     @property
     def membership(self) -> raft.Membership: ...
     async def until_role_changes(self) -> None:
-        """Wait until the role, the term or the leader changes."""
+        """Wait until the role, the term, the leader or the membership changes."""
 
 
 class ReplicationLeader:
@@ -98,6 +98,7 @@ class ReplicationLeader:
         self._runs: dict[str, ReplicatedRun] = {}
         self._to_survey: dict[str, ReplicatedRun] = {}
         self._has_requests = asyncio.Event()
+        self._has_frames = asyncio.Event()
         self._feed_policy = FeedPolicy(timing.slow_follower_s)
         self._fetch_slots = asyncio.Semaphore(_FETCHES_AT_ONCE)
         self._unstored_bytes = 0
@@ -109,6 +110,7 @@ class ReplicationLeader:
     async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[Appended]:
         """Accept a frame; the future is done once it is replicated, or raises PistageError if that fails for now."""
         run = self._run_of(run_id)
+        self._has_frames.set()
         answer: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
         if run.is_open and not run.unstored:
             await self._write(run, frame, answer)
@@ -213,6 +215,9 @@ class ReplicationLeader:
 
     async def _expire_frames(self) -> None:
         while True:
+            if not self._others and all(run.is_idle for run in self._runs.values()):
+                self._has_frames.clear()
+                await self._has_frames.wait()
             await asyncio.sleep(self._timing.check_interval_s)
             self._feed_policy.offer_postponed()
             now = time.monotonic()
@@ -257,7 +262,14 @@ class ReplicationLeader:
                 if voters != (voters := self._voters):
                     for run in self._runs.values():
                         self._acknowledge(run)
-                await asyncio.sleep(self._timing.check_interval_s)
+                await self._pause(self._timing.check_interval_s)
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait so long; in a group of one, until that changes."""
+        if self._others:
+            await asyncio.sleep(seconds)
+        else:
+            await self._group.until_role_changes()
 
     # --- catching up with a run ---------------------------------------------------------------------------------
 
@@ -401,9 +413,7 @@ class ReplicationLeader:
                     with contextlib.suppress(PistageError):
                         await self._compare_with(feed)
                         feed.compared_at = time.monotonic()
-            await asyncio.sleep(
-                self._timing.sweep_check_s if self._feed_policy.feeds else self._timing.check_interval_s
-            )
+            await self._pause(self._timing.sweep_check_s if self._feed_policy.feeds else self._timing.check_interval_s)
 
     async def _compare_with(self, feed: FollowerFeed) -> None:
         before = ""

@@ -152,10 +152,9 @@ class CronTrigger:
             self._is_serving = False
 
     async def _wait(self) -> None:
-        left_s = _CHECK_EVERY_S
-        if self._queue:
-            left_s = min(left_s, (self._queue[0][0] - self._now_ms()) / 1000)
-        if left_s > 0:
+        if not self._queue:
+            await self._has_new.wait()
+        elif (left_s := min(_CHECK_EVERY_S, (self._queue[0][0] - self._now_ms()) / 1000)) > 0:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     await self._has_new.wait()

@@ -108,7 +108,10 @@ class Notifier:
         await self._is_idle.wait()
 
     async def _wait(self, next_at: int | None) -> None:
-        left_s = _CHECK_EVERY_S if next_at is None else (next_at - self._replica.now_ms()) / 1000
+        if next_at is None:
+            await self._has_new.wait()
+            return
+        left_s = (next_at - self._replica.now_ms()) / 1000
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(_CHECK_EVERY_S, max(0.0, left_s))):
                 await self._has_new.wait()

@@ -14,8 +14,9 @@ from pistage.wire import EventReport
 
 #: Each report costs the masters one commit, so events are batched: while a report is unanswered, new events wait for
 #: its answer, within bounds.
-_GATHER_S = 0.002
 _GATHER_MAX_S = 0.1
+#: Other events wait so long for the end of an attempt, so that a short one needs a single report.
+_END_WAIT_S = 0.02
 _OUTPUTS_CHARS_MAX = limits.MIB
 
 
@@ -29,6 +30,7 @@ class Reports:
         self._number = 0
         self._changed = asyncio.Event()
         self._answered = asyncio.Event()
+        self._has_end = asyncio.Event()  # among the events that are not sent
 
     @property
     def has_any(self) -> bool:
@@ -38,6 +40,8 @@ class Reports:
     def add(self, event: AttemptEvent) -> None:
         """Queue an event, which must be in the journal already."""
         self._events.append(event)
+        if isinstance(event, Finished):
+            self._has_end.set()
         self._changed.set()
 
     def begin_session(self) -> None:
@@ -59,6 +63,7 @@ class Reports:
                 await self._changed.wait()
                 await self._gather()
                 continue
+            self._has_end.clear()
             batch = self._next_batch()
             self._number += 1
             self._under_way += len(batch)
@@ -77,7 +82,9 @@ class Reports:
         return tuple(batch)
 
     async def _gather(self) -> None:
-        await asyncio.sleep(_GATHER_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_END_WAIT_S):
+                await self._has_end.wait()
         if self._sent:
             self._answered.clear()
             with contextlib.suppress(TimeoutError):

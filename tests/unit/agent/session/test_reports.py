@@ -1,5 +1,7 @@
 import asyncio
 
+import pytest
+
 from pistage.agent.session.reports import Reports
 from pistage.core import limits
 from pistage.core.commands import Accepted, Finished
@@ -64,3 +66,16 @@ async def test_an_attempt_that_is_given_up_is_not_reported_any_more() -> None:
     reports.forget("given up")
     (report,) = await pumped(reports, 1)
     assert [one.attempt_id for one in report.events] == ["kept"]
+
+
+async def test_an_attempt_that_ends_at_once_needs_one_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.agent.session.reports._END_WAIT_S", 3_600.0)
+    reports, finished = Reports(), Finished(at=2, attempt_id="a", fence=1, result=Result(state=State.SUCCEEDED))
+    async with asyncio.TaskGroup() as group:
+        pump = group.create_task(pumped(reports, 1))
+        for one in (event(1), finished):
+            for _ in range(10):  # turns of the loop
+                asyncio.get_running_loop().call_soon((turn := asyncio.Event()).set)
+                await turn.wait()
+            reports.add(one)
+    assert [report.events for report in pump.result()] == [(event(1), finished)]

@@ -237,6 +237,7 @@ REPORT_BATCH_MAX: Final = 256
 ENTRY_BYTES_MAX: Final = 8 * MIB  # enough for a plan and its document; masters send an entry in one message
 UNCOMMITTED_BYTES_MAX: Final = 64 * MIB  # beyond that requests get 503 with Retry-After
 APPLY_BATCH_MAX: Final = 256
+RECENT_PLANS_BYTES_MAX: Final = 512 * KIB  # of text, in each place that keeps plans for their next run
 PEER_MESSAGE_BYTES_MAX: Final = 16 * MIB  # an append of 1 MiB, or of one entry that is larger
 PEER_QUEUE_BYTES_MAX: Final = 32 * MIB  # beyond that messages to the master are dropped, and Raft repeats them
 

@@ -61,6 +61,7 @@ from pistage.master.output.sealer import Sealer
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
 from pistage.master.planning.planner import Planner
+from pistage.master.planning.recent_plans import RecentPlans
 from pistage.master.planning.resolver import Resolver
 from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.remotes import Remotes
@@ -434,6 +435,7 @@ def _planner(
         given=given_values,
         takes_working_trees=takes_working_trees,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
+        recent=RecentPlans(replica.reader),
     )
 
 

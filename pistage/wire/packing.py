@@ -9,8 +9,10 @@ from typing import Any, Final, get_args
 
 import msgpack
 
-from pistage.core import codec, ids
-from pistage.core.commands import AuditEntry, Command
+from pistage.core import codec, ids, limits
+from pistage.core.commands import AuditEntry, Command, SubmitRun
+from pistage.core.plans.plan import Plan
+from pistage.core.recent import Recent
 from pistage.errors import Code, PistageError
 from pistage.wire.clock import now_ms
 
@@ -19,6 +21,7 @@ _COMMANDS: Final[Mapping[str, type[Any]]] = {
     str(field.default): one for one in get_args(get_args(Command)[0]) for field in fields(one) if field.name == "kind"
 }
 _AUDITED: Final = "audited"  # no command has a field of this name
+_plans: Recent[Plan] = Recent(limits.RECENT_PLANS_BYTES_MAX)  # by their msgpack
 
 
 def new_id() -> str:
@@ -50,8 +53,18 @@ def unpack_entry(payload: bytes) -> tuple[Command, AuditEntry | None]:
     plain = unpack_value(payload)
     kind = plain.get("kind") if isinstance(plain, dict) else None
     known = _COMMANDS.get(kind) if isinstance(kind, str) else None
-    command: Command = codec.from_plain(known or Command, plain)
+    command: Command = _submission(plain) if known is SubmitRun else codec.from_plain(known or Command, plain)
     return command, codec.from_plain(AuditEntry, plain[_AUDITED]) if _AUDITED in plain else None
+
+
+def _submission(plain: dict[str, Any]) -> SubmitRun:
+    """Submissions of one plan get the same object for it, which is checked once."""
+    packed = pack_value(plain.get("plan"))
+    plan = _plans.get(packed)
+    command: SubmitRun = codec.from_plain(SubmitRun, plain if plan is None else plain | {"plan": plan})
+    if plan is None:
+        _plans.keep(packed, command.plan, len(packed))
+    return command
 
 
 def pack_value(value: Any) -> bytes:

@@ -68,6 +68,14 @@ class AccessChange:
     value: Account | Token | Session | Project | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class WrittenRun:
+    """The rows of a new run and of its tasks, by the names of their columns. A column that is missing is NULL."""
+
+    run: Mapping[str, object]
+    tasks: tuple[Mapping[str, object], ...]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
     """The answer to a command. If `error` is set, nothing was changed.
@@ -89,6 +97,7 @@ class Outcome:
     deliveries: tuple[tuple[str, int], ...] = ()  # new or changed notices: run and position
     subjects: tuple[Subject, ...] = ()  # what else was changed, for those who watch the cluster
     access: tuple[AccessChange, ...] = ()  # for the directory of each master
+    written: WrittenRun | None = None  # for the answer to a submission; unlike `value` it is not in the digest
     index: int = 0
 
 
@@ -128,6 +137,7 @@ class Transaction:
         "runs",
         "schedules",
         "subjects",
+        "written",
     )
 
     def __init__(self, db: sqlite3.Connection, index: int, at: int) -> None:
@@ -145,6 +155,7 @@ class Transaction:
         self.has_due_afters = False
         self.has_due_tasks = False
         self.runs: dict[str, None] = {}
+        self.written: WrittenRun | None = None
         self._events = 0
         self._rows: list[tuple[int, str, int, str, str]] = []
 

@@ -37,6 +37,7 @@ class Dispatcher:
         self._sessions = sessions
         self._store = store
         self._outcomes: deque[Outcome] = deque()
+        self._effects: list[Effect] = []  # of the outcomes that the view has
         self._wake_up = asyncio.Event()
         self._view: View | None = None
         self._explainer: tuple[float, Explainer] | None = None
@@ -48,6 +49,7 @@ class Dispatcher:
         """Why a task waits; None if it does not, or if this master does not lead (yet)."""
         if self._view is None:
             return None
+        self._update_view(self._view)  # the task may have been submitted in this turn of the loop
         now = time.monotonic()
         if self._explainer is None or self._explainer[0] < now - _EXPLAINED_FOR_S:
             self._explainer = now, Explainer(self._view, self._replica.now_ms())
@@ -59,7 +61,7 @@ class Dispatcher:
         self._wake_up.set()
 
     async def serve(self) -> None:
-        """Carry out effects and schedule tasks, after each change and once a second, until cancelled.
+        """Carry out effects and schedule tasks, after each change and, while any wait, once a second; until cancelled.
 
         Assignments that an earlier leader decided, but did not send, are in the state: each agent gets them when it
         connects. Agents may connect before this is called; the effects of changes since then have been collected.
@@ -73,6 +75,7 @@ class Dispatcher:
                 await self._serve(view, group)
         finally:
             self._view = self._explainer = None
+            self._effects.clear()
 
     async def _load_view(self) -> tuple[View, list[Effect]]:
         """Load the view from the state; returns it with the effects of the changes that it already includes."""
@@ -91,10 +94,13 @@ class Dispatcher:
     async def _serve(self, view: View, group: asyncio.TaskGroup) -> None:
         while True:
             self._wake_up.clear()
-            await self._carry_out(self._update_view(view))
+            self._update_view(view)
+            effects, self._effects = self._effects, []
+            await self._carry_out(effects)
             wake_in_s = self._decide(view, group)
+            is_idle = wake_in_s > 0 and view.next_at is None and not any(band.lines for band in view.bands.values())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(wake_in_s, _CHECK_EVERY_S)):
+                async with asyncio.timeout(None if is_idle else min(wake_in_s, _CHECK_EVERY_S)):
                     await self._wake_up.wait()
 
     def _on_applied(self, outcome: Outcome) -> None:
@@ -104,14 +110,15 @@ class Dispatcher:
             self._outcomes.append(outcome)
             self._wake_up.set()
 
-    def _update_view(self, view: View) -> list[Effect]:
-        """Apply the changes since the last call to the view; returns their effects."""
-        effects: list[Effect] = []
+    def _update_view(self, view: View) -> None:
+        """Apply the changes since the last call to the view, and note their effects."""
+        if not self._outcomes and not self._have_sessions_changed:
+            return
         now = self._replica.now_ms()
         has_other_agents = self._have_sessions_changed
         while self._outcomes:
             outcome = self._outcomes.popleft()
-            effects.extend(outcome.effects)
+            self._effects.extend(outcome.effects)
             for change in outcome.changes:
                 view.take(scheduler_queries.schedulable(change), now)
                 has_other_agents |= isinstance(change, AgentChanged)
@@ -120,7 +127,6 @@ class Dispatcher:
             for agent_id in view.fleet.agents:
                 refusal = self._sessions.refusal_of(agent_id)
                 view.fleet.set_present(agent_id, is_present=not refusal, refusal=refusal)
-        return effects
 
     # --- effects ------------------------------------------------------------------------------------------------
 

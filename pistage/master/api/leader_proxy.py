@@ -108,6 +108,9 @@ async def leader_url(context: Masters) -> str | None:
     PistageError `unavailable` without a leader, `storage` if that is for want of disk space.
     """
     replica = context.replica
+    if replica.is_leading:  # most requests need no timer
+        await context.members.until_known()
+        return None
     try:
         async with asyncio.timeout(_LEADER_WAIT_S):
             while not replica.is_leading:

@@ -51,7 +51,7 @@ class OutputStore:
         self._writer = OutputWriter(directory, bounds)
         self._thread = ThreadPoolExecutor(1, "logs")
         self._queue: asyncio.Queue[_QueuedFrame | _QueuedJob] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
-        self._is_refusing = False
+        self._is_refusing = self._is_working = False
         self.signals = Signals()  # by run: more of its output may be read, or the run has ended
 
     async def serve(self) -> None:
@@ -63,7 +63,9 @@ class OutputStore:
                 batch = [await self._queue.get()]
                 while len(batch) < _BATCH_FRAMES and not self._queue.empty():
                     batch.append(self._queue.get_nowait())
+                self._is_working = True
                 answers = await loop.run_in_executor(self._thread, self._work, batch)
+                self._is_working = False
                 self._log_disk_state(answers)
                 for queued, answer in zip(batch, answers, strict=True):
                     _settle(queued.answer, answer)
@@ -202,7 +204,8 @@ class OutputStore:
             for run_id in run_ids:
                 self._writer.close_run(run_id)
 
-        await self._run_job(forget)
+        if self._is_working or not self._queue.empty() or any(map(self._writer.has_open, run_ids)):
+            await self._run_job(forget)
         for run_id in run_ids:
             self.signals.wake(run_id)
 

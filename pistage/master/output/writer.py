@@ -404,10 +404,17 @@ class OutputWriter:
             os.close(run.index_fd)
         self._close_below(self._directory / run_id)
 
+    def has_open(self, run_id: str) -> bool:
+        """Whether `close_run` has anything to do."""
+        return run_id in self._runs or bool(self._files and self._open_below(self._directory / run_id))
+
     def _close_below(self, directory: Path) -> None:
-        below = f"{directory}{os.sep}"  # as text: `parents` would make thousands of paths for each run that ends
-        for path in [path for path in self._files if str(path).startswith(below)]:
+        for path in self._open_below(directory):
             os.close(self._files.pop(path))
+
+    def _open_below(self, directory: Path) -> list[Path]:
+        below = f"{directory}{os.sep}"  # as text: `parents` would make thousands of paths for each run that ends
+        return [path for path in self._files if str(path).startswith(below)]
 
     def close(self) -> None:
         """Close every file."""

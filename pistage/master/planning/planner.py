@@ -9,17 +9,18 @@ import re
 import sqlite3
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache, partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from pydantic import ValidationError
 
 from pistage.api_types.requests.runs import SubmissionBody, WorkingTreeBody
-from pistage.core import limits
+from pistage.core import codec, limits
 from pistage.core.definition import (
     Actions,
     ActionText,
@@ -38,13 +39,15 @@ from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.plans.changes import with_hold, with_mounts, without_caches
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Mount
+from pistage.core.plans.plan import Mount, Plan
 from pistage.core.repositories.commits import DIRECTORY, Commit, refuse_unless_few
+from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
+from pistage.master.planning.recent_plans import NotedActions, RecentPlans
 from pistage.master.planning.runners import hold_needs_editor, needs_editor, refuse_unless_for_runner
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import action_queries
@@ -57,6 +60,7 @@ log = logging.getLogger(__name__)
 _THREADS = 2  # planning takes only CPU time, at most a fraction of a second for a document
 _SMALL_BYTES = 16 * limits.KIB  # planning such a document takes milliseconds, unless its templates produce a lot
 _JOBS_PER_THREAD_MAX = 32
+_KEYED_VALUES_MAX = 100
 _NAMES_MAX = 1_000  # of actions to compare with a misspelled name
 _REQUEST = '{"action": name, "with": {…}} or {"definition": text}'
 _REQUEST_START = r"""\s*\{\s*["']?(?:action|definition)["']?\s*:"""
@@ -192,7 +196,9 @@ class Planner:
         given: SecretKeeper | None = None,  # keeps the secret values of runs
         knows_approvals: Callable[[], bool] = lambda: True,  # False while a master would ignore them
         takes_working_trees: bool = False,  # its cluster is that of one person's machine
+        recent: RecentPlans | None = None,  # keeps plans for the next submission of the same
     ) -> None:
+        self._recent = recent
         self._takes_working_trees = takes_working_trees
         self._given, self._knows_approvals = given, knows_approvals
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
@@ -206,33 +212,48 @@ class Planner:
             message = "this cluster takes no working_tree: it runs only commits that it has fetched itself"
             raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
 
-        def work(actions: Actions) -> tuple[Planned, str]:
-            text = _text_of(submission, actions)
-            if submission.is_of_runner:
-                text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
-            planned = make_plan(
-                _document_of(submission, text),
-                commit=submission.commit,
-                actions=actions,
-                parameters=submission.parameters,
-                start_node=submission.start_node,
-                languages=self._languages,
-                default_image=self._default_image,
-                may_share=self._may_share(),
-                knows_approvals=self._knows_approvals(),
-                bytes_max=submission.bytes_max,
-                is_stored=submission.has_stored_text,
-                is_unattended=submission.is_stored,
-                names_secrets=submission.names_secrets,
-                keeps_parameters=submission.keeps_parameters,
-                secret_suffix=None if self._given is None else self._given.name,
-            )
-            plan = with_hold(with_mounts(planned.plan, submission.mounts), submission.hold_s)
-            if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
-                plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
-            return replace(planned, plan=plan), text
+        asked = _Asked(submission, self._may_share(), self._knows_approvals())
+        if self._recent is None or (key := asked.key()) is None:
+            return await self._with_actions(project, partial(self._make_plan, asked), size=submission.size)
+        if (known := await self._recent.find(project, key)) is not None:
+            return known
 
-        return await self._with_actions(project, work, size=submission.size)
+        def work(actions: Actions) -> tuple[NotedActions, tuple[Planned, str], int]:
+            noted = NotedActions(actions)
+            planned, text = self._make_plan(asked, noted.catalogue)
+            return noted, (planned, text), len(text) + len(codec.to_json(Plan, planned.plan))
+
+        noted, made, size_bytes = await self._with_actions(project, work, size=submission.size)
+        self._recent.keep(project, key, made, noted, size_bytes + len(key[0]))
+        return made
+
+    def _make_plan(self, asked: _Asked, actions: Actions) -> tuple[Planned, str]:
+        """What a plan depends on must be in `asked`, come from `actions`, or be the same for this master's life."""
+        submission = asked.submission
+        text = _text_of(submission, actions)
+        if submission.is_of_runner:
+            text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
+        planned = make_plan(
+            _document_of(submission, text),
+            commit=submission.commit,
+            actions=actions,
+            parameters=submission.parameters,
+            start_node=submission.start_node,
+            languages=self._languages,
+            default_image=self._default_image,
+            may_share=asked.may_share,
+            knows_approvals=asked.knows_approvals,
+            bytes_max=submission.bytes_max,
+            is_stored=submission.has_stored_text,
+            is_unattended=submission.is_stored,
+            names_secrets=submission.names_secrets,
+            keeps_parameters=submission.keeps_parameters,
+            secret_suffix=None if self._given is None else self._given.name,
+        )
+        plan = with_hold(with_mounts(planned.plan, submission.mounts), submission.hold_s)
+        if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
+            plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
+        return replace(planned, plan=plan), text
 
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[Planned, str]:
         """The same for a run that the leader is about to make: the masters keep its secret values."""
@@ -366,6 +387,38 @@ class Planner:
             job.settle(result)
         self._waiting.extendleft(reversed(jobs[len(results) :]))
         self._begin()
+
+
+_KEYED = attrgetter(*(one.name for one in fields(Submission) if one.name != "parameters"))
+
+
+@dataclass(frozen=True, slots=True)
+class _Asked:
+    """A submission, and what the masters could do with its plan at that time."""
+
+    submission: Submission
+    may_share: bool
+    knows_approvals: bool
+
+    def key(self) -> tuple[str, Hashable] | None:
+        """The parameters as they were written, and all else. None if the plan is not worth keeping."""
+        submission = self.submission
+        if submission.is_stored or submission.commit is not None or submission.size > _SMALL_BYTES:
+            return None
+        if not _is_small(submission.parameters):
+            return None
+        return dumps(submission.parameters), (_KEYED(submission), self.may_share, self.knows_approvals)
+
+
+def _is_small(parameters: Mapping[str, Any]) -> bool:
+    """Whether the event loop can write them down in no time. Looks at no more values than may be there."""
+    values: list[Any] = [parameters]
+    for value in values:
+        if isinstance(value, dict | list):
+            if len(values) + len(value) > _KEYED_VALUES_MAX:
+                return False
+            values.extend(value.values() if isinstance(value, dict) else value)
+    return True
 
 
 @dataclass(frozen=True, slots=True)

@@ -129,8 +129,9 @@ async def read_body(
     size = 0
     while not request.content.at_eof():
         patience_s = limits.REQUEST_HEADER_TIMEOUT_S + size / rate
+        left_s = None if request.content.is_eof() else started + patience_s - time.monotonic()  # None: it is all here
         try:
-            async with asyncio.timeout(started + patience_s - time.monotonic()):
+            async with asyncio.timeout(left_s):
                 pieces.append(await request.content.readany())
         except TimeoutError:
             request.protocol.force_close()

@@ -1,6 +1,7 @@
 """Creates runs, one or many in one command, with their tasks in their initial states.
 
-Runs that share a plan also share its prepared rows, so each further run costs only the inserts.
+Runs that share a plan also share its prepared rows, so each further run costs only the inserts. That also holds for
+later commands with the same object as their plan.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from pistage.core.commands import versions
 from pistage.core.demand import demands_of
 from pistage.core.machine import commit_statuses, meta, notices
 from pistage.core.machine.masters import command_version
-from pistage.core.machine.outcome import ReleaseRun, Transaction
+from pistage.core.machine.outcome import ReleaseRun, Transaction, WrittenRun
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs import strangers
@@ -26,25 +27,24 @@ from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
 from pistage.core.model import State, Trigger, check_transition
 from pistage.core.plans.git import GitFacts
-from pistage.core.plans.plan import Concurrency, Plan, Task, When
+from pistage.core.plans.plan import Concurrency, Overflow, Plan, Task, When
+from pistage.core.recent import Recent
 from pistage.errors import Code, PistageError
 
 _FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
 
-_INSERT_RUN = """
-INSERT INTO run (id, project, name, number, owner, started_by, schedule_id, nominal, state, reason, priority, queue,
-                 concurrency, concurrency_limit, notes, is_pinned, output_dropped_reason, created_at, finished_at,
-                 output_bytes, is_untrusted, stranger, repository, git_event, git_file, git_ref, git_commit,
-                 pull_request, plan, source)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, '[]', 0, '', ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
-"""
+_RUN_COLUMNS = """
+id project name number owner started_by schedule_id nominal state reason priority queue concurrency concurrency_limit
+notes is_pinned output_dropped_reason created_at finished_at output_bytes is_untrusted stranger repository git_event
+git_file git_ref git_commit pull_request plan source
+""".split()  # noqa: SIM905 - a line for each would take a page
+_TASK_COLUMNS = """
+run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
+queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_fast may_fail late_state spec
+""".split()  # noqa: SIM905 - the same
+_INSERT_RUN = f"INSERT INTO run ({', '.join(_RUN_COLUMNS)}) VALUES ({', '.join('?' * len(_RUN_COLUMNS))})"
+_INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
 _MARK_RUN = "UPDATE run SET repository_id = ?, needs_approval = ? WHERE id = ?"
-_INSERT_TASK = """
-INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
-                  demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
-                  legs_max, fails_fast, may_fail, late_state, spec)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 0, '{}', ?, ?, ?, ?, ?, ?)
-"""
 _TAKE_NUMBERS = """
 INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :counted_from + :count)
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
@@ -57,6 +57,8 @@ _REMEMBER_REQUEST = """
 INSERT INTO request (key, sha256, at, runs) VALUES (?, ?, ?, ?)
 ON CONFLICT (key) DO UPDATE SET sha256 = excluded.sha256, at = excluded.at, runs = excluded.runs
 """
+# By the identity of the plan, which a draft keeps alive: equal plans may differ in their JSON, as 1 and 1.0 do.
+_drafts: Recent[Draft] = Recent(limits.RECENT_PLANS_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,13 +141,19 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     if runs:  # untrusted ones are made one by one, and so are those of commits
         stranger = strangers.stranger_of(tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0])
         repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
-        origin = replace(origin, stranger=stranger, repository_id=repository_id)
+        if (stranger, repository_id) != (origin.stranger, origin.repository_id):
+            origin = replace(origin, stranger=stranger, repository_id=repository_id)
     groups.refuse_if_full(tx, origin.group_space, [draft.concurrency for _, draft in runs])
     made = _numbered(tx, origin.project, runs)
-    tx.db.executemany(_INSERT_RUN, [_run_row(origin, tx.at, *one) for one in made])
+    run_rows = [_run_row(origin, tx.at, *one) for one in made]
+    task_rows = [row for run_id, _, draft in made for row in _task_rows(tx.at, run_id, draft)]
+    tx.db.executemany(_INSERT_RUN, run_rows)
     if origin.repository_id is not None:
         tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
-    tx.db.executemany(_INSERT_TASK, [(run_id, *task) for run_id, _, draft in made for task in draft.tasks])
+    tx.db.executemany(_INSERT_TASK, task_rows)
+    if len(made) == 1 and _stays_as_written(made[0][2]):
+        tasks = tuple(dict(zip(_TASK_COLUMNS, row, strict=True)) for row in task_rows)
+        tx.written = WrittenRun(dict(zip(_RUN_COLUMNS, run_rows[0], strict=True)), tasks)
     for run_id, number, draft in made:
         tx.changes.extend([TaskQueued(_waiting(origin, tx.at, run_id, draft, task)) for task in draft.queued])
         tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
@@ -161,6 +169,12 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
         groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
     return [(run_id, number) for run_id, number, _ in made]
+
+
+def _stays_as_written(draft: Draft) -> bool:
+    """Whether the command adds nothing to the first rows of a run: no notice, no repository, no cancellation."""
+    cancels = draft.concurrency is not None and draft.concurrency.overflow is Overflow.CANCEL_OLD
+    return not (draft.state.is_terminal or cancels) and draft.plan.git is None
 
 
 def remember_answer(
@@ -204,14 +218,13 @@ class _Queued:
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """The common part of all runs that are made of one plan in one transaction."""
+    """The common part of all runs that are made of one plan."""
 
     plan: Plan
     concurrency: Concurrency | None  # that of the plan, or one that replaces it
     head: str  # JSON of the plan without its tasks
     state: State
-    finished_at: int | None
-    tasks: tuple[tuple[object, ...], ...]  # rows without the id of the run
+    tasks: tuple[tuple[State, tuple[object, ...]], ...]  # states, and rows without the id of the run and the times
     events: tuple[tuple[str, str], ...]  # kinds and fields of the events after run_submitted
     queued: tuple[_Queued, ...]
     has_due_tasks: bool
@@ -226,10 +239,15 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     head = (run_id, origin.project, plan.name, number, origin.owner)
     started_by = (codec.to_json(Trigger, trigger), origin.schedule_id, trigger.nominal)
     group = (groups.stored_group(origin.group_space, draft.concurrency), _limit_of(draft.concurrency))
-    output_bytes = None if draft.finished_at is None else 0
+    finished_at, output_bytes = (at, 0) if draft.state.is_terminal else (None, None)
     trust = (1 if origin.is_untrusted else None, origin.stranger)
-    end = (at, draft.finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
+    end = ("[]", 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
     return (*head, *started_by, draft.state, plan.refusal, origin.priority_of(plan), plan.queue, *group, *end)
+
+
+def _task_rows(at: int, run_id: str, draft: Draft) -> Iterator[tuple[object, ...]]:
+    for state, row in draft.tasks:
+        yield (run_id, at if state is State.QUEUED else 0, at if state.is_terminal else None, *row)
 
 
 def _git_columns(git: GitFacts | None) -> tuple[object, ...]:
@@ -266,9 +284,16 @@ def _limit_of(concurrency: Concurrency | None) -> int:
 
 def draft_of(tx: Transaction, plan: Plan) -> Draft:
     """Prepare a plan for runs that are made in this transaction."""
-    at = tx.at
-    states = {task.name: State.PENDING for task in plan.tasks}
     is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
+    key = (id(plan), is_plain)
+    if (draft := _drafts.get(key)) is None:
+        draft = _new_draft(plan, is_plain=is_plain)
+        _drafts.keep(key, draft, len(draft.head) + sum(len(str(row[-1])) for _, row in draft.tasks))
+    return draft
+
+
+def _new_draft(plan: Plan, *, is_plain: bool) -> Draft:
+    states = {task.name: State.PENDING for task in plan.tasks}
     needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
     moved = {move.name: move for move in _first_moves(plan, states, needs)}
     due = {
@@ -290,9 +315,8 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
         concurrency=plan.concurrency,
         head=codec.to_json(Plan, replace(plan, tasks=())),
         state=state,
-        finished_at=at if state.is_terminal else None,
         tasks=tuple(
-            _task_row(n, task, moved.get(task.name), asked[n], at, is_due=task.name in due)
+            _task_row(n, task, moved.get(task.name), asked[n], is_due=task.name in due)
             for n, task in enumerate(plan.tasks)
         ),
         events=tuple((kind, codec.canonical_json(fields)) for kind, fields in events),
@@ -335,20 +359,18 @@ def _timeout_ms(task: Task) -> int | None:
 
 
 def _task_row(
-    position: int, task: Task, move: Transition | None, demand: str, at: int, *, is_due: bool
-) -> tuple[object, ...]:
+    position: int, task: Task, move: Transition | None, demand: str, *, is_due: bool
+) -> tuple[State, tuple[object, ...]]:
     state = State.PENDING if move is None else move.to
     needs = codec.canonical_json(task.needs)
     is_skip_planned = int(task.skip_reason is not None)
     room = task.resources
     wanted = (room.cpus_milli or 0, room.memory_bytes or 0, room.gpus)
-    ready_at = at if state is State.QUEUED else 0
-    finished_at = at if state.is_terminal else None
     reason = "" if move is None else move.reason
     head = (position, task.name, state, reason, needs, task.when, is_skip_planned, task.gang)
     has_volumes = int(any(mount.kind == "volume" for context in task.contexts for mount in context.mounts))
     late_state = None if not _is_late(task) else "due" if is_due else "waiting"
     matrix = task.matrix
     of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))
-    end = (ready_at, finished_at, *of_legs, 1 if task.may_fail else None, late_state, codec.to_json(Task, task))
-    return (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end)
+    end = (0, "{}", *of_legs, 1 if task.may_fail else None, late_state, codec.to_json(Task, task))
+    return state, (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end)

@@ -168,9 +168,12 @@ class RunHandlers:
         warnings = [view(finding) for finding in planned.findings]
         warnings += await missing_secrets(self.replica, [planned.plan], sent.project)
         warnings += await missing_receivers(self.replica, planned.plan.notify, sent.project)
-        return await self._answer_run(
-            str(outcome.value["run_id"]), warnings, status=201 if outcome.value["is_new"] else 200
-        )
+        if outcome.written is None:
+            status = 201 if outcome.value["is_new"] else 200
+            return await self._answer_run(str(outcome.value["run_id"]), warnings, status=status)
+        async with self.replica.reader.single() as snapshot:
+            run = await runs.show_new_run(snapshot, outcome.written, outcome.index, self.why_waiting)
+        return _answer_with(run, warnings, status=201)
 
     @Route(
         "POST",
@@ -276,8 +279,7 @@ class RunHandlers:
     async def _answer_run(self, run_id: str, warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run = await runs.show_run(snapshot, run_id, self.why_waiting)
-        headers = {"Location": http.in_project(f"/api/v1/runs/{run_id}", run["project"])}
-        return http.answer(run | {"warnings": list(warnings)}, status=status, headers=headers)
+        return _answer_with(run, warnings, status=status)
 
     async def _answer_batch(self, items: object, warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
@@ -409,3 +411,8 @@ class RunHandlers:
     async def _answer_run_now(self, run_id: str, *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting), status=status)
+
+
+def _answer_with(run: dict[str, Any], warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
+    headers = {"Location": http.in_project(f"/api/v1/runs/{run['id']}", run["project"])}
+    return http.answer(run | {"warnings": list(warnings)}, status=status, headers=headers)

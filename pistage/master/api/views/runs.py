@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from pistage.core import codec
+from pistage.core import codec, limits
 from pistage.core.approvals import ApprovalState
+from pistage.core.machine.outcome import WrittenRun
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import plan_for_display
+from pistage.core.recent import Recent
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.api.views.usage import usage_by_step
@@ -25,6 +28,7 @@ from pistage.master.state.timestamps import rfc3339
 
 WhyWaiting = Callable[[str, int], tuple[str, bool]]
 _EXPLAINED_MAX = 20  # waiting tasks; the route `why` explains all of them
+_specs: Recent[Task] = Recent(limits.RECENT_PLANS_BYTES_MAX)  # by their JSON
 
 
 def run_head(row: Row) -> dict[str, Any]:
@@ -120,6 +124,33 @@ async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[dict[str, 
         task["holds"] = hold_queries.held_now(task["attempts"][-1]["holds"]) if task["attempts"] else []
 
 
+async def show_new_run(snapshot: Snapshot, written: WrittenRun, index: int, why_waiting: WhyWaiting) -> dict[str, Any]:
+    """What `show_run` gives for the state at `index`, whose command made the run. Only names of other runs are read."""
+    counts = Counter(task["state"] for task in written.tasks)
+    task_counts = json.dumps({state: counts[state] for state in State if state in counts})
+    row = _as_row(written.run, task_counts=task_counts, awaits_approval="[]", held="[]")
+    rows = [_as_row(task) for task in written.tasks]
+    waiting = await _waiting_reasons(
+        [row for row in rows if row["state"] == State.QUEUED][:_EXPLAINED_MAX], why_waiting
+    )
+    not_yet: dict[str, Any] = {"holds": [], "approval": None, "background_steps": [], "tests": None}
+    tasks = [_task(task, [], {}, waiting) | not_yet for task in rows]
+    with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), row["project"])
+    for task in tasks:
+        task["waiting"] = with_titles(task["waiting"])
+    return run_head(row) | {"tasks": tasks, "notices": [], "applied_index": index}
+
+
+class _Columns(dict[str, object]):
+    def __missing__(self, key: str) -> None:
+        return None
+
+
+def _as_row(columns: Mapping[str, object], **more: object) -> Row:
+    """Stands for the row of a query. What a new run does not have yet is NULL."""
+    return cast(Row, _Columns(columns, **more))
+
+
 def hide_from_visitor(run: dict[str, Any]) -> None:
     """Take out of a shown run what needs a role: receivers of notices, names of secrets, inputs of approvals."""
     run["notices"] = []
@@ -155,18 +186,19 @@ async def notices_of(snapshot: Snapshot, run_id: str) -> list[dict[str, Any]]:
 
 
 async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int, tuple[str, bool]]:
-    """Why tasks wait, by position. Each look at all agents takes time, so other requests get a turn after each task."""
-    found = {}
+    """Why tasks wait, by position. Each look at all agents takes time, so other requests get a turn in between."""
+    found: dict[int, tuple[str, bool]] = {}
     for row in rows:
+        if found:
+            await asyncio.sleep(0)
         found[row["position"]] = why_waiting(row["run_id"], row["position"])
-        await asyncio.sleep(0)
     return found
 
 
 def _task(
     row: Row, attempts: list[Row], steps: dict[str, dict[str, Row]], waits: Mapping[int, tuple[str, bool]]
 ) -> dict[str, Any]:
-    spec = with_late_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
+    spec = with_late_values(_spec_in(row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
     return {
         "name": row["name"],
@@ -192,6 +224,13 @@ def _task(
         "matrix": json.loads(row["matrix"] or "{}"),
         "may_fail": bool(row["may_fail"]),
     }
+
+
+def _spec_in(text: str) -> Task:
+    if (spec := _specs.get(text)) is None:
+        spec = codec.from_json(Task, text)
+        _specs.keep(text, spec, len(text))
+    return spec
 
 
 def _cleanup_until(row: Row, spec: Task) -> int | None:

@@ -30,6 +30,13 @@ async def action(snapshot: Snapshot, project: str, name: str, version: int) -> A
     return ActionText(name=name, text=row["text"], version=version, sha256=row["sha256"], is_predefined=False)
 
 
+async def newest_mark(snapshot: Snapshot, project: str, name: str) -> tuple[int, str] | None:
+    """Number and SHA-256 of the newest version of a registered action."""
+    sql = "SELECT version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1"
+    row = await snapshot.row(sql, (project, name))
+    return None if row is None else (row[0], row[1])
+
+
 async def pipeline_names(snapshot: Snapshot, project: str) -> set[str]:
     """The names under which something has run, or is registered."""
     return {name for (name,) in await snapshot.rows(_PIPELINES, (project,) * 4)}

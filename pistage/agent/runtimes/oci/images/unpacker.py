@@ -19,6 +19,7 @@ import sys
 import tarfile
 import zlib
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
@@ -59,8 +60,8 @@ class UnpackOutcome(NamedTuple):
 def unpack(order: UnpackOrder, pieces: Iterable[bytes]) -> UnpackOutcome:
     """Unpack and verify a layer. After a refusal the caller removes the directory."""
     try:
-        packed = _verified(pieces, order.digest, "digest")
-        stream = _Stream(_verified(_decompressed(packed), order.diff_id, "diff id"), order.content_bytes_max)
+        tar = _ahead(_decompressed(_verified(pieces, order.digest, "digest")))
+        stream = _Stream(_ahead(_verified(tar, order.diff_id, "diff id")), order.content_bytes_max)
         with closing(_Tree(order)) as tree:
             _extract(stream, tree)
         stream.finish()
@@ -75,6 +76,15 @@ def unpack(order: UnpackOrder, pieces: Iterable[bytes]) -> UnpackOutcome:
 
 class _RefusalError(Exception):
     pass
+
+
+def _ahead(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Make each piece in a thread while the last is used: inflating, hashing and writing take about equally long."""
+    with ThreadPoolExecutor(1) as thread:
+        coming = thread.submit(next, pieces, None)
+        while (piece := coming.result()) is not None:
+            coming = thread.submit(next, pieces, None)
+            yield piece
 
 
 def _verified(pieces: Iterable[bytes], expected: str, what: str) -> Iterator[bytes]:

@@ -52,6 +52,8 @@ async def unpack_layer(
         assert process.stdin is not None
         process.stdin.close()
         printed, complaint = await process.communicate()
+        with suppress(ConnectionError):  # asyncio logs a broken pipe that nobody has asked for
+            await process.stdin.wait_closed()
     if process.returncode != 0:
         said = end_of(complaint.decode(errors="replace").strip(), 300)
         raise ChildProcessError(0, f"the process that unpacks it ended with code {process.returncode}: {said}")

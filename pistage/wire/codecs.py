@@ -1,4 +1,4 @@
-"""Compression of output, on the wire and on disk. The only importer of zstandard."""
+"""Compression of output, on the wire and on disk."""
 
 from __future__ import annotations
 

@@ -38,7 +38,10 @@ TELLING = {
     "rich": ["tests/integration/cli/test_follow.py"],
     "tzdata": ["tests/unit/core/cron/test_zones.py"],
     "obstore": ["tests/integration/master/output/test_archive.py"],
-    "zstandard": ["tests/unit/wire/test_codecs.py"],
+    "zstandard": [
+        "tests/unit/wire/test_codecs.py",
+        "tests/integration/agent/runtimes/oci/images/test_image_store.py::test_layers_may_be_plain_or_compressed_in_several_frames",
+    ],
 }
 
 

@@ -5,7 +5,9 @@
  * it: they are detached, and any number of these may follow their spools.
  *
  * Orders and answers are frames: a letter, the length of the rest in four bytes, highest first, and the rest. Words in
- * it end with a 0 each. pistage/agent/runtimes/kubernetes/frames.py says what each letter means.
+ * it end with a 0 each. pistage/agent/runtimes/supervisor/frames.py says what each letter means.
+ *
+ * In the runtime oci it serves one connection to `keep`, whose end it can rely on: there it has no deadline.
  */
 
 #include "supervisor.h"
@@ -38,10 +40,20 @@ static void send(char kind, size_t length) {
 
 #define ANSWER(kind, ...) send(kind, join(answer + HEAD, sizeof answer - HEAD, (const char *const[]){__VA_ARGS__, NULL}))
 
+void tell_agent(int stream, const char *bytes, size_t count) {
+    if (is_kept) memcpy(answer + HEAD, bytes, count), send('0' + stream, count);
+    else write_all(stream, bytes, count);
+}
+
+/* Whether or not anybody listens. */
+void tell_begun(void) {
+    write_all(1, "B\0\0\0\0", HEAD);
+}
+
 static void take(char *bytes, size_t count) {
     struct pollfd wait = {0, POLLIN, 0};
     for (long more; count; bytes += more, count -= more)
-        if (!poll(&wait, 1, 100 * IDLE_TENTHS) || (more = read(0, bytes, count)) <= 0) leave(0);
+        if (!poll(&wait, 1, is_kept ? -1 : 100 * IDLE_TENTHS) || (more = read(0, bytes, count)) <= 0) leave(0);
 }
 
 /* No later order is carried out. They are read, so that the agent gets to the answer. */
@@ -68,10 +80,10 @@ static int is_named(const char *variable, char **among, size_t count) {
 }
 
 /* COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD… */
-static void start_command(size_t count, char **words) {
+static void start_command(size_t count, char **words, int (*begin)(char **)) {
     size_t own = number_in(words[0]), all = 0;
     if (count < own + 6) fail("a command", "it has no words");
-    if (is_there(AGAIN) || !has_lease()) return;        /* who follows it hears why */
+    if (!is_kept && (is_there(AGAIN) || !has_lease())) return;          /* who follows it hears why */
     while (environ[all]) all++;
     char *variables[own + all + 1], **inherited = environ;
     memcpy(variables, words + 1, own * sizeof *words);
@@ -80,7 +92,7 @@ static void start_command(size_t count, char **words) {
         if (!is_named(*one, words + 1, own)) variables[all++] = *one;
     variables[all] = NULL;
     environ = variables;
-    if (!run_detached(words + 1 + own)) fail(HOME, "its output cannot be kept there");
+    if (!begin(words + 1 + own)) fail(HOME, "its output cannot be kept there");
     environ = inherited;
 }
 
@@ -119,6 +131,15 @@ static int is_wrapper_gone(void) {
     return !is_there(path);
 }
 
+/* For a command that an earlier link has started: a byte now and then, until what runs it has ended. */
+static _Noreturn void watch(const char *key) {
+    JOIN(followed.key, key);
+    followed.since = tenths_since_boot();
+    tell_begun();
+    while (!is_wrapper_gone() && write(1, "", 1) > 0) poll(NULL, 0, WAIT_MS_MAX);
+    leave(0);
+}
+
 /* Sends more output; returns whether there was any. An end is looked for first, and told after all that came before it. */
 static int has_told_more(void) {
     if (is_told) return 0;
@@ -147,7 +168,7 @@ static _Noreturn void turn_to_verb(size_t count, char **words) {
     if (is_same(words[0], "list")) leave(list(count - 1, words + 1));
     if (is_same(words[0], "contents")) leave(contents(count - 1, words + 1));
     who(0, NULL);
-    write_all(1, "", 1);
+    tell_agent(1, "", 1);
     take(order, 1);
     leave(0);
 }
@@ -161,7 +182,9 @@ static void carry_out(char kind, size_t count, char **words) {
     case 'K': end_pod("killed"); break;
     case 'I': make_directories(count, words); break;
     case 'U': if ((why = become_user(words[0]))) fail(words[0], why); break;
-    case 'S': start_command(count, words); break;
+    case 'S': start_command(count, words, run_detached); break;
+    case 'R': start_command(count, words, run_kept), watch(words[1 + number_in(words[0])]);
+    case 'Z': watch(words[0]);
     case 'F': follow(words); break;
     case 'T': signal_command(words); break;
     case 'V': turn_to_verb(count, words);
@@ -195,7 +218,7 @@ static void take_order(void) {
     for (size_t at = 0; at < length; at++) count += !order[at];
     char *words[count + 5], *word = order;
     for (size_t at = 0; at < count; at++) words[at] = word, word += length_of(word) + 1;
-    for (size_t at = count; at < count + 5; at++) words[at] = at == count && *head == 'S' && count ? NULL : "";
+    for (size_t at = count; at < count + 5; at++) words[at] = at == count && (*head == 'S' || *head == 'R') && count ? NULL : "";
     carry_out(*head, count, words);
 }
 
@@ -204,6 +227,7 @@ int attend(int count, char **words) {
     (void)count, (void)words;
     if (!is_ready()) fail(HOME, "a step has removed what was there");
     set_umask(022);
+    while (is_kept) take_order();
     unsigned heard_at = tenths_since_boot();
     for (int wait_ms = 0; tenths_since_boot() - heard_at < IDLE_TENTHS;) {
         int is_busy = poll(&wait, 1, wait_ms) > 0;

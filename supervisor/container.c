@@ -144,7 +144,7 @@ int init(int count, char **words) {
 
 /* Waits until the directories are made; 0 if they never are. */
 int is_ready(void) {
-    for (int waits = 0; !is_there(READY); waits++) {
+    for (int waits = 0; !is_kept && !is_there(READY); waits++) {
         if (waits == READY_WAITS) return 0;
         poll(NULL, 0, 10);
     }

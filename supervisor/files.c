@@ -14,16 +14,13 @@ static char said[65536];        /* in few writes: the engine makes a message of 
 static size_t said_length;
 
 static void flush(void) {
-    write_all(1, said, said_length);
+    if (said_length) tell_agent(1, said, said_length);
     said_length = 0;
 }
 
 static void tell_bytes(const char *bytes, size_t count) {
+    if (count > sizeof said) count = sizeof said;       /* only a home could be longer */
     if (said_length + count > sizeof said) flush();
-    if (count > sizeof said) {
-        write_all(1, bytes, count);
-        return;
-    }
     memcpy(said + said_length, bytes, count);
     said_length += count;
 }
@@ -145,7 +142,7 @@ int contents(int count, char **words) {
         int fd = open(path, O_RDONLY | O_NONBLOCK | O_CLOEXEC | O_NOFOLLOW);
         if (fd < 0 || !is_as_found(fd, &found) || !has_told_content(fd, &found)) {
             flush();
-            write_all(2, path, length_of(path));
+            tell_agent(2, path, length_of(path));
             wait_for_reader();
             return HAS_CHANGED;
         }

@@ -94,6 +94,10 @@ enum {
     CLONE = PICK(56, 120, 120, 220, 120, 120),
     EXECVE = PICK(59, 11, 11, 221, 11, 11),
     EXIT_GROUP = PICK(231, 252, 248, 94, 234, 248),
+    ACCEPT4 = PICK(288, 364, 366, 242, 344, 364),
+    UNSHARE = PICK(272, 310, 337, 97, 282, 303),
+    MOUNT = PICK(165, 21, 21, 40, 21, 21),
+    MOUNT_SETATTR = 442,
     WAIT4 = PICK(61, 114, 114, 260, 114, 114),
     GETRUSAGE = PICK(98, 77, 77, 165, 77, 77),
     KILL = PICK(62, 37, 37, 129, 37, 37),
@@ -117,6 +121,7 @@ enum { AT_FDCWD = HERE, F_SETFD = 2, F_GETFL = 3, F_SETFL = 4, FD_CLOEXEC = 1 };
 enum { AT_EMPTY_PATH = 0x1000, AT_SYMLINK_NOFOLLOW = 0x100, AT_REMOVEDIR = 0x200, STATX_BASIC_STATS = 0x7ff };
 enum { CLOCK_BOOTTIME = 7, RUSAGE_CHILDREN = -1 };
 enum { SIGCHLD = 17, SIG_SETMASK = 2, WNOHANG = 1, PR_SET_PDEATHSIG = 1, PR_SET_CHILD_SUBREAPER = 36 };
+enum { PR_SET_DUMPABLE = 4, CLONE_NEWNS = 0x20000, AT_RECURSIVE = 0x8000, MOUNT_ATTR_RDONLY = 1 };
 
 static const unsigned long long every_signal = ~0ULL, no_signal = 0;
 
@@ -154,6 +159,7 @@ long read(int fd, void *bytes, size_t count) { return ask(READ, fd, bytes, count
 long write(int fd, const void *bytes, size_t count) { return ask(WRITE, fd, bytes, count); }
 int close(int fd) { return ask(CLOSE, fd); }
 void copy_fd(int fd, int to) { ask(DUP3, fd, to); }
+int accept_link(int listener) { return ask(ACCEPT4, listener); }
 int make_pipe(int ends[2]) { return ask(PIPE2, ends, O_CLOEXEC); }
 
 void skip_to(int fd, unsigned long long offset) {
@@ -260,8 +266,31 @@ void usage_of_ended(unsigned *hundredths, unsigned *largest_kib) {
 pid_t reap(int *status) { return ask(WAIT4, -1, status, WNOHANG); }
 int kill(pid_t pid, int signal) { return ask(KILL, pid, signal); }
 void new_session(void) { ask(SETSID); }
+void forbid_tracing(void) { ask(PRCTL, PR_SET_DUMPABLE, 0); }
 void end_with_parent(void) { ask(PRCTL, PR_SET_PDEATHSIG, SIGKILL); }
 void adopt_orphans(void) { ask(PRCTL, PR_SET_CHILD_SUBREAPER, 1); }
+
+/* --- mounts ----------------------------------------------------------------------------------------------- */
+
+int own_mounts(void) { return ask(UNSHARE, CLONE_NEWNS); }
+
+int mount(const char *source, const char *target, const char *kind, unsigned long flags, const char *options) {
+    return ask(MOUNT, source, target, kind, flags, options);
+}
+
+int close_for_writing(const char *top) {
+    unsigned long long change[4] = {MOUNT_ATTR_RDONLY, 0, 0, 0}; /* struct mount_attr */
+    return ask(MOUNT_SETATTR, AT_FDCWD, top, AT_RECURSIVE, change, sizeof change);
+}
+
+int identity_of(const char *path, unsigned long long numbers[3]) {
+    unsigned long long found[32];
+    int error = ask(STATX, AT_FDCWD, path, 0, STATX_BASIC_STATS, found);
+    numbers[0] = ((unsigned *)found)[34];
+    numbers[1] = ((unsigned *)found)[35];
+    numbers[2] = found[4];
+    return error;
+}
 
 /* --- signals ---------------------------------------------------------------------------------------------- */
 

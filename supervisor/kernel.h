@@ -12,10 +12,11 @@
 typedef __SIZE_TYPE__ size_t;
 typedef int pid_t;
 
-enum { ENOENT = 2, EINTR = 4, ENOEXEC = 8, EAGAIN = 11, EACCES = 13, EEXIST = 17, ENOTDIR = 20 };
+enum { ENOENT = 2, EINTR = 4, ENOEXEC = 8, EAGAIN = 11, EACCES = 13, EEXIST = 17, ENOTDIR = 20, ENOSYS = 38 };
 enum { SIGINT = 2, SIGKILL = 9, SIGUSR1 = 10, SIGPIPE = 13, SIGTERM = 15, SIGCONT = 18, SIGSTOP = 19 };
 enum { O_RDONLY = 0, O_WRONLY = 1, O_CREAT = 0100, O_APPEND = 02000, O_NONBLOCK = 04000, O_CLOEXEC = 02000000 };
 enum { O_EXCL = 0200 };
+enum { MS_BIND = 0x1000, MS_REC = 0x4000, MS_PRIVATE = 0x40000, MS_SLAVE = 0x80000 };
 enum { POLLIN = 1, POLLOUT = 4 };
 enum { HERE = -100, PATH_MAX = 4096 };  /* as a directory: the one that the process works in */
 #if defined __arm__ || defined __aarch64__ || defined __powerpc64__
@@ -57,6 +58,7 @@ long read(int fd, void *bytes, size_t count);
 long write(int fd, const void *bytes, size_t count);
 int close(int fd);
 void copy_fd(int fd, int to);
+int accept_link(int listener);
 int make_pipe(int ends[2]);                             /* closed on exec */
 void skip_to(int fd, unsigned long long offset);
 int bytes_waiting(int pipe);
@@ -93,8 +95,15 @@ pid_t reap(int *status);                                /* a child that has ende
 void usage_of_ended(unsigned *hundredths, unsigned *largest_kib);       /* of reaped children, and theirs */
 int kill(pid_t pid, int signal);
 void new_session(void);
+void forbid_tracing(void);                              /* also by its own user; until it becomes another program */
 void end_with_parent(void);
 void adopt_orphans(void);                               /* of all descendants */
+
+/* mounts */
+int own_mounts(void);                                   /* a namespace, with copies of all that there are */
+int mount(const char *source, const char *target, const char *kind, unsigned long flags, const char *options);
+int close_for_writing(const char *top);                 /* a mount, and all below it */
+int identity_of(const char *path, unsigned long long numbers[3]);       /* major, minor, inode */
 
 /* signals */
 void block_signals(void);

@@ -7,6 +7,8 @@
  *
  * In a pod it is detached: it has no exec's streams, and the files are all there is. So it writes no trailer unless they
  * have every byte, and none for a command that has ended because its pod is over.
+ *
+ * Under `keep` the agent reads the files from outside, and gets one byte for each piece that is added to them.
  */
 
 #include "supervisor.h"
@@ -29,10 +31,10 @@ static void close_once(int *fd) {
     *fd = -1;
 }
 
-static void keep(struct stream *stream, size_t count) {
-    if (write_all(stream->file, stream->bytes, count) && is_detached) leave(NOT_BEGUN);
+static void store(struct stream *stream, size_t count) {
+    if (write_all(stream->file, stream->bytes, count) && (is_detached || is_kept)) leave(NOT_BEGUN);
     stream->begin = 0;
-    stream->end = stream->to < 0 ? 0 : count;
+    stream->end = stream->to < 0 ? 0 : is_kept && count ? 1 : count;
 }
 
 static void take(struct stream *stream) {
@@ -42,7 +44,7 @@ static void take(struct stream *stream) {
     if (count < 0) return;
     if (!count) close_once(&stream->from), stream->left = 0;
     stream->left -= *trailer ? count : 0;
-    keep(stream, count);
+    store(stream, count);
 }
 
 static void pass_on(struct stream *stream) {
@@ -52,7 +54,7 @@ static void pass_on(struct stream *stream) {
 }
 
 static void tell_end(struct stream *stream) {
-    keep(stream, JOIN(stream->bytes, trailer));
+    store(stream, JOIN(stream->bytes, trailer));
     stream->is_told = 1;
 }
 
@@ -153,6 +155,7 @@ static int run_with(char **words, struct stream streams[2]) {
     note_pid(words[0]);
     pid_t command = start(words + 4, words[2], words[3], streams[0].to, streams[1].to, -1);
     if (command < 0) return NOT_BEGUN;
+    if (is_kept) tell_begun();
     for (int at = 0; at < 2; at++) {
         close(streams[at].to);
         streams[at].to = is_detached ? -1 : 1 + at;
@@ -164,6 +167,18 @@ static int run_with(char **words, struct stream streams[2]) {
 int run(int count, char **words) {
     static struct stream streams[2];
     return count < 5 || !has_spool(words[0], streams) ? NOT_BEGUN : run_with(words, streams);
+}
+
+/* Turns into that, unless the command was begun before. Returns 0 if neither is so. */
+int run_kept(char **words) {
+    static struct stream streams[2];
+    char path[256];
+    if (has_spool(words[0], streams)) {
+        close(0), open("/dev/null", O_RDONLY);
+        leave(run_with(words, streams));
+    }
+    JOIN(path, HOME "/", words[0]);
+    return is_there(path);
 }
 
 /* The same below the container's first process, unless the command was begun before. Returns 0 if neither is so. */

@@ -57,7 +57,15 @@ void make_directories(int count, char **words);
 pid_t wrapper_of(const char *key);
 const char *become_user(const char *name);
 
+/* keep.c */
+extern int is_kept;             /* whether the standard streams are one connection to the socket of `keep` */
+
+/* attend.c */
+void tell_agent(int stream, const char *bytes, size_t count);           /* at most 65,536; in a frame if it `is_kept` */
+void tell_begun(void);
+
 /* run.c */
+int run_kept(char **words);
 int run_detached(char **words);
 
 /* pod.c */
@@ -82,6 +90,8 @@ int guard(int count, char **words);
 int list(int count, char **words);
 int contents(int count, char **words);
 int who(int count, char **words);
+int keep(int count, char **words);
+int launch(int count, char **words);
 int hold(int count, char **words);
 int attend(int count, char **words);
 

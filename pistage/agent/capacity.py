@@ -87,10 +87,11 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
 def _memory_to_offer(settings: AgentConfig, root: Path) -> int:
     total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    # Such containers are outside of the agent's group: a limit for its service does not hold for them.
+    has_own_groups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
     for controller, file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
         top, *own = _groups(root, controller)
-        # Containers are in groups of their engine: a limit for the agent's service does not hold for them.
-        for group in [top] if settings.runtime == "docker" else [top, *own]:
+        for group in [top] if has_own_groups else [top, *own]:
             match _words_in(group / file):
                 case [limit] if limit.isdigit():
                     total = min(total, int(limit))

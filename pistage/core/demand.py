@@ -38,6 +38,8 @@ REFUSALS: Final[Mapping[str, str]] = {
     Trait.BINDS: "cannot mount directories of a machine",
     Trait.NETWORKS: "has no networks between tasks",
     Trait.SHARED_GPUS: "cannot give a GPU to several containers of a task in turn",
+    Trait.LIMITS: "cannot limit processors and memory: it is not root, and has no delegated control group",
+    Trait.OTHER_USERS: "has no user but root in containers: its own user has no subordinate ids",
     Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
 }
 #: Features that an agent has only with a program of its machine.
@@ -122,6 +124,10 @@ def traits_of(task: Task) -> Iterator[Trait]:
         yield Trait.BINDS
     if sum(context.resources.gpus for context in task.contexts) > task.resources.gpus:
         yield Trait.SHARED_GPUS
+    if any(context.resources.cpus_milli or context.resources.memory_bytes for context in task.contexts):
+        yield Trait.LIMITS
+    if not all(is_root(step.user) for step in task.steps()):
+        yield Trait.OTHER_USERS
     users: dict[str, set[str]] = {}
     for step in task.steps():
         users.setdefault(step.context, set()).add(step.user or "")

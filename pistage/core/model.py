@@ -84,6 +84,8 @@ class Trait(StrEnum):
     BINDS = "binds"  # directories of the agent's machine
     NETWORKS = "networks"  # between tasks
     SHARED_GPUS = "shared_gpus"  # containers that have the same GPU one after the other
+    LIMITS = "limits"  # of processors or memory
+    OTHER_USERS = "other_users"  # any user but root
     USERS = "users"  # root, a user by name, or several in one container
 
 

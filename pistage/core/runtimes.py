@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, get_args
 
-RuntimeName = Literal["docker", "kubernetes", "sandbox", "host"]
+RuntimeName = Literal["docker", "oci", "kubernetes", "sandbox", "host"]
 RUNTIMES: Final[tuple[RuntimeName, ...]] = get_args(RuntimeName)
 #: Those that run steps in their images.
-WITH_IMAGES: Final = frozenset({"docker", "kubernetes"})
+WITH_IMAGES: Final = frozenset({"docker", "oci", "kubernetes"})

@@ -24,6 +24,10 @@ def create(
             from pistage.agent.runtimes.docker.runtime import DockerRuntime  # noqa: PLC0415 - others start faster without it
 
             return DockerRuntime(settings, agent_id)
+        case "oci":
+            from pistage.agent.runtimes.oci.runtime import OciRuntime  # noqa: PLC0415 - as above
+
+            return OciRuntime(settings)
         case "kubernetes":
             from pistage.agent.runtimes.kubernetes.runtime import KubernetesRuntime  # noqa: PLC0415 - as above
 

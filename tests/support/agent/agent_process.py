@@ -5,7 +5,7 @@ import json
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from tests.support import program
 from tests.support.agent.fake_master import TOKEN
@@ -14,14 +14,17 @@ from tests.support.agent.fake_master import TOKEN
 class AgentProcess:
     """Starts agents on one directory; `kill` is the power cord."""
 
-    def __init__(self, settings: dict[str, object]) -> None:
+    def __init__(self, settings: dict[str, object], prefix: Sequence[str] = ()) -> None:
         self._settings = settings
+        self._prefix = prefix
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         flags = [word for key, value in self._settings.items() for word in _flag(key, value)]
         clean = {name: value for name, value in os.environ.items() if not name.startswith("PISTAGE_")}
-        self._process = program.start(["serve", "--role", "agent", *flags], clean | {"PISTAGE_TOKEN": TOKEN})
+        self._process = program.start(
+            ["serve", "--role", "agent", *flags], clean | {"PISTAGE_TOKEN": TOKEN}, prefix=self._prefix
+        )
 
     def kill(self) -> None:
         self._end(signal.SIGKILL)
@@ -38,8 +41,8 @@ class AgentProcess:
 
 
 @contextlib.contextmanager
-def agent_process(settings: dict[str, object]) -> Iterator[AgentProcess]:
-    process = AgentProcess(settings)
+def agent_process(settings: dict[str, object], prefix: Sequence[str] = ()) -> Iterator[AgentProcess]:
+    process = AgentProcess(settings, prefix)
     try:
         yield process
     finally:
@@ -51,6 +54,8 @@ def _flag(key: str, value: object) -> list[str]:
     match value:
         case True:
             return [flag]
+        case False:
+            return ["--no-" + flag[2:]]
         case list():
             return [flag, ",".join(map(str, value))]
         case dict():

@@ -64,7 +64,7 @@ async def start_agent(
                 "runtime": runtime,
                 "stop_grace": 5.0,
                 "allow_host_runtime": True,
-                "ignore_images": runtime != "docker",
+                "ignore_images": runtime not in {"docker", "oci"},
             } | settings
             agent = AgentService(AgentConfig.model_validate(values), token=TOKEN)
             group = await stack.enter_async_context(asyncio.TaskGroup())

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,9 @@ from tests.support import nightly
 from tests.support.agent.agent_process import AgentProcess, agent_process
 from tests.support.agent.fake_master import FakeMaster, program, script, task
 from tests.support.agent.fixtures import nothing_left
+from tests.support.agent.runtimes.oci import (
+    an_oci_process,
+)
 from tests.support.e2e.processes import until
 from tests.support.e2e.script_packages import write_both
 from tests.support.engine import remove_packages
@@ -39,13 +43,28 @@ def check_noise(master: FakeMaster, attempt_id: str, step: str = "1") -> None:
     master.check_output(attempt_id)
 
 
-@pytest.fixture
-async def docker(master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterator[AgentProcess]:
+@asynccontextmanager
+async def _on(engine: str, master: FakeMaster, tmp_path: Path) -> AsyncIterator[AgentProcess]:
     settings = {"data_dir": tmp_path, "masters": [master.url], "engine": engine, "stop_grace": 5.0}
     with agent_process(settings) as process:
         process.start()
         yield process
         await nothing_left(engine, master.hellos[-1].info.id)
+
+
+@pytest.fixture
+async def docker(master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterator[AgentProcess]:
+    async with _on(engine, master, tmp_path) as process:
+        yield process
+
+
+@pytest.fixture(params=["docker", *nightly.only("oci")])
+async def lasting(
+    request: pytest.FixtureRequest, master: FakeMaster, tmp_path: Path, engine: str
+) -> AsyncIterator[AgentProcess]:
+    """An agent of each runtime whose containers outlive it."""
+    async with an_oci_process(master, tmp_path) if request.param == "oci" else _on(engine, master, tmp_path) as process:
+        yield process
 
 
 async def kill_and_start(master: FakeMaster, process: AgentProcess) -> None:
@@ -64,12 +83,12 @@ def started(master: FakeMaster, assign: Assign, step: str = "1") -> list[StepSta
 @pytest.mark.parametrize("made", [script, program])
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
 async def test_a_running_container_is_found_again_and_not_a_byte_is_missing(
-    master: FakeMaster, docker: AgentProcess, is_shared: bool, made: Callable[[str], Step]
+    master: FakeMaster, lasting: AgentProcess, is_shared: bool, made: Callable[[str], Step]
 ) -> None:
     steps = [made(NOISY), *([script("echo after", id="2")] if is_shared else [])]
     assign = await master.assign(task(*steps))
     await master.until(lambda: b"line 3" in master.stderr(assign.attempt_id))
-    await kill_and_start(master, docker)
+    await kill_and_start(master, lasting)
     assert [held.attempt_id for held in master.hellos[-1].held] == [assign.attempt_id]
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED, end.result.reason
@@ -105,7 +124,7 @@ async def test_a_container_that_ended_meanwhile_is_read_to_its_end(
 
 @pytest.mark.engine
 async def test_steps_that_ended_are_not_run_again_and_those_to_come_are(
-    master: FakeMaster, docker: AgentProcess
+    master: FakeMaster, lasting: AgentProcess
 ) -> None:
     steps = [
         script("echo one >> log"),
@@ -114,14 +133,14 @@ async def test_steps_that_ended_are_not_run_again_and_those_to_come_are(
     ]
     assign = await master.assign(task(*steps))
     await master.until(lambda: bool(started(master, assign, "2") and started(master, assign, "3")))
-    await kill_and_start(master, docker)
+    await kill_and_start(master, lasting)
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED, end.result.reason
     assert master.stdout(assign.attempt_id, "4") == b"one\ntwo\n"
 
 
 @pytest.mark.engine
-async def test_variables_of_steps_outlast_the_agent(master: FakeMaster, docker: AgentProcess) -> None:
+async def test_variables_of_steps_outlast_the_agent(master: FakeMaster, lasting: AgentProcess) -> None:
     steps = [
         script("echo one >$PISTAGE_ENV/BEFORE"),
         script("sleep 2; echo two >$PISTAGE_ENV/DURING", id="2", context="c2"),
@@ -129,19 +148,19 @@ async def test_variables_of_steps_outlast_the_agent(master: FakeMaster, docker: 
     ]
     assign = await master.assign(task(*steps, names_env=True))
     await master.until(lambda: bool(started(master, assign, "2")))
-    await kill_and_start(master, docker)
+    await kill_and_start(master, lasting)
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED, end.result.reason
     assert master.stdout(assign.attempt_id, "3") == b"one two\n"
 
 
 @pytest.mark.engine
-async def test_an_agent_killed_repeatedly_runs_each_step_once(master: FakeMaster, docker: AgentProcess) -> None:
+async def test_an_agent_killed_repeatedly_runs_each_step_once(master: FakeMaster, lasting: AgentProcess) -> None:
     steps = [script("echo x >> log; sleep 0.3", id=str(number)) for number in range(1, 9)]
     assign = await master.assign(task(*steps, script("wc -l < log", id="9")))
     for number in (1, 3, 5, 7):
         await master.until(lambda number=number: bool(started(master, assign, str(number))))
-        await kill_and_start(master, docker)
+        await kill_and_start(master, lasting)
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED, end.result.reason
     assert master.stdout(assign.attempt_id, "9").strip() == b"8"
@@ -165,12 +184,12 @@ async def test_an_attempt_the_masters_gave_up_meanwhile_is_removed_in_silence(
 
 @pytest.mark.engine
 async def test_a_cancel_after_the_restart_reaches_what_was_started_before(
-    master: FakeMaster, docker: AgentProcess
+    master: FakeMaster, lasting: AgentProcess
 ) -> None:
     text = "trap 'echo bye; exit 0' TERM; echo on; while :; do sleep 0.1; done"
     assign = await master.assign(task(script(text), script("true", id="2")))
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
-    await kill_and_start(master, docker)
+    await kill_and_start(master, lasting)
     await master.send(Cancel(attempt_id=assign.attempt_id, reason="enough"))
     end = await master.finished(assign)
     assert end.result.state is State.CANCELLED
@@ -178,20 +197,20 @@ async def test_a_cancel_after_the_restart_reaches_what_was_started_before(
 
 
 @pytest.mark.engine
-async def test_a_deadline_counts_the_time_without_an_agent(master: FakeMaster, docker: AgentProcess) -> None:
+async def test_a_deadline_counts_the_time_without_an_agent(master: FakeMaster, lasting: AgentProcess) -> None:
     assign = await master.assign(task(script("echo on; sleep 100", timeout_s=2.0)))
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
-    await kill_and_start(master, docker)
+    await kill_and_start(master, lasting)
     end = await master.finished(assign, timeout_s=60)
     assert end.result.failure is FailureClass.TIMEOUT
 
 
 @pytest.mark.engine
-async def test_a_clean_stop_leaves_containers_to_the_next_start(master: FakeMaster, docker: AgentProcess) -> None:
+async def test_a_clean_stop_leaves_containers_to_the_next_start(master: FakeMaster, lasting: AgentProcess) -> None:
     assign = await master.assign(task(script(NOISY)))
     await master.until(lambda: b"line 2" in master.stderr(assign.attempt_id))
-    docker.stop()
-    docker.start()
+    lasting.stop()
+    lasting.start()
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED
     check_noise(master, assign.attempt_id)
@@ -229,7 +248,7 @@ async def test_processes_that_ended_with_the_agent_are_said_to_be_lost(
 @pytest.mark.engine
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
 async def test_an_agent_killed_while_a_step_starts_runs_it_once(
-    master: FakeMaster, docker: AgentProcess, is_shared: bool
+    master: FakeMaster, lasting: AgentProcess, is_shared: bool
 ) -> None:
     await master.until(lambda: bool(master.sockets))
     moments = nightly.seeds(3, 8)
@@ -238,7 +257,7 @@ async def test_an_agent_killed_while_a_step_starts_runs_it_once(
         await asyncio.sleep(number * 0.32 / moments)  # the moment is what is tested
         master.live_runs = [assign.run_id]
         journalled = master.heard_of(assign)
-        await kill_and_start(master, docker)
+        await kill_and_start(master, lasting)
         if not journalled and not any(held.attempt_id == assign.attempt_id for held in master.hellos[-1].held):
             await master.send(assign)
         end = await master.finished(assign)
@@ -297,13 +316,13 @@ async def test_requirements_that_were_being_installed_are_installed_anew(
 
 
 @pytest.mark.engine
-async def test_what_was_being_stored_is_stored_by_the_next_agent(master: FakeMaster, docker: AgentProcess) -> None:
+async def test_what_was_being_stored_is_stored_by_the_next_agent(master: FakeMaster, lasting: AgentProcess) -> None:
     master.files.is_full = True
     kept = Artifact(name="file", paths=("file",))
     steps = [script("date +%N >>file", cache=Cache(paths=("/tmp/x",), key="x")), script("true", id="2", context="c2")]
     assign = await master.assign(task(*steps, artifacts=(kept,), shares_workspace=True))
     await master.until(lambda: master.files.calls["put"] > 0)
-    await kill_and_start(master, docker)
+    await kill_and_start(master, lasting)
     master.files.is_full = False
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED, end.result.reason
@@ -313,7 +332,7 @@ async def test_what_was_being_stored_is_stored_by_the_next_agent(master: FakeMas
 
 @pytest.mark.engine
 async def test_files_that_were_being_put_into_the_workspace_are_there_before_the_first_step(
-    master: FakeMaster, docker: AgentProcess
+    master: FakeMaster, lasting: AgentProcess
 ) -> None:
     kept = Artifact(name="file", paths=("dir",))
     text = "mkdir dir; head -c 9000000 /dev/zero >dir/large; echo text >dir/small"
@@ -327,7 +346,7 @@ async def test_files_that_were_being_put_into_the_workspace_are_there_before_the
         files=(StoredFiles(directory="in", bundle=bundle),),
     )
     await master.until(lambda: master.files.calls["get"] > 2)
-    await kill_and_start(master, docker)
+    await kill_and_start(master, lasting)
     master.files.blocks |= away
     master.files.is_silent = False
     end = await master.finished(assign)

@@ -26,6 +26,8 @@ class SupervisorOrder(StrEnum):
     DIRECTORIES = "I"  # OWNER DIRECTORY… -- OWN…, as for `init`
     USER = "U"  # USER: carry out the following as this user
     START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command, unless that was done
+    RUN = "R"  # under `keep`: as START, and then as WATCH; a byte comes when there is more output
+    WATCH = "Z"  # under `keep`, KEY: answered by BEGUN, and then by single bytes until what runs the command ends
     FOLLOW = "F"  # KEY OFFSET OFFSET: send what a command prints
     SIGNAL = "T"  # SIGNAL KEY, as for `tell`
     VERB = "V"  # VERB WORD…: turn into `list`, `contents` or `who`

@@ -1,6 +1,7 @@
 """Held steps when their agent leaves, starts again, or meets masters that went back."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
@@ -10,28 +11,36 @@ from pistage.core.model import HoldOutcome, State
 from pistage.core.plans.plan import When
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.runtimes.oci import (
+    ON_OCI,
+    no_containers_left,
+    oci_settings,
+)
 
 SECOND_TIME = 'echo x >>tries; n=$(wc -l <tries); printf "try $n"; echo said >&2; [ $n = 2 ]'
 
 
-@pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine)])
+@pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine), ON_OCI])
 async def test_the_next_agent_process_resumes_a_held_step(
     request: pytest.FixtureRequest,
     master: FakeMaster,
     start_agent: StartAgent,
     running: dict[AgentService, asyncio.Task[None]],
+    *,
     runtime: str,
+    tmp_path: Path,
 ) -> None:
     settings = {"engine": request.getfixturevalue("engine")} if runtime == "docker" else {}
-    agent = await start_agent(runtime, drain_timeout=3600.0, **settings)
+    settings = oci_settings() if runtime == "oci" else settings | {"runtime": runtime}
+    agent = await start_agent(drain_timeout=3600.0, **settings)
     assign = await master.assign(task(script(SECOND_TIME), script("cat tries", id="2"), hold_s=600))
     held = await master.held(assign)
-    if runtime == "docker":
+    if runtime != "host":
         agent.request_leave()  # which does not wait for what is held
     else:
         agent.request_stop()
     await master.until(running[agent].done)
-    await start_agent(runtime, **settings)
+    await start_agent(**settings)
     await master.end_hold(held)
     end = await master.finished(assign)
     assert end.result.state is State.SUCCEEDED, end.result.reason
@@ -42,6 +51,7 @@ async def test_the_next_agent_process_resumes_a_held_step(
     assert (told.length, told.missing, master.gaps(end.attempt_id)) == (len(b"try 1\ntry 2"), 0, [])
     if runtime == "docker":
         await nothing_left(settings["engine"], agent.agent_id)
+    await no_containers_left(tmp_path / "agent")
 
 
 async def test_an_agent_whose_steps_end_with_it_lets_held_ones_fail_when_it_leaves(

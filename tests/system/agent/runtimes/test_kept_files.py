@@ -15,15 +15,31 @@ from pistage.wire import Cancel, Evict, StoredFiles
 from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.runtimes.oci import (
+    ON_OCI_BY_NIGHT,
+    an_oci_agent,
+)
 from tests.support.kubernetes.agents import ON_KUBERNETES_BY_NIGHT, settings_in
 
 
-@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine), ON_KUBERNETES_BY_NIGHT])
+@pytest.fixture(
+    params=[
+        "sandbox",
+        "host",
+        pytest.param("docker", marks=pytest.mark.engine),
+        *ON_OCI_BY_NIGHT,
+        ON_KUBERNETES_BY_NIGHT,
+    ]
+)
 async def agent(
     request: pytest.FixtureRequest, start_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[AgentService]:
     (tmp_path / "home").mkdir()
     monkeypatch.setenv("HOME", str(tmp_path / "home"))  # of plain processes
+    if request.param == "oci":
+        async with an_oci_agent(start_agent, tmp_path, output_wait=2.0) as agent:
+            yield agent
+        return
     if request.param == "kubernetes":
         yield await start_agent(**settings_in(request.getfixturevalue("restricted"), output_wait=2.0))
         return

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 
 import pytest
 
@@ -11,14 +12,29 @@ from pistage.core.plans.late_values import Output
 from pistage.core.plans.plan import FailureClass, Step, When
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.runtimes.oci import (
+    ON_OCI_BY_NIGHT,
+    an_oci_agent,
+)
 from tests.support.claims import each
 from tests.support.kubernetes.agents import ON_KUBERNETES_BY_NIGHT, settings_in
 
 
 @pytest.fixture(
-    params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine), ON_KUBERNETES_BY_NIGHT], autouse=True
+    params=[
+        "sandbox",
+        "host",
+        pytest.param("docker", marks=pytest.mark.engine),
+        *ON_OCI_BY_NIGHT,
+        ON_KUBERNETES_BY_NIGHT,
+    ],
+    autouse=True,
 )
-async def agent(request: pytest.FixtureRequest, start_agent: StartAgent):
+async def agent(request: pytest.FixtureRequest, start_agent: StartAgent, tmp_path: Path):
+    if request.param == "oci":
+        async with an_oci_agent(start_agent, tmp_path) as agent:
+            yield agent
+        return
     if request.param == "kubernetes":
         yield await start_agent(**settings_in(request.getfixturevalue("restricted")))
         return

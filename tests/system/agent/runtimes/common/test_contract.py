@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import pytest
 
@@ -11,8 +12,14 @@ from pistage.core.commands import Accepted, StepStarted
 from pistage.core.model import State
 from pistage.core.plans.plan import Block, FailureClass, Parameter, Step, When
 from pistage.wire import Cancel, OutputRefused
+from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.runtimes.oci import (
+    ON_OCI,
+    an_oci_agent,
+    an_oci_process,
+)
 from tests.support.claims import each
 from tests.support.kubernetes.agents import all_deleted, settings_in
 
@@ -24,10 +31,20 @@ Start = Callable[[], Awaitable[AgentService]]
         "sandbox",
         "host",
         pytest.param("docker", marks=pytest.mark.engine),
+        ON_OCI,
+        *nightly.only(pytest.param("oci as a user", marks=pytest.mark.engine)),
         pytest.param("kubernetes", marks=pytest.mark.kubernetes),
     ]
 )
-async def agent(request: pytest.FixtureRequest, start_agent: StartAgent):
+async def agent(request: pytest.FixtureRequest, start_agent: StartAgent, master: FakeMaster, tmp_path: Path):
+    if request.param == "oci as a user":
+        async with an_oci_process(master, tmp_path, is_root=False) as process:
+            yield process
+        return
+    if request.param == "oci":
+        async with an_oci_agent(start_agent, tmp_path) as agent:
+            yield agent
+        return
     if request.param == "kubernetes":
         namespace = request.getfixturevalue("restricted")
         agent = await start_agent(**settings_in(namespace))

@@ -23,6 +23,10 @@ from pistage.core.runtimes import WITH_IMAGES
 from pistage.wire import new_id
 from pistage.wire.bundles import BundleEntry, FileKind
 from tests.support.agent.fake_master import an_assign, script, task
+from tests.support.agent.runtimes.oci import (
+    ON_OCI,
+    oci_settings,
+)
 from tests.support.kubernetes.agents import settings_in
 
 CACHE = Cache(paths=("x",), key="x")
@@ -89,6 +93,7 @@ class Room:
         "sandbox",
         "host",
         pytest.param("docker", marks=pytest.mark.engine),
+        ON_OCI,
         pytest.param("kubernetes", marks=pytest.mark.kubernetes),
     ]
 )
@@ -112,6 +117,8 @@ async def room(
         "allow_host_runtime": True,
         "ignore_images": runtime != "docker",
     }
+    if runtime == "oci":
+        values |= oci_settings() | {"ignore_images": False}
     if runtime == "kubernetes":
         values |= settings_in(request.getfixturevalue("restricted"))
     agent_id = new_id()

@@ -27,6 +27,10 @@ from pistage.core.plans.plan import FailureClass, Program, Step
 from pistage.wire import Cancel
 from tests.support.agent.fake_master import FakeMaster, info_of, program, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.runtimes.oci import (
+    ON_OCI_BY_NIGHT,
+    an_oci_agent,
+)
 from tests.support.e2e.processes import until
 from tests.support.e2e.script_packages import write_both
 from tests.support.engine import remove_packages, require_engine
@@ -35,8 +39,20 @@ from tests.support.kubernetes.agents import ON_KUBERNETES_BY_NIGHT, settings_in
 ARGUMENTS = ("", "a b", "'", '"', "$(id)", "`id`", "\\", "*", "{{ .x }}", "-x", "--", "\n", "é")
 
 
-@pytest.fixture(params=["sandbox", "host", pytest.param("docker", marks=pytest.mark.engine), ON_KUBERNETES_BY_NIGHT])
-async def agent(request: pytest.FixtureRequest, start_agent: StartAgent) -> AsyncIterator[AgentService]:
+@pytest.fixture(
+    params=[
+        "sandbox",
+        "host",
+        pytest.param("docker", marks=pytest.mark.engine),
+        *ON_OCI_BY_NIGHT,
+        ON_KUBERNETES_BY_NIGHT,
+    ]
+)
+async def agent(request: pytest.FixtureRequest, start_agent: StartAgent, tmp_path: Path) -> AsyncIterator[AgentService]:
+    if request.param == "oci":
+        async with an_oci_agent(start_agent, tmp_path) as agent:
+            yield agent
+        return
     if request.param == "kubernetes":
         yield await start_agent(**settings_in(request.getfixturevalue("restricted")))
         return

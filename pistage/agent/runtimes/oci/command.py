@@ -1,0 +1,189 @@
+"""A command in a container: started once, and read from its spool files up to their trailers (run.c).
+
+The files are in the bundle, so they outlast the agent and the container. The link only tells when there is more, and
+holds up a command whose output is not taken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import stat
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, Sink
+from pistage.agent.runtimes.oci.container import OciContainer
+from pistage.agent.runtimes.oci.link import LinkBrokenError, SocketLink
+from pistage.agent.runtimes.oci.specification import HOME
+from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.orders import start_words
+from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass
+
+_FILES: Final = {STDOUT: "out", STDERR: "err"}
+_KILLED: Final = 137
+_SIGNAL_S: Final = 5.0
+_AGAIN_S: Final = 0.2
+_FULL_BYTES: Final = 16 * limits.MIB
+
+
+class OciCommand:
+    """See `Running`. `key` is unique in the container. No step knows the `salt`, so none can print a trailer."""
+
+    def __init__(self, container: OciContainer, key: str, salt: str) -> None:
+        self._container = container
+        self._key = key
+        self._nonce = hashlib.sha256(f"{salt}/{key}".encode()).hexdigest()[:24]
+        self._link: SocketLink | None = None  # that has started it
+        self._is_killed = False
+        self.container = container.id
+
+    @property
+    def has_spool(self) -> bool:
+        """Whether the supervisor has begun it."""
+        return os.path.lexists(self._container.home / self._key)
+
+    async def start(
+        self, words: Sequence[str], env: Mapping[str, str], *, workdir: str, stdin: str = "", before: Sequence[bytes]
+    ) -> None:
+        """Start it after the orders `before`, unless that has been done."""
+        about = start_words(words, env, key=self._key, nonce=self._nonce, workdir=workdir, stdin=stdin)
+        self._link = await self._linked(*before, order(SupervisorOrder.RUN, *about))
+
+    async def _linked(self, *orders: bytes) -> SocketLink:
+        link = SocketLink(self._container.bundle)
+        try:
+            await link.ask(SupervisorAnswer.BEGUN, *orders)
+        except BaseException:
+            link.close()
+            raise
+        return link
+
+    def let_go(self) -> None:
+        """Nobody is going to follow it."""
+        if self._link is not None:
+            self._link.close()
+            self._link = None
+
+    async def ended(self, sink: Sink) -> Exit:
+        """See `Running`."""
+        link, self._link = self._link, None
+        with ExitStack() as stack:
+            link = link or await self._watching()
+            if link is not None:
+                stack.callback(link.close)
+            spools = [stack.enter_context(closing(self._spool(one, sink.length_of(one)))) for one in _FILES]
+            may_print = link is not None
+            while True:
+                while any([await spool.has_passed_on(sink) for spool in spools]):  # noqa: ASYNC110 - no wait
+                    await asyncio.sleep(0)  # a sink that takes everything never waits
+                if (ended := spools[0].scanner.exit) is not None and spools[1].scanner.exit is not None:
+                    return ended
+                if link is None or not may_print:
+                    return await self._untold(has_spools=all(spool.is_open for spool in spools))
+                may_print = await link.has_rung()
+
+    async def _watching(self) -> SocketLink | None:
+        """A link that rings while the command runs; None if its container has ended."""
+        while True:
+            with suppress(LinkBrokenError):
+                return await self._linked(order(SupervisorOrder.WATCH, self._key))
+            if not self._container.is_there:
+                return None
+            await asyncio.sleep(_AGAIN_S)  # it can have no more processes now
+
+    async def _untold(self, *, has_spools: bool) -> Exit:
+        """What ran the command has ended without a trailer."""
+        container = self._container
+        is_oom, runs = container.has_killed_for_memory, await container.answers()
+        if is_oom and has_spools:
+            return Exit(code=_KILLED, is_oom=True)
+        if not has_spools:
+            if runs:
+                raise ExecutionError(FailureClass.FAILURE, f"a step has removed what was in {HOME}", is_cut_off=True)
+            reason = "its container is gone: it was not removed by Pistage"
+            raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
+        if not runs:
+            raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
+        room = os.statvfs(container.home)
+        if room.f_bavail * room.f_frsize < _FULL_BYTES:
+            raise ExecutionError(FailureClass.LOST, "the agent's disk has no room for its output", is_cut_off=True)
+        return Exit(code=_KILLED)
+
+    def last_words(self, count: int) -> tuple[Exit | None, bytes]:
+        """For a command that nobody follows: how it has ended, if it has, and about so many bytes of each stream."""
+        said, ends = b"", []
+        for stream in _FILES:
+            with closing(self._spool(stream, 0)) as spool:
+                said += spool.end(count)
+                ends.append(spool.scanner.exit)
+        return ends[0], said
+
+    def _spool(self, stream: int, offset: int) -> _Spool:
+        return _Spool(self._container.home / self._key, stream, offset, self._nonce)
+
+    async def signal(self, name: str) -> None:
+        """See `Running`. Where the supervisor cannot kill, as in a fork bomb, the whole container ends."""
+        try:
+            async with asyncio.timeout(_SIGNAL_S):
+                await self._container.carry_out(order(SupervisorOrder.SIGNAL, name, self._key))
+        except (ExecutionError, TimeoutError):
+            is_told = False
+        else:
+            is_told = True
+        if name == "KILL":
+            if self._is_killed or not is_told:  # the caller repeats it only for a command that has not ended
+                with suppress(ExecutionError):
+                    await self._container.stop()
+            self._is_killed = True
+
+
+class _Spool:
+    """One stream of a command, from an offset on. Steps can replace its file, so only a plain one is opened."""
+
+    def __init__(self, directory: Path, stream: int, offset: int, nonce: str) -> None:
+        self._directory = directory
+        self._stream = stream
+        self._read = self._passed = offset
+        self._file: int | None = None
+        self.scanner = TrailerScanner(nonce)
+
+    @property
+    def is_open(self) -> bool:
+        return self._file is not None
+
+    async def has_passed_on(self, sink: Sink) -> bool:
+        """Give the next piece to `sink`; False if there is none now."""
+        if self.scanner.exit is not None or (file := self._opened()) is None:
+            return False
+        piece = os.pread(file, limits.FRAME_BYTES_MAX, self._read)
+        self._read += len(piece)
+        if text := self.scanner.feed(piece):
+            await sink.write(self._stream, self._passed, text)
+            self._passed += len(text)
+        return bool(piece)
+
+    def end(self, count: int) -> bytes:
+        """What is output among its last bytes."""
+        if (file := self._opened()) is None:
+            return b""
+        return self.scanner.feed(os.pread(file, count, max(0, os.fstat(file).st_size - count)))
+
+    def _opened(self) -> int | None:
+        if self._file is None:
+            with suppress(OSError), ExitStack() as stack:
+                flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+                stack.callback(os.close, directory := os.open(self._directory, flags | os.O_DIRECTORY))
+                stack.callback(os.close, found := os.open(_FILES[self._stream], flags, dir_fd=directory))
+                if stat.S_ISREG(os.fstat(found).st_mode):
+                    self._file = os.open(f"/proc/self/fd/{found}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        return self._file
+
+    def close(self) -> None:
+        if self._file is not None:
+            os.close(self._file)

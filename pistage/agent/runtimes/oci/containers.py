@@ -1,0 +1,118 @@
+"""The containers of one attempt: each is made once, by whichever agent process needs it first.
+
+None outlasts a reboot, and an attempt of an earlier boot makes none. So no note has to reach the disk before a start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
+from pistage.agent.runtimes.oci.command import OciCommand
+from pistage.agent.runtimes.oci.container import OciContainer
+from pistage.agent.runtimes.oci.machine import OciMachine
+from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
+from pistage.background import begin_in
+from pistage.core import ids
+from pistage.core.plans.plan import FailureClass
+
+log = logging.getLogger(__name__)
+
+_SALT: Final = "oci:salt"  # note
+_USED: Final = "oci:used:"  # note, before the name of a container in which a command may have begun
+
+
+class AttemptContainers:
+    """The containers of an attempt by their names: those of contexts, `sN` for services, `files`, and installers."""
+
+    def __init__(self, machine: OciMachine, attempt_id: str, notebook: Notebook) -> None:
+        assert ids.is_id(attempt_id), "the directory is named by an id of ours"
+        self._machine = machine
+        self._attempt_id = attempt_id
+        self._notebook = notebook
+        self._known: dict[str, OciContainer] = {}
+        self._turns: dict[str, asyncio.Lock] = {}
+        self._open: set[str] = set()
+        self._removals: dict[str, asyncio.Task[None]] = {}
+        self.network = f"pistage-{attempt_id}"  # of its services
+
+    def named(self, name: str) -> OciContainer:
+        """A container, which need not exist."""
+        assert name.replace("-", "").isalnum(), "containers are named by us and by the planner"
+        if name not in self._known:
+            self._known[name] = OciContainer(self._machine, self._attempt_id, name)
+        return self._known[name]
+
+    async def opened(self, name: str, make: Callable[[OciContainer], Awaitable[None]]) -> OciContainer:
+        """The container, started by `make` unless it runs. ExecutionError `lost` if it has ended after it was used."""
+        container = self.named(name)
+        async with self._turns.setdefault(name, asyncio.Lock()):
+            if name not in self._open and not (self._notebook.is_inherited and await container.answers()):
+                if self._notebook.is_inherited and not self._notebook.is_of_this_boot:
+                    raise ExecutionError(FailureClass.LOST, "the machine was restarted, which ended its containers")
+                if self.is_used(name):
+                    raise ExecutionError(FailureClass.LOST, "its container is gone: it was not removed by Pistage")
+                await make(container)
+            self._open.add(name)
+        return container
+
+    def command(self, name: str, key: str) -> OciCommand:
+        """The command of that key in a container; it need not have been started."""
+        if (salt := self._notebook.read(_SALT)) is None:
+            self._notebook.write(_SALT, salt := os.urandom(12).hex())
+        return OciCommand(self.named(name), key, salt)
+
+    def is_used(self, name: str) -> bool:
+        """Whether a command may have begun in a container."""
+        return bool(self._notebook.read(_USED + name))
+
+    def note_use(self, name: str) -> None:
+        """Call before a command is started."""
+        if not self.is_used(name):
+            self._notebook.write(_USED + name, True)
+
+    def remove_in_background(self, name: str) -> None:
+        """Remove a container that is not needed any more."""
+        if name not in self._removals:
+            self._removals[name] = begin_in(self._machine.background, self._try_to_remove(self.named(name)))
+
+    async def _try_to_remove(self, container: OciContainer) -> None:
+        try:
+            await container.remove()
+        except ExecutionError as error:
+            log.debug("container=%s is removed later: %s", container.id, error)
+
+    async def stop(self) -> None:
+        """Kill all processes of the attempt."""
+        await stop_containers(self._machine, self._attempt_id, self.named)
+
+    async def remove(self) -> None:
+        """Remove everything of the attempt."""
+        if self._removals:
+            await asyncio.wait(self._removals.values())
+        await remove_attempt(self._machine, self._attempt_id, self.named)
+
+
+async def stop_containers(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
+    """Stop every container that has a bundle in the directory of an attempt."""
+    bundles = (machine.attempts / attempt_id).glob("*")
+    await all_of(named(bundle.name).stop() for bundle in bundles if bundle.name != WORKSPACE_DIRECTORY)
+
+
+async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
+    """Stop them, and remove all that the attempt has on this machine."""
+    await stop_containers(machine, attempt_id, named)
+    machine.networks.detach_attempt(attempt_id)
+    await machine.remove(machine.attempts / attempt_id)
+    machine.images.release(attempt_id)
+
+
+async def all_of(jobs: Iterable[Awaitable[Any]]) -> None:
+    """Run jobs at one time, each to its end whatever the others do; then raise the first error."""
+    for outcome in await asyncio.gather(*jobs, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome

@@ -1,0 +1,194 @@
+"""Executes an attempt in containers of runc, and owns them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Final
+
+from pistage.agent.runtimes.common import output_files, programs
+from pistage.agent.runtimes.common.containers import WORKSPACE, owner_of, secret_paths, words_of
+from pistage.agent.runtimes.common.contract import (
+    ExecutionError,
+    FetchLogin,
+    Notebook,
+    Running,
+    StepCommand,
+    TellWaiting,
+)
+from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.volumes import OURS, declared, own_volumes
+from pistage.agent.runtimes.oci.command import OciCommand
+from pistage.agent.runtimes.oci.container import Joined, OciContainer
+from pistage.agent.runtimes.oci.containers import AttemptContainers, all_of
+from pistage.agent.runtimes.oci.files import OciTree
+from pistage.agent.runtimes.oci.images.store import StoredImage
+from pistage.agent.runtimes.oci.machine import OciMachine
+from pistage.agent.runtimes.oci.mounts import mounts_of
+from pistage.agent.runtimes.oci.scripts import OciPackages
+from pistage.agent.runtimes.oci.services import OciService
+from pistage.agent.runtimes.oci.specification import ContainerWish
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.orders import directory_orders, program_orders, secret_orders, secret_removals
+from pistage.core.plans.left_files import ENV
+from pistage.core.plans.plan import Context, FailureClass, Step
+from pistage.wire import Assign
+
+_STARTED: Final = "exec:"  # note, before the key of a command
+_FILES: Final = "files"  # the container that has the workspace and no step
+
+
+class OciExecutor:
+    """See `Executor`. Each context has a container, from its first command to its last."""
+
+    def __init__(
+        self, machine: OciMachine, packages: OciPackages, assign: Assign, notebook: Notebook, fetch_login: FetchLogin
+    ) -> None:
+        self._machine = machine
+        self._packages = packages
+        self._assign = assign
+        self._notebook = notebook
+        self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login)
+        self._known_images: dict[str, StoredImage] = {}  # by context
+        self._containers = AttemptContainers(machine, assign.attempt_id, notebook)
+        self._commands: list[OciCommand] = []
+        self._services = [
+            OciService(service, f"s{index}", self._containers, self._images, notebook)
+            for index, service in enumerate(assign.task.services)
+        ]
+
+    async def wait_for_place(self, tell: TellWaiting) -> bool:
+        """See `Executor`: the masters have reserved it."""
+        return False
+
+    async def prepare(self) -> None:
+        """See `Executor`: starts the services."""
+        for context in self._assign.task.contexts:
+            self._networks(context)  # for its refusals
+        await all_of(service.start() for service in self._services)
+
+    async def start(self, context: Context, command: StepCommand) -> Running:
+        """See `Executor`."""
+        running = self._containers.command(context.id, command.key)
+        if self._notebook.is_inherited and (self._notebook.read(_STARTED + command.key) or running.has_spool):
+            return running
+        container, image = await self._opened(context), await self._image(context)
+        command = output_files.with_directories(self._assign.task, command)
+        before: list[bytes] = []
+        if command.program is not None:
+            packages = self._packages.path_of(command.program, image)
+            before += program_orders(command.program, programs.directory_of(command, command.program), packages)
+            command = programs.in_container(command, command.program, packages)
+        before += [container.become(command.user or image.configuration.user), *secret_orders(command)]
+        words = words_of(command, image.configuration.entrypoint, image.configuration.command)
+        self._containers.note_use(context.id)
+        self._commands.append(running)
+        command.launch.begin()
+        env = {**command.env, **secret_paths(command)}
+        await running.start(words, env, workdir=command.workdir, stdin=command.input, before=before)
+        self._notebook.write(_STARTED + command.key, True)
+        return running
+
+    async def _image(self, context: Context) -> StoredImage:
+        if context.id not in self._known_images:
+            self._known_images[context.id] = await self._images.ensure(context.image, context.auth)
+        return self._known_images[context.id]
+
+    async def _opened(self, context: Context) -> OciContainer:
+        """The container of a context, with its directories."""
+        container = await self._containers.opened(context.id, partial(self._make, context))
+        if not self._containers.is_used(context.id):
+            user = (await self._image(context)).configuration.user
+            owner = owner_of(step.user or user for step in self._steps_of(context))
+            own = (*own_volumes(self._assign, context), WORKSPACE)
+            await container.carry_out(*directory_orders(self._assign.task, context, owner, own))
+        return container
+
+    async def _make(self, context: Context, container: OciContainer) -> None:
+        image, holder = await self._image(context), self._assign.attempt_id
+        packages = [
+            await self._packages.mount_of(step.program, image, holder, self._containers.named)
+            for step in self._steps_of(context)
+            if step.program is not None and step.program.requirements
+        ]
+        with mounts_of(self._machine, self._assign, context) as mounts:
+            wish = ContainerWish(mounts=[*mounts, *packages], resources=context.resources)
+            await container.start(image, wish, self._networks(context))
+
+    def _steps_of(self, context: Context) -> list[Step]:
+        return [step for step in self._assign.task.steps() if step.context == context.id]
+
+    def _networks(self, context: Context) -> Joined:
+        plans = {network.name: network for network in self._assign.networks}
+        names = {one.name: f"{OURS}{self._assign.run_id}-{index}" for index, one in enumerate(self._assign.networks)}
+        joined = [(declared(names, one.network, "network"), one.aliases) for one in context.networks]
+        for network in (plans[one.network] for one in context.networks):
+            if network.is_external or network.driver != "bridge":
+                what = "is external" if network.is_external else f"has the driver {network.driver!r}"
+                reason = f"the network {network.name!r} {what}: the runtime oci has only bridges of the run itself"
+                raise ExecutionError(FailureClass.REFUSED, reason)
+        return [*joined, (self._containers.network, ())] if self._services else joined
+
+    async def forget_secrets(self, context: Context, command: StepCommand) -> None:
+        """See `Executor`."""
+        await self._containers.named(context.id).carry_out(*secret_removals(command))
+
+    async def outputs(self, context: Context) -> Mapping[str, bytes]:
+        """See `Executor`."""
+        return await self._small_files(context.id, output_files.DIRECTORY, output_files.VARIABLE)
+
+    async def variables(self, step: Step) -> Mapping[str, bytes]:
+        """See `Executor`."""
+        return await self._small_files(step.context, output_files.variables_directory(step.id), ENV)
+
+    async def _small_files(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
+        async def container() -> OciContainer:
+            return self._containers.named(context_id)
+
+        if not self._containers.is_used(context_id):
+            return {}
+        return await OciTree(container, top=directory).small_files(variable)
+
+    async def workspace(self) -> FileTree:
+        """See `Executor`: by a container of its own, for those of the steps are there only while they run."""
+        steps = list(self._assign.task.steps())
+        step = next((step for step in steps if step.skip_reason is None), steps[0])
+        context = self._assign.task.context_of(step)
+        user = step.user or (await self._image(context)).configuration.user
+
+        async def make(container: OciContainer) -> None:
+            with mounts_of(self._machine, self._assign, context) as mounts:
+                below = [one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")]
+                await container.start(await self._image(context), ContainerWish(mounts=below), None)
+            own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]
+            owner = owner_of(one.user or user for one in self._steps_of(context))
+            await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own, WORKSPACE))
+
+        become = self._containers.named(_FILES).become(user)
+        return OciTree(partial(self._containers.opened, _FILES, make), top=WORKSPACE, become=become)
+
+    async def files_of(self, step: Step) -> FileTree:
+        """See `Executor`."""
+        context = self._assign.task.context_of(step)
+        user = step.user or (await self._image(context)).configuration.user
+        return OciTree(partial(self._opened, context), top="/", become=self._containers.named(context.id).become(user))
+
+    async def complaints(self) -> Sequence[str]:
+        """See `Executor`: failures of services."""
+        return [said for service in self._services if (said := await service.complaint()) is not None]
+
+    def retire(self, context: Context) -> None:
+        """See `Executor`."""
+        self._containers.remove_in_background(context.id)
+
+    async def kill(self) -> None:
+        """See `Executor`."""
+        await self._containers.stop()
+
+    async def close(self) -> None:
+        """See `Executor`."""
+        while self._commands:
+            self._commands.pop().let_go()
+        await self._containers.remove()
+        self._packages.shelf.let_go(self._assign.attempt_id)

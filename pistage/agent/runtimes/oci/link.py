@@ -1,0 +1,143 @@
+"""A connection to the supervisor of a container, by the socket in its bundle (keep.c)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
+from pistage.agent.runtimes.supervisor.frames import (
+    FrameReader,
+    SupervisorAnswer,
+    SupervisorFrame,
+    SupervisorOrder,
+    order,
+)
+from pistage.agent.runtimes.supervisor.listed_files import VerbOutput
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass
+
+_SILENCE_S: Final = 120.0
+_BACKLOG: Final = 4_096  # beyond it a connection is refused
+_RECEIVED_BYTES: Final = 128 * limits.KIB
+
+
+class LinkBrokenError(ExecutionError):
+    """The supervisor does not answer. Its container has ended, or can have no more processes."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(FailureClass.LOST, f"its container is gone: {why}")
+
+
+def listen(bundle: Path) -> socket.socket:
+    """Make the socket of a bundle. Connections wait there until the supervisor runs."""
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        with _address(bundle) as address:
+            listener.bind(address)
+        listener.listen(_BACKLOG)
+    except BaseException:
+        listener.close()
+        raise
+    return listener
+
+
+def is_listening(bundle: Path) -> bool:
+    """Whether the container of a bundle runs, is starting, or its runc is still removing it."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        try:
+            with _address(bundle) as address:
+                probe.connect(address)
+        except (FileNotFoundError, ConnectionRefusedError):
+            return False
+        except BlockingIOError:
+            pass
+    return True
+
+
+class SocketLink:
+    """See `SupervisorLink`. LinkBrokenError if it breaks."""
+
+    def __init__(self, bundle: Path) -> None:
+        self._frames = FrameReader(LinkBrokenError)
+        try:
+            with _address(bundle) as address:
+                self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+                if error := self.socket.connect_ex(address):
+                    self.socket.close()
+                    raise OSError(error, os.strerror(error))
+        except (FileNotFoundError, ConnectionRefusedError):
+            raise LinkBrokenError("it has ended") from None
+        except OSError as error:
+            raise LinkBrokenError(f"it cannot be reached ({error.strerror})") from None
+
+    def close(self) -> None:
+        """Close it. A command that it has started goes on."""
+        self.socket.close()
+
+    async def write_in(self, data: bytes) -> None:
+        """Send bytes."""
+        async with _patience():
+            await asyncio.get_running_loop().sock_sendall(self.socket, data)
+
+    async def ask(self, answer: SupervisorAnswer, *orders: bytes) -> None:
+        """Send orders, and wait for this answer. ExecutionError if one of them fails."""
+        await self.write_in(b"".join(orders))
+        if (await self._next()).kind is not answer:
+            raise LinkBrokenError("its supervisor does not answer as it should")
+
+    async def carry_out(self, *orders: bytes) -> None:
+        """See `SupervisorLink`."""
+        await self.ask(SupervisorAnswer.CLOCK, *orders, order(SupervisorOrder.PING))
+
+    async def turn_into(self, *words: str, before: bytes = b"") -> None:
+        """See `SupervisorLink`."""
+        await self.ask(SupervisorAnswer.VERB, before, order(SupervisorOrder.VERB, *words))
+
+    async def read_out(self) -> VerbOutput:
+        """See `SupervisorLink`."""
+        kind, data = await self._next()
+        return VerbOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
+
+    async def has_rung(self) -> bool:
+        """After BEGUN: wait until the command may have printed more. False once what ran it has ended."""
+        try:
+            return bool(await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES))
+        except OSError:
+            return False
+
+    async def _next(self) -> SupervisorFrame:
+        while (found := self._frames.next()) is None:
+            async with _patience():
+                if not (data := await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES)):
+                    raise ConnectionResetError
+            self._frames.feed(data)
+        if found.kind is SupervisorAnswer.ERROR:
+            raise ExecutionError(FailureClass.FAILURE, found.data.decode(errors="replace"))
+        return found
+
+
+@asynccontextmanager
+async def _patience() -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(_SILENCE_S):
+            yield
+    except TimeoutError:
+        raise LinkBrokenError(f"it has not answered for {_SILENCE_S:g} s") from None
+    except OSError:
+        raise LinkBrokenError("it has ended, or can have no more processes") from None
+
+
+@contextmanager
+def _address(bundle: Path) -> Iterator[str]:
+    """A name of the socket that is short enough, however long the path of the bundle is."""
+    directory = os.open(bundle, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        yield f"/proc/self/fd/{directory}/socket"
+    finally:
+        os.close(directory)

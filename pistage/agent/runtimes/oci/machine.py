@@ -1,0 +1,76 @@
+"""Shared by all attempts of the runtime oci: its directories, runc, images, networks and packages."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
+from pistage.agent.runtimes.oci.images.store import ImageStore
+from pistage.agent.runtimes.oci.network.networks import Networks
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.runc import Runc
+from pistage.agent.runtimes.oci.specification import ContainerHost
+from pistage.agent.runtimes.oci.tools import ToolError
+from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.background import run_in_thread
+from pistage.config import AgentConfig
+from pistage.core.plans.plan import FailureClass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OciMachine:
+    """What is there once the runtime is open. Only the agent's user may enter `root`: it has files of containers."""
+
+    settings: AgentConfig
+    root: Path
+    privileges: Privileges
+    host: ContainerHost
+    runc: Runc
+    images: ImageStore
+    networks: Networks
+    background: asyncio.TaskGroup
+
+    @property
+    def attempts(self) -> Path:
+        """It has a directory for each attempt, with `workspace` and the bundles of its containers."""
+        return self.root / "attempts"
+
+    @property
+    def volumes(self) -> Path:
+        return self.root / "volumes"
+
+    @property
+    def packages(self) -> Path:
+        return self.root / "packages"
+
+    async def remove(self, tree: Path) -> None:
+        """Remove a tree that containers have written to, if it is there. ExecutionError if some of it stays."""
+        if not await run_in_thread(_is_removed, tree):  # such as files of other users, for an agent that is not root
+            try:
+                await self.privileges.remove(tree)
+            except ToolError as error:
+                raise ExecutionError(FailureClass.LOST, f"{tree} could not be removed: {error}") from None
+
+
+def _is_removed(tree: Path) -> bool:
+    remove_tree(tree)
+    return not os.path.lexists(tree)
+
+
+def make_directory(path: Path, mode: int = 0o755) -> Path:
+    """Make a directory that a container sees, unless it is there; its mode does not depend on the agent's umask."""
+    try:
+        path.mkdir(parents=True)
+    except FileExistsError:
+        return path
+    path.chmod(mode)
+    return path
+
+
+def no_room(error: OSError) -> ExecutionError:
+    """The error for what keeps a container's files from being made."""
+    failure = FailureClass.LOST if error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
+    return ExecutionError(failure, f"its container could not be made: {error}")

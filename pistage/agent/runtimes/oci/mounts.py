@@ -1,0 +1,68 @@
+"""What the containers of an attempt mount: volumes and the workspace, which are directories of the agent, and binds."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from pistage.agent.runtimes.common import binds
+from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.volumes import declared, volume_names
+from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
+from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
+from pistage.agent.runtimes.oci.specification import DirectoryMount
+from pistage.config.opened import opened_paths
+from pistage.core.plans.plan import Context, FailureClass, Mount
+from pistage.wire import Assign
+
+#: Its name in the directory of an attempt, beside those of containers.
+WORKSPACE_DIRECTORY = "workspace"
+
+
+@contextmanager
+def mounts_of(machine: OciMachine, assign: Assign, context: Context) -> Iterator[list[DirectoryMount]]:
+    """The mounts of a context, for the time in which its container starts. ExecutionError `refused` for a wrong one."""
+    with ExitStack() as stack:
+        try:
+            mounts = [
+                _bind(machine, mount, stack) if mount.kind == "bind" else _volume(machine, assign, mount)
+                for mount in context.mounts
+            ]
+            if assign.task.shares_workspace and all(mount.target != WORKSPACE for mount in mounts):
+                shared = make_directory(machine.attempts / assign.attempt_id / WORKSPACE_DIRECTORY)
+                mounts.append(DirectoryMount(source=shared, target=WORKSPACE))
+        except OSError as error:
+            raise no_room(error) from None
+        yield mounts
+
+
+def _volume(machine: OciMachine, assign: Assign, mount: Mount) -> DirectoryMount:
+    name = declared(volume_names(assign), mount.source, "volume")
+    volume = next(one for one in assign.volumes if one.name == mount.source)
+    if volume.driver != "local" and not volume.is_external:
+        raise _refused(f"volume driver {volume.driver!r} needs an engine: the runtime oci has only local")
+    source = make_directory(machine.volumes / name)
+    return DirectoryMount(source=source, target=mount.target, is_read_only=mount.is_read_only)
+
+
+def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount:
+    settings = machine.settings
+    roots = [*map(os.path.normpath, settings.bind_paths), *opened_paths(settings.data_dir)]
+    root, path = binds.allowed_bind(mount.source, roots)
+    descriptor = binds.open_bind(root, path, mount.source)
+    stack.callback(os.close, descriptor)
+    if (engine := socket_path(engine_address(settings.engine))) and os.path.lexists(engine):
+        binds.refuse_engine_socket(descriptor, mount.source, engine)
+    found = Path(f"/proc/self/fd/{descriptor}").readlink()
+    # Who can write a bundle or a layer decides what runc and other runs are given.
+    for own in (machine.root, settings.images_dir or settings.data_dir / "images"):
+        if binds.contains(descriptor, own) or found.is_relative_to(own.resolve()):
+            raise _refused(f"{mount.source} has the agent's own containers or images ({own}), which no step may reach")
+    return DirectoryMount(source=found, target=mount.target, is_read_only=mount.is_read_only, descriptor=descriptor)
+
+
+def _refused(reason: str) -> ExecutionError:
+    return ExecutionError(FailureClass.REFUSED, reason)

@@ -1,0 +1,116 @@
+"""The program that isolates containers: `runc`, or `crun`, which takes the same arguments.
+
+It runs in the foreground of a session of its own. So it outlives the agent, hands a stop signal on to the container's
+first process, and removes the control groups and its state when that has ended, without being called again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.oci.images.store import StoredImage
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.specification import DirectoryMount
+from pistage.agent.runtimes.oci.tools import find_tool, said_by, tool_environment
+from pistage.core.plans.plan import FailureClass
+
+PROGRAMS: Final = ("runc", "crun")
+_LISTENER: Final = 3  # as in keep.c
+_ERRORS: Final = "errors"
+_STOP_S: Final = 5.0
+_LOOK_S: Final = 0.01
+_MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="(.*)"$', re.MULTILINE)
+_SHORTAGES: Final = ("no space left", "quota exceeded", "cannot allocate memory", "too many open", "temporarily")
+#: Signals that Python, or what has started the agent, may ignore.
+_IGNORED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
+
+
+def find_programs() -> list[str]:
+    """The paths of those that are installed, the preferred one first."""
+    return [path for name in PROGRAMS if (path := find_tool(name)) is not None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Runc:
+    """The program at `path`, with the state of this agent's containers in `state`."""
+
+    path: str
+    state: Path
+    privileges: Privileges
+
+    @property
+    def words(self) -> list[str]:
+        """The words before a subcommand. They need the prefix of `privileges`."""
+        return [self.path, "--root", str(self.state)]
+
+    def run(self, name: str, bundle: Path, image: StoredImage, mounts: Sequence[DirectoryMount], listener: int) -> int:
+        """Start the container of a bundle, whose supervisor gets the socket `listener`; returns the child's id."""
+        options = f"lowerdir={':'.join(image.layers)}{',userxattr' if self.privileges.is_rootless else ''}"
+        argv = [*self.privileges.prefix, str(supervisor.of_this_machine()), "launch", str(bundle)]
+        argv += [str(image.directory), options, *(word for mount in mounts for word in _words_of(mount)), "--"]
+        argv += [*self.words, "run", "--preserve-fds", "1", "--bundle", str(bundle), name]
+        return os.posix_spawn(
+            find_tool(argv[0]) or argv[0],
+            argv,
+            tool_environment(),
+            file_actions=[
+                (os.POSIX_SPAWN_DUP2, listener, _LISTENER),
+                (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
+                (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+                (os.POSIX_SPAWN_OPEN, 2, bundle / _ERRORS, os.O_WRONLY | os.O_CREAT, 0o600),
+            ],
+            setsigdef=_IGNORED,
+            setsigmask=(),
+        )
+
+    def knows(self, name: str) -> bool:
+        """Whether something of a container is left: processes, control groups or only its state."""
+        return (self.state / name).exists()
+
+    async def delete(self, name: str) -> None:
+        """Kill a container, and remove its control groups and state. ToolError if that fails."""
+        await self.privileges.call(*self.words, "delete", "--force", name)
+
+
+async def end_child(pid: int) -> None:
+    """End a child that `Runc.run` has returned, and reap it. If it does not end its container in time, that stays."""
+    clock = asyncio.get_running_loop().time
+    began, wait_s = clock(), _LOOK_S
+    with suppress(ChildProcessError):
+        while not os.waitpid(pid, os.WNOHANG)[0]:  # noqa: ASYNC222 - it does not wait
+            # Again and again: a container that is still starting does not hear it.
+            os.kill(pid, signal.SIGTERM if clock() - began < _STOP_S else signal.SIGKILL)
+            await asyncio.sleep(wait_s)
+            wait_s = min(1.5 * wait_s, 0.5)
+
+
+def failed_start(bundle: Path) -> ExecutionError:
+    """The error for a container that has ended before its supervisor answered."""
+    try:
+        output = (bundle / _ERRORS).read_bytes()
+    except OSError:
+        output = b""
+    said = said_by(_MESSAGE.sub(rb"\1", output).replace(b'\\"', b'"'))
+    failure = FailureClass.LOST if not said or any(one in said.lower() for one in _SHORTAGES) else FailureClass.FAILURE
+    if "OOM-killed" in said:
+        failure = FailureClass.OOM
+    return ExecutionError(failure, f"its container could not be started: {said or 'it was killed'}")
+
+
+def _words_of(mount: DirectoryMount) -> list[str]:
+    """A BIND of launch.c."""
+    if mount.descriptor is None:
+        return []
+    known = os.fstat(mount.descriptor)
+    numbers = (os.major(known.st_dev), os.minor(known.st_dev), known.st_ino)
+    return ["ro" if mount.is_read_only else "rw", str(mount.source), *map(str, numbers)]

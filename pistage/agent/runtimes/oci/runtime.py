@@ -1,0 +1,182 @@
+"""The runtime oci: steps in containers of their images, with runc and no daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+
+from pistage.agent.capacity import architecture
+from pistage.agent.gpus import Gpu, GpuPool
+from pistage.agent.runtimes.common.contract import (
+    ExecutionError,
+    Executor,
+    FetchLogin,
+    Notebook,
+    RuntimeOffer,
+    no_login,
+)
+from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.agent.runtimes.common.volumes import OURS
+from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerGroups
+from pistage.agent.runtimes.oci.container import OciContainer
+from pistage.agent.runtimes.oci.containers import remove_attempt
+from pistage.agent.runtimes.oci.executor import OciExecutor
+from pistage.agent.runtimes.oci.images.store import ImageStore, StoredImage
+from pistage.agent.runtimes.oci.machine import OciMachine, make_directory
+from pistage.agent.runtimes.oci.network.networks import Networks
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.runc import Runc, find_programs
+from pistage.agent.runtimes.oci.scripts import OciPackages
+from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish
+from pistage.config import AgentConfig
+from pistage.core.model import Trait
+from pistage.core.plans.plan import FailureClass
+from pistage.errors import Code, PistageError
+from pistage.wire import Assign, new_id
+
+log = logging.getLogger(__name__)
+
+
+class OciRuntime:
+    """Runs steps in containers that runc makes on this machine."""
+
+    name = "oci"
+    is_lasting = True
+
+    def __init__(self, settings: AgentConfig) -> None:
+        self._settings = settings
+        self._root = settings.data_dir.absolute() / "oci"
+        self._opened: tuple[OciMachine, OciPackages] | None = None
+        self._closing = AsyncExitStack()
+
+    @property
+    def _machine(self) -> OciMachine:
+        if self._opened is None:  # a session may begin, and sweep, while it opens
+            raise ExecutionError(FailureClass.LOST, "the runtime is not open yet")
+        return self._opened[0]
+
+    @property
+    def trouble(self) -> str:
+        """See `Runtime`."""
+        is_lost = self._opened is not None and self._machine.privileges.is_lost
+        return "the namespace of its containers was ended: restart the agent" if is_lost else ""
+
+    @property
+    def offer(self) -> RuntimeOffer:
+        """See `Runtime`."""
+        if self._opened is None:
+            return RuntimeOffer()
+        privileges = self._machine.privileges
+        lacks = {
+            Trait.LIMITS: self._machine.host.groups is None,
+            Trait.OTHER_USERS: min(privileges.uids, privileges.gids) == 1,
+        }
+        return RuntimeOffer(refuses=tuple(trait for trait, is_lacking in lacks.items() if is_lacking))
+
+    async def open(self, background: asyncio.TaskGroup) -> None:
+        """See `Runtime`. It starts an empty container: an agent that can start none would attract every task."""
+        if not (programs := find_programs()):
+            raise PistageError(Code.USAGE, "the runtime oci needs runc or crun", hint="install the package runc")
+        make_directory(self._root, 0o700)
+        privileges = await Privileges.open(self._root)
+        self._closing.push_async_callback(self._release, privileges)
+        images, networks = ImageStore(self._settings, privileges), Networks(self._settings, self._root, privileges)
+        self._closing.push_async_callback(images.close)
+        self._closing.push_async_callback(networks.close)
+        await images.open(background)
+        await networks.open(background)
+        groups = ContainerGroups.find(is_rootless=privileges.is_rootless)
+        # A copy of this directory must not take the containers of the original for its own.
+        state = self._root / f"runc-{self._root.stat().st_ino}"
+        machine = OciMachine(
+            settings=self._settings,
+            root=self._root,
+            privileges=privileges,
+            host=ContainerHost(architecture=architecture(), groups=groups, gids=privileges.gids),
+            runc=Runc(path=programs[0], state=state, privileges=privileges),
+            images=images,
+            networks=networks,
+            background=background,
+        )
+        machine = await _with_working_program(machine, programs)
+        self._opened = machine, OciPackages(machine)
+        log.info("program=%s", machine.runc.path)
+        for lack in (*privileges.lacks, *([] if groups else [NO_CGROUPS])):
+            log.warning("%s", lack)
+
+    async def close(self) -> None:
+        """See `Runtime`: containers keep running."""
+        await self._closing.aclose()
+
+    async def _release(self, privileges: Privileges) -> None:
+        if not any((self._root / "attempts").glob("*")):
+            await privileges.release()
+
+    def notes(self) -> tuple[str, ...]:
+        """See `Runtime`."""
+        return self._machine.networks.lacks
+
+    def languages(self) -> tuple[str, ...]:
+        """See `Runtime`: images provide them."""
+        return ()
+
+    def installs(self) -> tuple[str, ...]:
+        """See `Runtime`: images provide the installers."""
+        return ()
+
+    async def gpus(self) -> Sequence[Gpu]:
+        """See `Runtime`: it gives none to containers."""
+        return ()
+
+    def executor(
+        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+    ) -> Executor:
+        """See `Runtime`."""
+        assert self._opened is not None, "work comes after `open`"
+        return OciExecutor(*self._opened, assign, notebook, fetch_login)
+
+    async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
+        """See `Runtime`."""
+        machine = self._machine
+        for directory in list(machine.attempts.glob("*")):
+            if directory.name not in attempts:
+                await remove_attempt(machine, directory.name, partial(OciContainer, machine, directory.name))
+        machine.networks.sweep(attempts)
+        machine.images.sweep(attempts)
+        for volume in list(machine.volumes.glob(f"{OURS}*")):
+            if volume.name.removeprefix(OURS).rpartition("-")[0] not in runs:
+                await machine.remove(volume)
+
+    async def release(self, run_id: str) -> None:
+        """See `Runtime`. A network is only a name."""
+        for volume in list(self._machine.volumes.glob(f"{OURS}*")):
+            if volume.name.startswith(f"{OURS}{run_id}-"):
+                await self._machine.remove(volume)
+
+
+async def _with_working_program(machine: OciMachine, programs: Sequence[str]) -> OciMachine:
+    """The machine with the first of the programs that starts a container; PistageError `usage` if none does."""
+    reasons = []
+    for path in programs:
+        tried = replace(machine, runc=replace(machine.runc, path=path))
+        container = OciContainer(tried, attempt_id := new_id(), "trial")
+        layer = make_directory(machine.root / "empty")
+        image = StoredImage(id="", configuration=ImageConfiguration(digest=""), directory=layer, layers=(".",))
+        try:
+            await container.start(image, ContainerWish(), None)
+        except ExecutionError as error:
+            reasons.append(f"{path}: {error.reason.partition(': ')[2] or error.reason}")
+        else:
+            return tried
+        finally:
+            await container.stop()
+            await machine.remove(machine.attempts / attempt_id)
+    raise PistageError(
+        Code.USAGE,
+        f"no container can be started here ({'; '.join(reasons)})",
+        hint="it takes Linux 5.11 for an ordinary user, a data_dir on a local disk, and privileges inside a container",
+    )

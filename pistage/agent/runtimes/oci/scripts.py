@@ -1,0 +1,95 @@
+"""Requirements of scripts: installed once, by a container of their own, and mounted read-only into the others."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from contextlib import suppress
+
+from pistage.agent.runtimes.common import programs
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.agent.runtimes.common.packages import Packages
+from pistage.agent.runtimes.oci.command import OciCommand
+from pistage.agent.runtimes.oci.container import OciContainer
+from pistage.agent.runtimes.oci.images.store import StoredImage
+from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
+from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
+from pistage.agent.runtimes.oci.specification import ContainerWish, DirectoryMount
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass, Program
+
+
+class OciPackages:
+    """The sets of packages of an agent."""
+
+    def __init__(self, machine: OciMachine) -> None:
+        self._machine = machine
+        self.shelf = Packages(machine.packages, self._removed)
+
+    def path_of(self, program: Program, image: StoredImage) -> str:
+        """Where a container has the requirements of a script; "" if there are none."""
+        return f"{programs.PACKAGES}/{self._key(program, image)}" if program.requirements else ""
+
+    async def mount_of(
+        self, program: Program, image: StoredImage, holder: str, container: Callable[[str], OciContainer]
+    ) -> DirectoryMount:
+        """The requirements of a script, installed if necessary, in the `container` of a name."""
+        key = self._key(program, image)
+        directory = self._machine.packages / key
+
+        async def is_there() -> bool:
+            return directory.is_dir()
+
+        async def make() -> None:
+            installer = container(f"install-{key}")
+            try:
+                await installer.remove()  # that of an earlier agent process
+                await self._machine.remove(directory)
+                mount = DirectoryMount(source=make_directory(directory), target=programs.PACKAGES)
+                await self._install(program, image, installer, mount)
+            finally:
+                await installer.remove()
+
+        try:
+            await self.shelf.ensure(key, holder, is_there=is_there, make=make)
+        except OSError as error:
+            raise no_room(error) from None
+        return DirectoryMount(source=directory, target=self.path_of(program, image), is_read_only=True)
+
+    def _key(self, program: Program, image: StoredImage) -> str:
+        source = programs.source_of(self._machine.settings, program)
+        return programs.packages_key(program, [image.id, *program.command], source)
+
+    async def _install(
+        self, program: Program, image: StoredImage, installer: OciContainer, packages: DirectoryMount
+    ) -> None:
+        """Without anything from the definition, since other runs share the result."""
+        source = programs.source_of(self._machine.settings, program)
+        words = programs.install_words(
+            program, program.command, source, packages=programs.PACKAGES, index=programs.INDEX
+        )
+        mounts = [packages]
+        if source.packages is not None:
+            mounts.append(DirectoryMount(source=source.packages.absolute(), target=programs.INDEX, is_read_only=True))
+        await installer.start(image, ContainerWish(mounts=mounts), ())
+        command, said = OciCommand(installer, "install", os.urandom(12).hex()), OutputTail()
+        try:
+            async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
+                await command.start(words, {"HOME": "/tmp"}, workdir="/", before=())
+                ended = await command.ended(said)
+        except TimeoutError:
+            reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
+            raise ExecutionError(FailureClass.FAILURE, reason) from None
+        if ended.code != 0:
+            raise programs.failed_install(program, ended.code, said.text)
+
+    async def _removed(self, key: str) -> bool:
+        """Remove a set, unless a container has it: one of an earlier agent process does not hold it on the shelf."""
+        for bundle in self._machine.attempts.glob("*/*"):
+            with suppress(FileNotFoundError):
+                if bundle.name != WORKSPACE_DIRECTORY and key.encode() in (bundle / "config.json").read_bytes():
+                    return False
+        await self._machine.remove(self._machine.packages / key)
+        return True

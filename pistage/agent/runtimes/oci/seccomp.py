@@ -1,0 +1,94 @@
+"""The system calls that containers may make: what an engine allows by default to its default capabilities.
+
+Every other call fails with EPERM. Among those are mounts, namespaces, modules, key rings, BPF, io_uring, and setting
+the clock. runc passes over the names that an architecture does not have.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+from typing import Any, Final
+
+#: By subject, with the forms that machines of 32 bits have.
+_ALLOWED: Final = {
+    "descriptors": "close close_range dup dup2 dup3 fcntl fcntl64 flock ioctl pipe pipe2 eventfd eventfd2 memfd_create",
+    "contents": """read readv pread64 preadv preadv2 write writev pwrite64 pwritev pwritev2 lseek _llseek sendfile
+        sendfile64 splice tee vmsplice copy_file_range truncate truncate64 ftruncate ftruncate64 fallocate readahead
+        fadvise64 fadvise64_64 sync syncfs fsync fdatasync sync_file_range""",
+    "asynchronous contents": "io_setup io_destroy io_submit io_cancel io_getevents io_pgetevents io_pgetevents_time64",
+    "names": """open openat openat2 creat mkdir mkdirat rmdir mknod mknodat link linkat symlink symlinkat readlink
+        readlinkat unlink unlinkat rename renameat renameat2 getdents getdents64 getcwd chdir fchdir chroot""",
+    "properties of files": """stat stat64 lstat lstat64 fstat fstat64 fstatat64 newfstatat statx statfs statfs64 fstatfs
+        fstatfs64 access faccessat faccessat2 umask chmod fchmod fchmodat fchmodat2 chown chown32 lchown lchown32 fchown
+        fchown32 fchownat utime utimes futimesat utimensat utimensat_time64 getxattr lgetxattr fgetxattr setxattr
+        lsetxattr fsetxattr listxattr llistxattr flistxattr removexattr lremovexattr fremovexattr""",
+    "waiting": """poll ppoll ppoll_time64 select _newselect pselect6 pselect6_time64 epoll_create epoll_create1
+        epoll_ctl epoll_wait epoll_pwait epoll_pwait2 inotify_init inotify_init1 inotify_add_watch inotify_rm_watch
+        futex futex_time64 futex_waitv get_robust_list set_robust_list""",
+    "memory": """brk mmap mmap2 munmap mremap mprotect madvise msync mincore mlock mlock2 mlockall munlock munlockall
+        membarrier remap_file_pages pkey_alloc pkey_free pkey_mprotect""",
+    "processes": """fork vfork execve execveat exit exit_group wait4 waitid waitpid getpid getppid gettid getpgid
+        getpgrp setpgid getsid setsid set_tid_address get_thread_area set_thread_area rseq prctl pidfd_open ptrace
+        process_vm_readv process_vm_writev""",
+    "restricting oneself": """capget capset seccomp landlock_create_ruleset landlock_add_rule landlock_restrict_self
+        getrlimit ugetrlimit setrlimit prlimit64""",
+    "users": """getuid getuid32 geteuid geteuid32 getresuid getresuid32 setuid setuid32 setreuid setreuid32 setresuid
+        setresuid32 setfsuid setfsuid32 getgid getgid32 getegid getegid32 getresgid getresgid32 setgid setgid32 setregid
+        setregid32 setresgid setresgid32 setfsgid setfsgid32 getgroups getgroups32 setgroups setgroups32""",
+    "scheduling": """sched_yield sched_getaffinity sched_setaffinity sched_getattr sched_setattr sched_getparam
+        sched_setparam sched_getscheduler sched_setscheduler sched_get_priority_min sched_get_priority_max
+        sched_rr_get_interval sched_rr_get_interval_time64 getpriority setpriority ioprio_get ioprio_set getcpu""",
+    "signals": """kill tkill tgkill pidfd_send_signal pause restart_syscall sigaltstack signalfd signalfd4 sigprocmask
+        sigreturn rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_tgsigqueueinfo rt_sigreturn rt_sigsuspend
+        rt_sigtimedwait rt_sigtimedwait_time64""",
+    "time": """time times gettimeofday clock_gettime clock_gettime64 clock_getres clock_getres_time64 adjtimex
+        clock_adjtime clock_adjtime64 nanosleep clock_nanosleep clock_nanosleep_time64 alarm getitimer setitimer
+        timer_create timer_delete timer_getoverrun timer_gettime timer_gettime64 timer_settime timer_settime64
+        timerfd_create timerfd_gettime timerfd_gettime64 timerfd_settime timerfd_settime64""",
+    "sockets": """socketcall socketpair bind listen accept accept4 connect shutdown getsockname getpeername getsockopt
+        setsockopt send sendto sendmsg sendmmsg recv recvfrom recvmsg recvmmsg recvmmsg_time64""",
+    "between processes": """ipc shmget shmat shmdt shmctl semget semop semctl semtimedop semtimedop_time64 msgget msgsnd
+        msgrcv msgctl mq_open mq_unlink mq_notify mq_getsetattr mq_timedsend mq_timedsend_time64 mq_timedreceive
+        mq_timedreceive_time64""",
+    "the machine": "uname sysinfo getrusage getrandom",
+}
+_ARM: Final = "arm_fadvise64_64 arm_sync_file_range sync_file_range2 breakpoint cacheflush set_tls"
+#: For each architecture of images: libseccomp's names of the programs that run there, and the calls of its own.
+_ARCHITECTURES: Final = {
+    "amd64": ("X86_64 X86", "arch_prctl modify_ldt"),
+    "386": ("X86", "modify_ldt"),
+    "arm64": ("AARCH64 ARM", _ARM),
+    "arm": ("ARM", _ARM),
+    "ppc64le": ("PPC64LE", "sync_file_range2 swapcontext"),
+    "riscv64": ("RISCV64", "riscv_flush_icache"),
+    "s390x": ("S390X", "s390_runtime_instr"),
+}
+_NEW_NAMESPACES: Final = 0x7E02_0000  # the flags CLONE_NEW… of `clone`
+_PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)  # Linux, of 32 bits, both as version 2.6; asking
+#: The first family of sockets that is refused. AF_VSOCK, which no namespace confines, is among the later ones.
+_AF_ALG: Final = 38
+
+
+@functools.cache
+def seccomp_profile(architecture: str) -> dict[str, Any]:
+    """`linux.seccomp` of a container's specification. Do not change what it returns."""
+    programs, own = _ARCHITECTURES[architecture]
+    flags_at = 1 if architecture == "s390x" else 0
+    return {
+        "defaultAction": "SCMP_ACT_ERRNO",
+        "architectures": [f"SCMP_ARCH_{name}" for name in programs.split()],
+        "syscalls": [
+            {"names": " ".join([*_ALLOWED.values(), own]).split(), "action": "SCMP_ACT_ALLOW"},
+            _allowed_if("clone", "MASKED_EQ", _NEW_NAMESPACES, index=flags_at),
+            # Its flags are where no filter can read them. Libraries fall back on `clone` if it does not exist.
+            {"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.ENOSYS},
+            *(_allowed_if("personality", "EQ", one) for one in _PERSONALITIES),
+            _allowed_if("socket", "LT", _AF_ALG),
+        ],
+    }
+
+
+def _allowed_if(name: str, comparison: str, value: int, *, index: int = 0) -> dict[str, Any]:
+    argument = {"index": index, "op": f"SCMP_CMP_{comparison}", "value": value, "valueTwo": 0}
+    return {"names": [name], "action": "SCMP_ACT_ALLOW", "args": [argument]}

@@ -1,0 +1,188 @@
+"""The only place that writes the specification of a container (OCI Runtime Specification, config.json).
+
+`ContainerWish` can express no more than a task may ask for. Namespaces, capabilities, devices, the seccomp profile and
+the masked paths are constants, the same that an engine gives by default. As there, `noNewPrivileges` is off, so that
+`sudo` and `ping` work in images as people expect.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import resource
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerGroups
+from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint
+from pistage.agent.runtimes.oci.seccomp import seccomp_profile
+from pistage.core import limits
+from pistage.core.plans.plan import FailureClass, Resources
+
+#: The supervisor's directory in a container.
+HOME: Final = posixpath.dirname(supervisor.PATH)
+_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_CAPABILITIES: Final = tuple(
+    f"CAP_{name}"
+    for names in (
+        ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_CHROOT"),
+        ("KILL", "SETGID", "SETUID", "SETPCAP", "AUDIT_WRITE", "NET_BIND_SERVICE", "NET_RAW"),
+    )
+    for name in names
+)
+_MASKED: Final = (
+    *(f"/proc/{name}" for name in ("acpi", "asound", "interrupts", "kcore", "keys", "latency_stats", "sched_debug")),
+    *(f"/proc/{name}" for name in ("scsi", "timer_list", "timer_stats")),
+    *("/sys/devices/virtual/powercap", "/sys/firmware"),
+)
+_READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys", "sysrq-trigger"))
+_INERT: Final = ("nosuid", "nodev", "noexec")
+_TERMINALS_GROUP: Final = 5
+_FILES_MAX: Final = 1_048_576
+_PERIOD_US: Final = 100_000
+_QUOTA_MIN_US: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DirectoryMount:
+    """A directory or file of this machine in a container. `source` is the agent's own, or has been checked.
+
+    With `descriptor`, which is open, a task can rename what leads there: only that very file is mounted.
+    """
+
+    source: Path
+    target: str
+    is_read_only: bool = False
+    descriptor: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerWish:
+    """All that can be said of a container. Without `endpoint` it has no network."""
+
+    env: Mapping[str, str] = field(default_factory=dict)
+    mounts: Sequence[DirectoryMount] = ()
+    resources: Resources = field(default_factory=Resources)
+    endpoint: ContainerEndpoint | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ContainerHost:
+    """What the specification depends on of the machine. `gids` is the number of groups that exist there."""
+
+    architecture: str
+    groups: ContainerGroups | None
+    gids: int
+
+
+def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hostname: str) -> dict[str, Any]:
+    """The config.json of the container `name`; ExecutionError `refused` for what it cannot be given.
+
+    Its bundle has the directories `root` and `home`, and as `binds/N` each mount with a descriptor.
+    """
+    network = {"type": "network"} | ({"path": wish.endpoint.namespace} if wish.endpoint else {})
+    kinds = ["pid", "mount", "ipc", "uts", *(["cgroup"] if host.groups and host.groups.is_unified else [])]
+    return {
+        "ociVersion": "1.0.2",
+        "root": {"path": "root"},
+        "hostname": hostname,
+        "process": _process({"PATH": _PATH, "HOSTNAME": hostname, **wish.env}, host),
+        "mounts": [*_own_mounts(host), *_wished_mounts(wish)],
+        "linux": {
+            "namespaces": [*({"type": kind} for kind in kinds), network],
+            "sysctl": dict(wish.endpoint.sysctls) if wish.endpoint else {},
+            "maskedPaths": _MASKED,
+            "readonlyPaths": _READ_ONLY,
+            "seccomp": seccomp_profile(host.architecture),
+            **_limits(wish.resources, host.groups, name),
+        },
+    }
+
+
+def _process(env: Mapping[str, str], host: ContainerHost) -> dict[str, Any]:
+    # Without a control group nothing else stops a fork bomb.
+    most = {"NOFILE": _FILES_MAX} | ({} if host.groups else {"NPROC": limits.PIDS_MAX})
+    return {
+        "args": [supervisor.PATH, "keep"],
+        "cwd": "/",
+        "env": [f"{name}={value}" for name, value in env.items() if name],
+        "user": {"uid": 0, "gid": 0},
+        "capabilities": dict.fromkeys(("bounding", "effective", "permitted"), _CAPABILITIES),
+        "rlimits": [_rlimit(f"RLIMIT_{kind}", wanted) for kind, wanted in most.items()],
+    }
+
+
+def _rlimit(kind: str, wanted: int) -> dict[str, Any]:
+    _, hard = resource.getrlimit(getattr(resource, kind))
+    most = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    return {"type": kind, "soft": most, "hard": most}
+
+
+def _limits(wanted: Resources, groups: ContainerGroups | None, name: str) -> dict[str, Any]:
+    if wanted.gpus:
+        raise _refused("the runtime oci gives no GPUs to containers: use an agent with `runtime: docker`")
+    if groups is None:
+        if wanted.cpus_milli or wanted.memory_bytes:
+            raise _refused(f"on this agent {NO_CGROUPS}")
+        return {}
+    # runc adds the devices that every container has: null, zero, full, random, urandom and terminals.
+    held: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}], "pids": {"limit": limits.PIDS_MAX}}
+    if wanted.cpus_milli:  # an agent may offer more cores than there are
+        quota_us = min(wanted.cpus_milli, 1000 * (os.cpu_count() or 1)) * _PERIOD_US // 1000
+        held["cpu"] = {"period": _PERIOD_US, "quota": max(quota_us, _QUOTA_MIN_US)}
+    if wanted.memory_bytes:  # the same figure for both: no swap beyond the limit
+        held["memory"] = dict.fromkeys(("limit", "swap") if groups.limits_swap else ("limit",), wanted.memory_bytes)
+    return {"cgroupsPath": groups.path_of(name), "resources": held}
+
+
+def _own_mounts(host: ContainerHost) -> list[dict[str, Any]]:
+    terminals = ["newinstance", "ptmxmode=0666", "mode=0620"]
+    terminals += [f"gid={_TERMINALS_GROUP}"] if host.gids > _TERMINALS_GROUP else []
+    return [
+        _mount("proc", "/proc", *_INERT),
+        _mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=64m"),
+        _mount("devpts", "/dev/pts", "nosuid", "noexec", *terminals),
+        _mount("tmpfs", "/dev/shm", *_INERT, "mode=1777", "size=64m"),
+        _mount("mqueue", "/dev/mqueue", *_INERT),
+        _mount("sysfs", "/sys", "ro", *_INERT),
+        *([_mount("cgroup", "/sys/fs/cgroup", "ro", *_INERT)] if host.groups else []),
+        _bind("home", HOME),
+    ]
+
+
+def _wished_mounts(wish: ContainerWish) -> list[dict[str, Any]]:
+    binds, pinned = {}, 0
+    for target, file in wish.endpoint.files.items() if wish.endpoint else ():
+        binds[target] = _bind(str(file), target)
+    for mount in wish.mounts:
+        target = _checked_target(mount.target)
+        source = str(mount.source) if mount.descriptor is None else f"binds/{pinned}"
+        pinned += mount.descriptor is not None
+        binds[target] = _bind(source, target, is_read_only=mount.is_read_only)
+    return [binds[target] for target in sorted(binds)]  # each after those that it lies in
+
+
+def _checked_target(target: str) -> str:
+    if not target.startswith("/"):
+        raise _refused(f"a mount needs an absolute path in the container, not {target!r}")
+    path = posixpath.normpath("/" + target.lstrip("/"))
+    if path == "/" or any(f"{path}/".startswith(f"{closed}/") for closed in ("/proc", HOME)):
+        raise _refused(f"nothing can be mounted at {path}")
+    return path
+
+
+def _mount(kind: str, target: str, *options: str) -> dict[str, Any]:
+    return {"type": kind, "source": kind, "destination": target, "options": list(options)}
+
+
+def _bind(source: str, target: str, *, is_read_only: bool = False) -> dict[str, Any]:
+    options = ["rbind", "rprivate", *(["ro"] if is_read_only else [])]
+    return {"type": "bind", "source": source, "destination": target, "options": options}
+
+
+def _refused(reason: str) -> ExecutionError:
+    return ExecutionError(FailureClass.REFUSED, reason)

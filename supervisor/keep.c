@@ -1,0 +1,41 @@
+/* keep: the first process of a container of the runtime oci. Each connection to its socket gets an `attend` of its own.
+ *
+ * The agent has made the socket, which listens at descriptor 3 and has no name in the container. No step can look into
+ * this process or take the socket from it, so a step that is not root's has no way to give orders.
+ */
+
+#include "supervisor.h"
+
+#define LISTENER 3
+
+int is_kept;
+
+static void serve(int signals) {
+    int link = accept_link(LISTENER);
+    if (link < 0) return;
+    if (!fork()) {              /* if there can be no more processes, the agent finds the link closed */
+        for (int fd = 0; fd < 3; fd++) copy_fd(link, fd);
+        close(link), close(signals), close(LISTENER);
+        leave(attend(0, NULL));
+    }
+    close(link);
+}
+
+int keep(int count, char **words) {
+    (void)count, (void)words;
+    if (getpid() != 1) return 2;
+    is_kept = 1;
+    forbid_tracing();
+    block_signals();
+    never_block(LISTENER);
+    for (int fd = 0; fd < 3; fd++) close(fd), open("/dev/null", fd ? O_WRONLY : O_RDONLY);
+    close(open(READY, O_WRONLY | O_CREAT | O_CLOEXEC));
+    struct pollfd waits[2] = {{open_signals(), POLLIN, 0}, {LISTENER, POLLIN, 0}};
+    for (struct heard heard;;) {
+        if (poll(waits, 2, -1) < 0) continue;
+        while (read(waits[0].fd, &heard, sizeof heard) > 0)
+            if (heard.signal == SIGTERM && !heard.sender && !heard.code) return 0;  /* the kernel kills all others */
+        while (reap(NULL) > 0);
+        if (waits[1].revents) serve(waits[0].fd);
+    }
+}

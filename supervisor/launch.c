@@ -1,0 +1,61 @@
+/* launch BUNDLE LAYERS OPTIONS BIND… -- WORD…: mounts what a container is made of, and becomes runc.
+ *
+ * The mounts are in a namespace that only runc has, so they end with the container, and nothing else ever sees them.
+ * BUNDLE/root is an overlay with OPTIONS, whose lower directories are named from the directory LAYERS. A BIND is "ro" or
+ * "rw", a path, and the major, minor and inode number of what the agent has checked there. It is mounted at
+ * BUNDLE/binds/N, which runc cannot be led away from. All isolation is the work of runc.
+ */
+
+#include "supervisor.h"
+
+#define BIND_WORDS 5
+
+static void check(int result, const char *what) {
+    if (result >= 0) return;
+    SAY(2, what, ": ", error_text(-result), "\n");
+    leave(1);
+}
+
+/* By descriptors, since options cannot have every path. A container does not outlast a reboot, so nothing is synced. */
+static void mount_root(const char *bundle, const char *layers, const char *lower) {
+    char options[PATH_MAX], root[PATH_MAX], upper[12], work[12];
+    const char *upper_at = digits_of(open_below(HERE, "upper"), upper), *work_at = digits_of(open_below(HERE, "work"), work);
+    check(change_directory(layers), layers);
+    JOIN(root, bundle, "/root");
+    size_t length = JOIN(options, lower, ",upperdir=/proc/self/fd/", upper_at, ",workdir=/proc/self/fd/", work_at, ",volatile");
+    if (!mount("overlay", root, "overlay", 0, options)) return;
+    options[length - length_of(",volatile")] = 0;       /* before Linux 5.10 */
+    check(mount("overlay", root, "overlay", 0, options), "no overlay can be mounted on the file system of data_dir");
+}
+
+static void mount_bind(unsigned number, char **words) {
+    char target[32], digits[12];
+    unsigned long long found[3];
+    JOIN(target, "binds/", digits_of(number, digits));
+    /* Where the mounts below it cannot be made read-only at once (before Linux 5.12), they are left out. */
+    int is_read_only = is_same(words[0], "ro"), is_whole = !is_read_only || close_for_writing("") != -ENOSYS;
+    check(mount(words[1], target, NULL, MS_BIND | (is_whole ? MS_REC : 0), NULL), words[1]);
+    check(identity_of(target, found), words[1]);
+    for (int at = 0; at < 3; at++) {
+        if (found[at] == number_in(words[2 + at])) continue;
+        SAY(2, words[1], " was replaced after it was checked\n");
+        leave(1);
+    }
+    check(mount(NULL, target, NULL, MS_PRIVATE | MS_REC, NULL), words[1]);
+    if (is_read_only && is_whole) check(close_for_writing(target), words[1]);
+}
+
+int launch(int count, char **words) {
+    int at = 3;
+    if (count < 5) return 2;
+    new_session();
+    check(own_mounts(), "no namespace for mounts can be made");
+    check(mount(NULL, "/", NULL, MS_SLAVE | MS_REC, NULL), "/");
+    check(change_directory(words[0]), words[0]);
+    for (; at + BIND_WORDS < count && !is_same(words[at], "--"); at += BIND_WORDS) mount_bind(at / BIND_WORDS, words + at);
+    if (at + 1 >= count) return 2;
+    mount_root(words[0], words[1], words[2]);
+    change_directory("/");
+    check(-turn_into(words + at + 1), words[at + 1]);
+    return 1;
+}

@@ -1,0 +1,66 @@
+"""Agents of the runtime `oci`, with the engine's test images, which must leave nothing on the machine."""
+
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes.oci.runc import find_programs
+from pistage.agent.service import AgentService
+from tests.support import nightly
+from tests.support.agent.agent_process import AgentProcess, agent_process
+from tests.support.agent.fake_master import FakeMaster
+from tests.support.agent.fixtures import StartAgent
+from tests.support.oci_images import engine_images
+from tests.support.ordinary_user import as_ordinary_user
+from tests.support.waiting import until
+
+#: A parameter of a fixture. The engine only gives the images.
+ON_OCI = pytest.param("oci", marks=pytest.mark.engine)
+ON_OCI_BY_NIGHT = nightly.only(ON_OCI)
+
+
+def oci_settings(*images: str) -> dict[str, Any]:
+    """The settings of such an agent, whose containers have no way out. Skips the test without runc, but fails in CI."""
+    if not find_programs():
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("runc is not installed")
+    return {"runtime": "oci", "oci_outbound": False, **engine_images(*images)}
+
+
+def containers_in(data_dir: Path) -> list[Path]:
+    """The directories of attempts, and what runc knows of containers."""
+    return [*data_dir.glob("oci/attempts/*"), *data_dir.glob("oci/runc-*/*")]
+
+
+async def no_containers_left(data_dir: Path) -> None:
+    await until(lambda: not containers_in(data_dir))
+
+
+@asynccontextmanager
+async def an_oci_agent(
+    start_agent: StartAgent, tmp_path: Path, *images: str, **settings: object
+) -> AsyncIterator[AgentService]:
+    """An agent in this process, with its files in `tmp_path`/agent."""
+    yield await start_agent(**oci_settings(*images) | settings)
+    await no_containers_left(tmp_path / "agent")
+
+
+@asynccontextmanager
+async def an_oci_process(
+    master: FakeMaster, home: Path, *, is_root: bool = True, has_subordinate_ids: bool = True, **more: object
+) -> AsyncIterator[AgentProcess]:
+    """An agent in a process of its own, with its files in `home`/agent; root's, or an ordinary user's."""
+    settings = oci_settings() | {"data_dir": home / "agent", "masters": [master.url], "stop_grace": 5.0} | more
+    prefix = [] if is_root else as_ordinary_user(home, has_subordinate_ids=has_subordinate_ids)
+    if not is_root:
+        del settings["images_dir"]
+        settings["image_archives"] = [shutil.copy(archive, home) for archive in settings["image_archives"]]
+    with agent_process(settings, prefix) as process:
+        process.start()
+        await master.until(lambda: bool(master.sockets))
+        yield process
+        await no_containers_left(home / "agent")

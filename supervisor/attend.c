@@ -70,7 +70,7 @@ static int checked(int result, const char *what) {
 
 /* --- commands --------------------------------------------------------------------------------------------- */
 
-static int is_named(const char *variable, char **among, size_t count) {
+int is_named(const char *variable, char **among, size_t count) {
     for (size_t at = 0; at < count; at++) {
         const char *one = variable, *other = among[at];
         while (*one && *one != '=' && *one == *other) one++, other++;
@@ -162,9 +162,10 @@ static void signal_command(char **words) {
 
 /* --- orders ----------------------------------------------------------------------------------------------- */
 
-/* The rest of the output is that of a verb for files. */
+/* The rest of the output is that of a verb for files, or of a shell. */
 static _Noreturn void turn_to_verb(size_t count, char **words) {
     send('V', 0);
+    if (is_same(words[0], "shell")) leave(shell(0, NULL));
     if (is_same(words[0], "list")) leave(list(count - 1, words + 1));
     if (is_same(words[0], "contents")) leave(contents(count - 1, words + 1));
     who(0, NULL);

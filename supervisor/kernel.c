@@ -112,10 +112,15 @@ enum {
 
 enum {
     FIONREAD = PICK(0x541b, 0x541b, 0x541b, 0x541b, 0x4004667f, 0x541b),
+    TIOCSCTTY = 0x540e,
     O_LARGEFILE = PICK(0, 0100000, 0400000, 0, 0, 0), /* where a register has 64 bits, every file may be large */
     MODE_AT = PICK(24, 16, 16, 16, 24, 24),           /* in struct stat, or stat64 */
     OWNER_AT = PICK(28, 24, 24, 24, 28, 28),
 };
+
+#define TIOCGPTN PICK(0x80045430, 0x80045430, 0x80045430, 0x80045430, 0x40045430, 0x80045430)
+#define TIOCSPTLCK PICK(0x40045431, 0x40045431, 0x40045431, 0x40045431, 0x80045431, 0x40045431)
+#define TIOCSWINSZ PICK(0x5414, 0x5414, 0x5414, 0x5414, 0x80087467, 0x5414)
 
 enum { AT_FDCWD = HERE, F_SETFD = 2, F_GETFL = 3, F_SETFL = 4, FD_CLOEXEC = 1 };
 enum { AT_EMPTY_PATH = 0x1000, AT_SYMLINK_NOFOLLOW = 0x100, AT_REMOVEDIR = 0x200, STATX_BASIC_STATS = 0x7ff };
@@ -230,6 +235,22 @@ void change_time(const char *path, long seconds, long nanoseconds) {
     long times[4] = {seconds, nanoseconds, seconds, nanoseconds}; /* read, changed */
     ask(UTIMENSAT, AT_FDCWD, path, times, AT_SYMLINK_NOFOLLOW);
 }
+
+/* --- terminals -------------------------------------------------------------------------------------------- */
+
+int open_terminal(unsigned *number) {
+    int is_locked = 0, fd = open("/dev/ptmx", O_RDWR | O_NOCTTY | O_CLOEXEC);
+    int error = fd < 0 ? fd : ask(IOCTL, fd, TIOCSPTLCK, &is_locked);
+    if (!error) error = ask(IOCTL, fd, TIOCGPTN, number);
+    return error ? error : fd;
+}
+
+void resize_terminal(int fd, unsigned rows, unsigned columns) {
+    unsigned short size[4] = {rows, columns, 0, 0};
+    ask(IOCTL, fd, TIOCSWINSZ, size);
+}
+
+void take_terminal(int fd) { ask(IOCTL, fd, TIOCSCTTY); }
 
 /* --- processes -------------------------------------------------------------------------------------------- */
 

@@ -15,7 +15,7 @@ typedef int pid_t;
 enum { ENOENT = 2, EINTR = 4, ENOEXEC = 8, EAGAIN = 11, EACCES = 13, EEXIST = 17, ENOTDIR = 20, ENOSYS = 38 };
 enum { SIGINT = 2, SIGKILL = 9, SIGUSR1 = 10, SIGPIPE = 13, SIGTERM = 15, SIGCONT = 18, SIGSTOP = 19 };
 enum { O_RDONLY = 0, O_WRONLY = 1, O_CREAT = 0100, O_APPEND = 02000, O_NONBLOCK = 04000, O_CLOEXEC = 02000000 };
-enum { O_EXCL = 0200 };
+enum { O_EXCL = 0200, O_RDWR = 2, O_NOCTTY = 0400 };
 enum { MS_BIND = 0x1000, MS_REC = 0x4000, MS_PRIVATE = 0x40000, MS_SLAVE = 0x80000 };
 enum { POLLIN = 1, POLLOUT = 4 };
 enum { HERE = -100, PATH_MAX = 4096 };  /* as a directory: the one that the process works in */
@@ -80,6 +80,11 @@ void remove_file(const char *path);
 int remove_below(int directory, const char *name, int is_directory);
 int make_link(const char *path, const char *target);
 void change_time(const char *path, long seconds, long nanoseconds);     /* of a link itself */
+
+/* terminals */
+int open_terminal(unsigned *number);                    /* a new one, whose other end is /dev/pts/NUMBER */
+void resize_terminal(int fd, unsigned rows, unsigned columns);
+void take_terminal(int fd);                             /* as that of this session */
 
 /* processes */
 pid_t getpid(void);

@@ -63,6 +63,7 @@ extern int is_kept;             /* whether the standard streams are one connecti
 /* attend.c */
 void tell_agent(int stream, const char *bytes, size_t count);           /* at most 65,536; in a frame if it `is_kept` */
 void tell_begun(void);
+int is_named(const char *variable, char **among, size_t count);    /* one of these has its name */
 
 /* run.c */
 int run_kept(char **words);
@@ -94,5 +95,6 @@ int keep(int count, char **words);
 int launch(int count, char **words);
 int hold(int count, char **words);
 int attend(int count, char **words);
+int shell(int count, char **words);
 
 #endif

@@ -31,9 +31,15 @@ def described(
         languages=runtime.languages(),
         installs=runtime.installs(),
         is_ephemeral=settings.ephemeral,
-        features=tuple(one for one in Feature if one not in PROGRAMS or shutil.which(PROGRAMS[one])),
+        features=tuple(one for one in Feature if _has(one, settings)),
         ignores_images=settings.ignore_images and settings.runtime not in WITH_IMAGES,
         refuses=offer.refuses,
         lease_s=offer.lease_s,
         refuses_untrusted=not settings.allow_untrusted,
     )
+
+
+def _has(feature: Feature, settings: AgentConfig) -> bool:
+    if feature is Feature.SHELLS:
+        return settings.allow_shells
+    return feature not in PROGRAMS or shutil.which(PROGRAMS[feature]) is not None

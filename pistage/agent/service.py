@@ -29,7 +29,9 @@ from pistage.agent.session.access import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
 from pistage.agent.session.lease import Expiry, Lease
 from pistage.agent.session.reports import Reports
+from pistage.agent.session.shell_sockets import serve_shell
 from pistage.background import begin_in
+from pistage.client.shells.line import ShellLine
 from pistage.config import AgentConfig
 from pistage.core import ids
 from pistage.core.commands import Finished
@@ -43,6 +45,7 @@ from pistage.wire import (
     Evict,
     HeldAttempt,
     Hello,
+    OpenShell,
     OutputAck,
     OutputRefused,
     Release,
@@ -54,6 +57,7 @@ from pistage.wire import (
     new_id,
     now_ms,
 )
+from pistage.wire.shells import ShellFrame
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +83,8 @@ class AgentService:
         self._outbox = Outbox(wait_s=settings.output_wait)
         self._reports = Reports()
         codec = codecs.named("raw" if settings.output_codec == "none" else settings.output_codec)
-        self._session = MasterSession(settings.masters, self, MasterAccess.of(settings, token), codec=codec)
+        self._access = MasterAccess.of(settings, token)
+        self._session = MasterSession(settings.masters, self, self._access, codec=codec)
         self._fetch_secrets = secret_fetcher(self._session.calls, self._incarnation)
         self._transfers = FileTransfers.of_agent(settings, self._session)
         self._checkouts = Checkouts.of_agent(settings, self._session.calls, self._incarnation)
@@ -300,6 +305,8 @@ class AgentService:
                 self._stop(message)
             case EndHold(attempt_id=attempt_id) if attempt_id in self._runners:
                 self._runners[attempt_id].holds.take(message)
+            case OpenShell():
+                self._on_open_shell(message)
             case Reported(number=number, refused=refused):
                 self._on_reported(number, refused)
             case OutputAck():
@@ -328,6 +335,17 @@ class AgentService:
             return
         self._runs.add((assign.run_id,))
         self._run_in_background(self._begin(self._pending.add(assign)))
+
+    def _on_open_shell(self, asked: OpenShell) -> None:
+        work = serve_shell(self._access, self._session.known_masters()[0], asked, self._serve_shell)
+        self._run_in_background(log_errors(work, f"a shell of attempt={asked.attempt_id}"))
+
+    async def _serve_shell(self, asked: OpenShell, line: ShellLine) -> ShellFrame:
+        if not self._settings.allow_shells:
+            raise PistageError(Code.FORBIDDEN, f"the agent {self._name} has `allow_shells: false`")
+        if (runner := self._runners.get(asked.attempt_id)) is None:
+            raise PistageError(Code.CONFLICT, "the task has just ended", hint="see pistage why")
+        return await runner.shells.serve(asked, line)
 
     def _refuse(self, assign: Assign | UnknownAssign, reason: str) -> None:
         """Reject an assignment before anything has begun, so that another agent may have it at once."""

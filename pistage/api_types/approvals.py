@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, TypedDict
 
+from pistage.api_types.shells import Debugged
+
 
 class Approval(TypedDict, total=False):
     """What people were asked before a task could run, and what they said."""
@@ -30,6 +32,7 @@ class WaitingApproval(Approval, total=False):
     name: str
     number: int
     owner: str
+    debugged: Debugged | None  # of its run
     reason: str  # for whom it waits, in words
     may_approve: bool  # and reject
     refusal: str  # why not

@@ -8,6 +8,7 @@ from pistage.api_types.approvals import Approval
 from pistage.api_types.common import Finding
 from pistage.api_types.explanations import ExplainedTask
 from pistage.api_types.holds import Hold
+from pistage.api_types.shells import Debugged
 
 
 class RunReference(TypedDict, total=False):
@@ -193,6 +194,7 @@ class RunHead(TypedDict, total=False):
     started_by: StartedBy
     git: RunGit | None
     is_untrusted: bool  # it was made for a stranger
+    debugged: Debugged | None
     state: str
     reason: str
     is_cancelling: bool

@@ -111,6 +111,7 @@ def client_of(servers: Sequence[str], token: str | None, authorities: str = "", 
         token,
         network=SocketNetwork(authorities),
         tell=lambda message: say(f"note: {message}"),
+        tls_ca=authorities,
         project=project,
     )
 

@@ -60,6 +60,7 @@ VERBS: Final[dict[str, Verb]] = {
     "artifact": Verb("runs.artifacts", "List, download and remove files that tasks left.", _LOOK),
     "cache": Verb("runs.caches", "List and remove the caches of pipelines.", _LOOK),
     "why": Verb("runs.why", "Explain what a run's tasks wait for, agent by agent.", _LOOK),
+    "debug": Verb("runs.debug", "Open a shell beside a step that is held or runs.", _LOOK),
     "watch": Verb("runs.watch", "Follow a run until it is over.", _LOOK),
     "wait": Verb("runs.watch", "Wait until a run is over and exit with its code.", _LOOK),
     "approve": Verb("runs.approve", "Approve or reject a task that waits for a person.", _LOOK),

@@ -16,6 +16,7 @@ from pistage.client.audit import AuditCalls
 from pistage.client.calls import API, fresh_key, quoted
 from pistage.client.logins import LoginCalls
 from pistage.client.projects import ProjectCalls
+from pistage.client.shells.calls import ShellCalls
 from pistage.client.transport import Request
 from pistage.client.triggers import TriggerCalls
 from pistage.core import limits
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from pistage.client.values import Chunk, Event, Gap, Line, Pattern, Selection, Triggers
 
 
-class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls, LoginCalls):
+class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls, LoginCalls, ShellCalls):
     """A client for the masters; see `Calls` for its arguments and errors."""
 
     # --- runs ----------------------------------------------------------------------------------------------

@@ -128,6 +128,11 @@ class Transport:
         if self._network is not None:
             await self._network.close()
 
+    def address_of(self, path: str) -> tuple[str, Mapping[str, str], str]:
+        """URL, headers and `tls_ca` for a connection of another kind, to the master that has answered last."""
+        query = f"?{urlencode(self._in_project)}" if self._in_project else ""
+        return self.server + path + query, self._headers, self._tls_ca
+
     async def fetch_json(self, request: Request) -> Any:
         """Fetch JSON; None for an empty body."""
         text = await self.fetch_text(request)

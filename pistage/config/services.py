@@ -356,6 +356,7 @@ class AgentConfig(_Section):
         False, description="the machine will not come back: the masters remove the agent as soon as it is lost"
     )
     allow_host_runtime: bool = Field(False, description="let steps run as plain processes of the agent's user")
+    allow_shells: bool = Field(True, description="let editors open shells beside its steps, by `pistage debug`")
     allow_untrusted: bool = Field(True, description="take tasks of untrusted runs, such as those of forks")
     ignore_images: bool = Field(False, description="sandbox and host only: run steps that name an image without it")
     engine: str = Field("", description="engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set")

@@ -99,7 +99,9 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
     elif who.name in terms.starters and terms.is_of_fork:
         message, hint = f"{who.name} opened this pull request, so somebody else must decide", "ask another member"
     elif who.name in terms.starters and not terms.allows_self:
-        message = f"{who.name} started this run, or one that led to it, so somebody else must decide"
+        message = (
+            f"{who.name} started this run or one that led to it, or had a shell there, so somebody else must decide"
+        )
         hint = "pistage cancel ends it; `self: true` in `approve` lets those decide who start a run"
     else:
         return None

@@ -233,6 +233,16 @@ LEASE_MAX_S: Final = 3_600  # that an agent may ask for
 SLOTS_DEFAULT_PER_CPU: Final = 4
 REPORT_BATCH_MAX: Final = 256
 
+# --- shells ------------------------------------------------------------------------------------------------
+SHELLS_MAX: Final = 200  # that are open in the cluster
+SHELLS_OF_USER_MAX: Final = 20
+SHELLS_OF_ATTEMPT_MAX: Final = 10
+SHELL_IDLE_S: Final = 1_800.0  # without input or output
+SHELL_PING_S: Final = 15.0
+SHELL_SILENCE_S: Final = 60.0  # without any frame, after which the other end counts as gone
+SHELL_COMMAND_BYTES_MAX: Final = 100_000
+DEBUGGERS_MAX: Final = 50  # people who have had a shell in one run
+
 # --- the replicated log ----------------------------------------------------------------------------------
 ENTRY_BYTES_MAX: Final = 8 * MIB  # enough for a plan and its document; masters send an entry in one message
 UNCOMMITTED_BYTES_MAX: Final = 64 * MIB  # beyond that requests get 503 with Retry-After

@@ -75,6 +75,7 @@ class Feature(StrEnum):
     FACTS = "facts"  # the variables of a run's commit, and its address
     HOLD = "hold"  # a failed step waits in its container
     CHECKOUT = "checkout"  # only with the program git
+    SHELLS = "shells"  # only with `allow_shells`
     LFS = "lfs"  # only with git-lfs
 
 

@@ -31,6 +31,7 @@ from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.agents.own_files import OwnFiles
 from pistage.master.agents.sessions import Sessions
+from pistage.master.agents.shells import ShellRelay
 from pistage.master.api.access.audit import audited_routes
 from pistage.master.api.context import ApiContext
 from pistage.master.api.declaration import Route
@@ -349,6 +350,7 @@ class Master:
             members=Members(replica, peers, settings.data_dir, seeds=settings.peers),
             snapshots=Snapshots(settings.data_dir / "snapshots"),
             sessions=sessions,
+            shell_relay=ShellRelay(replica, sessions),
             dispatcher=dispatcher,
             failure_detector=FailureDetector(replica, sessions, lease_s=settings.lease),
             retention=OutputRetention(replica, clock.earliest_ms),

@@ -242,6 +242,27 @@ class EndHold:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ShellTerminal:
+    """The terminal of a shell: its size at first, and its value of TERM."""
+
+    rows: int
+    columns: int
+    name: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OpenShell:
+    """Run `command`, else a shell, beside a step. The agent connects to this master once more, for its frames alone."""
+
+    kind: Literal["open_shell"] = "open_shell"
+    shell_id: str
+    attempt_id: str
+    step: str
+    command: tuple[str, ...] = ()
+    terminal: ShellTerminal | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Reported:
     """The events of report `number` are committed. `refused` attempts have a stale fence: stop and remove them."""
 
@@ -311,6 +332,7 @@ ToAgent = (
     | Cancel
     | Evict
     | EndHold
+    | OpenShell
     | Reported
     | OutputAck
     | OutputRefused
@@ -329,6 +351,7 @@ _MESSAGES: Mapping[str, type[Any]] = {
     "cancel": Cancel,
     "evict": Evict,
     "end_hold": EndHold,
+    "open_shell": OpenShell,
     "reported": Reported,
     "log_ack": OutputAck,
     "log_refused": OutputRefused,

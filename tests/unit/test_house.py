@@ -32,7 +32,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "background": set(),
     "git": {"wire", "core", "errors"},
     "api_types": {"core", "errors"},
-    "client": {"api_types", "wire", "core", "errors"},
+    "client": {"api_types", "wire", "core", "errors", "background"},
     "agent": {"client", "config", "git", "wire", "core", "errors", "background"},
     "master": {
         "api_types",

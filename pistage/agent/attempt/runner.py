@@ -93,6 +93,7 @@ class Runner:
             grace_s=grace_s,
             report=self._report,
         )
+        self.shells = self._steps.shells
         self._outbox = outbox
         self._deadline: asyncio.TimerHandle | None = None
 
@@ -270,6 +271,7 @@ class Runner:
 
     async def _remove(self) -> None:
         """Remove everything of the attempt, retrying while the engine is away."""
+        await self.shells.end()
         await self._retry(self._executor.close, _REMOVAL_RETRY_S)
 
     async def _retry(self, job: Callable[[], Awaitable[None]], wait_s: float) -> None:

@@ -14,6 +14,7 @@ from pistage.agent.attempt.holds import AttemptHolds, StepHold
 from pistage.agent.attempt.output import StepOutput
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.attempt.shells import AttemptShells
 from pistage.agent.attempt.stop import NO_CASES, Brake, Cases, Stop, StopConditions, StoppedError
 from pistage.agent.attempt.variables import HandedVariables
 from pistage.agent.journal.entries import JournalEntry
@@ -63,6 +64,7 @@ class StepRunner:
         self._agent_name = agent_name
         self._grace_s = grace_s
         self.masks = Masks(())  # secrets to hide in output and results; set when the attempt begins
+        self.shells = AttemptShells(executor, self._shell_command)
         self._report = report
         self.holds = AttemptHolds(entry, brake, report)
         self._outputs: dict[str, StepOutput] = {}
@@ -230,6 +232,7 @@ class StepRunner:
         await self.holds.note_finished(step)
         self._left[step.context] -= 1
         if not self._left[step.context]:
+            await self.shells.end(step.context)
             self._executor.retire(self._assign.task.context_of(step))
         return self._note(step, result)
 
@@ -337,6 +340,12 @@ class StepRunner:
             is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,  # after a hold none was reported
             variables_of=step.id if self._assign.task.hands_on_variables else "",
         )
+
+    def _shell_command(self, step_id: str, key: str) -> tuple[Context, StepCommand] | None:
+        if step_id not in self._started or step_id not in self._outputs:
+            return None
+        step = next(step for step in self._assign.task.steps() if step.id == step_id)
+        return self._assign.task.context_of(step), self._command_of(step, key)
 
     def _deadline(self, step: Step, *, since: int | None = None) -> float | None:
         """The step's deadline on the loop's clock; counts the time `since` a resume, or since it was started."""

@@ -123,12 +123,21 @@ class PlainScreen:
                 line = f"task {task.name}: retried{': ' + reason if reason else ''}"
             case "task_finished" if task:
                 line = f"task {task.name}: {ended(task.state, task.elapsed(now), self._untold(task.reason))}"
-            case "run_cancelling":
-                line = f"run {progress.title}: {progress.run.reason}"
-            case "run_finished":
-                run = progress.run
-                return f"run {progress.title}: {ended(run.state, run.elapsed(now), run.reason)}"
+            case _:
+                line = self._run_line(event, now)
         return line
+
+    def _run_line(self, event: Event, now: datetime) -> str:
+        title, run, fields = self._progress.title, self._progress.run, event.fields
+        match event.kind:
+            case "run_debugged":
+                return terminal.one_line(f"run {title}: {fields['owner']} has a shell in {fields['task']}")
+            case "run_cancelling":
+                return f"run {title}: {run.reason}"
+            case "run_finished":
+                return f"run {title}: {ended(run.state, run.elapsed(now), run.reason)}"
+            case _:
+                return ""
 
     def _untold(self, reason: str) -> str:
         """The reason of a task; "" if it is only that of a step, which stands above."""

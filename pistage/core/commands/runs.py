@@ -108,6 +108,24 @@ class RetryRun:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class MarkDebugged:
+    """Mark a run for good, before `owner` gets a shell beside a step of it. Refused unless the attempt runs.
+
+    `agent_id` and the beginning of the `command` are for the audit trail.
+    """
+
+    kind: Literal["mark_debugged"] = "mark_debugged"
+    at: int = 0
+    run_id: str
+    task: str
+    attempt_id: str
+    step: str
+    owner: str
+    agent_id: str
+    command: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SetRunPriority:
     """Change the priority of a run that has not ended, which matters for its waiting tasks."""
 
@@ -167,5 +185,14 @@ class ResolveTasks:
 
 
 RunCommand = (
-    SubmitRun | SubmitRuns | RetryRun | CancelRun | CancelTask | ResumeTask | SetRunPriority | ExpireTask | ResolveTasks
+    SubmitRun
+    | SubmitRuns
+    | RetryRun
+    | CancelRun
+    | CancelTask
+    | ResumeTask
+    | MarkDebugged
+    | SetRunPriority
+    | ExpireTask
+    | ResolveTasks
 )

@@ -40,6 +40,7 @@ from pistage.core.commands import (
     LogIn,
     LogOut,
     MakeLoginLink,
+    MarkDebugged,
     NameAgent,
     ProjectCommand,
     PutAfter,
@@ -116,7 +117,7 @@ SINCE: Final[dict[type, int]] = (
     )
     | dict.fromkeys((RefreshCredentials, KeepGiven, ForgetGiven, ReplaceTexts, ForgetLog), 3)
     | dict.fromkeys((RecordAudit, ForgetAudit), 4)
-    | dict.fromkeys((ResumeTask,), 4)
+    | dict.fromkeys((ResumeTask, MarkDebugged), 4)
     | dict.fromkeys((DecideApproval, ExpireApprovals), APPROVALS_SINCE)
     | dict.fromkeys((RevokeInvitation, NameAgent, AdoptAdmissions, ConfirmRestore, AssignAgent, SetPassword), 4)
     | dict.fromkeys(get_args(AccountCommand | ProjectCommand | SyncSsoUser), 4)

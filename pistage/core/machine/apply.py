@@ -17,6 +17,7 @@ from pistage.core.machine.runs import (
     assignments,
     attempts,
     cancellation,
+    debug_marks,
     holds,
     kept_files,
     late_tasks,
@@ -99,6 +100,8 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return holds.resume(tx, command)
         case c.SetRunPriority():
             return states.set_priority(tx, command)
+        case c.MarkDebugged():
+            return debug_marks.mark(tx, command)
         case c.ExpireTask():
             return states.expire(tx, command)
         case c.DecideApproval() | c.ExpireApprovals():

@@ -199,6 +199,7 @@ CREATE TABLE run (
   output_dropped_reason TEXT NOT NULL,
   is_untrusted INTEGER, -- 1: it, and what comes after it, is of a stranger
   stranger TEXT, -- which: untrusted runs share caches and concurrency groups only with those of the same
+  debugged TEXT, -- JSON of its DebugMark: somebody had a shell in it, or in a run that it is made from
   needs_approval INTEGER, -- 1: it is of a fork, and nothing of it happens until its first task is approved
   repository_id TEXT, -- whose secrets, caches and concurrency groups it has; one that is added again has another id
   repository TEXT, -- this and the next five are of the GitFacts in its plan; NULL without these

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -71,6 +72,12 @@ class SealedSecret:
 def kept_passwords(task: Task) -> tuple[str, ...]:
     """The names of the passwords of registries that the masters keep for a task."""
     return tuple(password for password in task.credentials() if password.startswith(KEPT_PASSWORD))
+
+
+def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[StepSecret]:
+    """The secrets in the JSON of a task, but for those of steps that an output or a value of the matrix skips."""
+    late = zip(task.get("late") or (), json.loads(late_values or "[]"), strict=False)
+    return list(secret_uses_in(task["body"], {one["at"] for one, reason in late if one["kind"] == "when" and reason}))
 
 
 def secret_uses_in(node: Mapping[str, Any], skipped: Container[str] = ()) -> Iterator[StepSecret]:

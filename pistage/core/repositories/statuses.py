@@ -41,6 +41,7 @@ class RunStanding:
     reason: str = ""
     seconds: int | None = None  # from its start to its end; None if no task has started
     waits_for_approval: bool = False
+    is_debugged: bool = False
 
 
 def context_of(git: GitFacts) -> str:
@@ -57,7 +58,12 @@ def rank_of(git: GitFacts) -> int:
 
 
 def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
-    """What a status says of a run."""
+    """What a status says of a run. That somebody had a shell in it comes first, since forges cut the text."""
+    state, description = _standing(run)
+    return state, f"Debugged in a shell: {description}" if run.is_debugged else description
+
+
+def _standing(run: RunStanding) -> tuple[StatusState, str]:
     if not run.state.is_terminal:
         if run.waits_for_approval:
             return StatusState.PENDING, f"#{run.number} waits for an approval"

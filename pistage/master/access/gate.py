@@ -20,6 +20,7 @@ from pistage.master.web.caller import (
     CALLER,
     CONFIRM,
     NOBODY,
+    WITHDRAWN,
     Caller,
     Confirm,
     Credential,
@@ -187,7 +188,10 @@ class ClientGate:
                 is_allowed = not _has_less(request[CALLER], before, project_named(request, before))
             if not is_allowed:
                 self._readers.discard(admission)
-                request.protocol.force_close()
+                if (withdrawn := request.get(WITHDRAWN)) is not None:
+                    withdrawn.set()
+                else:
+                    request.protocol.force_close()
 
 
 def _has_less(now: Caller, before: Caller, project: str) -> bool:

@@ -114,6 +114,11 @@ class Sessions:
         """Whether the agent has a session here."""
         return agent_id in self._sessions
 
+    def end_of(self, agent_id: str) -> asyncio.Event | None:
+        """What is set when the present session of the agent ends; None if it has none."""
+        session = self._sessions.get(agent_id)
+        return None if session is None else session.is_closing
+
     def clock_offset_of(self, agent_id: str) -> int | None:
         """How far the clock of the agent's machine is ahead; None if it is not connected, or has not reported it."""
         session = self._sessions.get(agent_id)
@@ -252,6 +257,7 @@ class Sessions:
 
     def _remove(self, session: AgentSession) -> None:
         session.pong_or_end.set()
+        session.is_closing.set()
         if self._sessions.get(session.agent_id) is session:
             del self._sessions[session.agent_id]
             self._on_change()

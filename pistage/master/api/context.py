@@ -16,6 +16,7 @@ from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.agents.own_files import OwnFiles
 from pistage.master.agents.sessions import Sessions
+from pistage.master.agents.shells import ShellRelay
 from pistage.master.api.callers import Callers
 from pistage.master.api.feed.cluster_feed import ClusterFeed
 from pistage.master.api.files.tickets import FileTickets
@@ -62,6 +63,7 @@ class ApiContext(Masters):
     clock: MasterClock
     snapshots: Snapshots
     sessions: Sessions
+    shell_relay: ShellRelay
     dispatcher: Dispatcher
     failure_detector: FailureDetector
     retention: OutputRetention

@@ -50,6 +50,7 @@ _HOP_BY_HOP: Final = frozenset(
         "upgrade",
     }
 )
+_OF_HANDSHAKE: Final = frozenset(f"sec-websocket-{name}" for name in ("extensions", "key", "protocol", "version"))
 
 
 def proxy_to_leader(context: Masters, handler: Handler, *, bytes_max: int = limits.REQUEST_BODY_BYTES_MAX) -> Handler:
@@ -79,7 +80,7 @@ async def _answer_without_waiting(context: Masters, request: web.Request, handle
     url = context.leader_elsewhere()
     if url and FORWARDED not in request.headers:
         try:
-            async with running(_raise_once_deposed(context, url)):
+            async with running(raise_once_deposed(context, url)):
                 answer = await _send(context, request, url, b"")
         except (*_NO_ANSWER, PistageError) as error:
             log.info("the leader at %s does not answer: %s", url, error or type(error).__name__)
@@ -140,7 +141,7 @@ async def _forward_to_leader(context: Masters, request: web.Request, url: str, b
     until = time.monotonic() + _LEADER_WAIT_S
     while True:
         try:
-            async with running(_raise_once_deposed(context, url)):
+            async with running(raise_once_deposed(context, url)):
                 answer = await _send(context, request, url, body)
             return await _relay(request, answer, url)
         except aiohttp.ClientConnectorError as error:
@@ -152,7 +153,7 @@ async def _forward_to_leader(context: Masters, request: web.Request, url: str, b
         url = await leader_url(context) or context.peers.hello().url
 
 
-async def _raise_once_deposed(context: Masters, url: str) -> None:
+async def raise_once_deposed(context: Masters, url: str) -> None:
     """Raise PistageError if the leader at `url` is deposed: if its process hangs, its answer may never come."""
     replica = context.replica
     while True:
@@ -201,7 +202,7 @@ async def post_to_leader(
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=1.0, sock_read=_ANSWER_S)
     try:
         async with (
-            running(_raise_once_deposed(context, url)),
+            running(raise_once_deposed(context, url)),
             context.peers.http.post(
                 url + path, data=BytesIO(body), headers=given, timeout=timeout, allow_redirects=False
             ) as answer,
@@ -226,19 +227,37 @@ def _unreachable(url: str, error: Exception) -> PistageError:
     return no_leader(f"the leader at {url} does not answer")
 
 
-async def _send(
-    context: Masters, request: web.Request, url: str, body: bytes, *, left_out: frozenset[str] = _HOP_BY_HOP
-) -> aiohttp.ClientResponse:
+async def forward_socket(
+    context: Masters, request: web.Request, url: str, *, message_bytes_max: int
+) -> aiohttp.ClientWebSocketResponse:
+    """Open the same WebSocket at the leader, for the same caller. PistageError `unavailable` if that fails."""
+    headers = _headers_for_leader(context, request, _HOP_BY_HOP | _OF_HANDSHAKE)
+    try:
+        async with asyncio.timeout(_ANSWER_S), running(raise_once_deposed(context, url)):
+            return await context.peers.http.ws_connect(
+                url + request.path_qs, headers=headers, max_msg_size=message_bytes_max
+            )
+    except (aiohttp.ClientError, TimeoutError) as error:
+        raise _unreachable(url, error) from None
+
+
+def _headers_for_leader(context: Masters, request: web.Request, left_out: frozenset[str]) -> dict[str, str]:
     headers = {key: value for key, value in request.headers.items() if key.lower() not in left_out}
     headers |= {FORWARDED: context.replica.node_id} | naming_client(request)
     if FORWARDED_HOST not in request.headers:  # the leader compares it with the page that a browser shows
         headers[FORWARDED_HOST] = request.host
     if "Authorization" not in request.headers:  # a webhook's; else the session would add the masters' own credential
         headers["Authorization"] = ""
+    return headers
+
+
+async def _send(
+    context: Masters, request: web.Request, url: str, body: bytes, *, left_out: frozenset[str] = _HOP_BY_HOP
+) -> aiohttp.ClientResponse:
     return await context.peers.http.request(
         request.method,
         url + request.path_qs,
-        headers=headers,
+        headers=_headers_for_leader(context, request, left_out),
         data=body or None,
         allow_redirects=False,
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=1.0, sock_read=_ANSWER_S),

@@ -55,6 +55,7 @@ from pistage.master.api.runs.events import EventHandlers
 from pistage.master.api.runs.holds import HoldHandlers
 from pistage.master.api.runs.retention import RetentionHandlers
 from pistage.master.api.runs.routes import RunHandlers
+from pistage.master.api.runs.shells import ShellHandlers
 from pistage.master.api.runs.sources import SourceHandlers
 from pistage.master.api.runs.why import WhyHandlers
 from pistage.master.api.triggers.afters import AfterHandlers
@@ -83,6 +84,7 @@ class OpenApiHandlers:
 #: Every route class, under its heading in the manual.
 ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Runs": (RunHandlers, WhyHandlers, HoldHandlers, SourceHandlers),
+    "Shells": (ShellHandlers,),
     "Approvals": (ApprovalHandlers,),
     "Artifacts and caches": (ArtifactHandlers, ShownFileHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
     "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),

@@ -51,6 +51,7 @@ _SHOWN: Final = {
     "action": "action",
     "task": "task",
     "step": "step",
+    "command": "command",
     "priority": "priority",
     "is_untrusted": "untrusted",
     "is_final": "now",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import logging
 import shlex
@@ -18,13 +17,15 @@ from pistage.core.demand import constraint_text, is_met
 from pistage.core.model import AgentInfo
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import StepSecret
-from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SecretRule, secret_uses_in
+from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
 from pistage.errors import Code, PistageError
+from pistage.master.secrets import shell_rule
+from pistage.master.secrets.askers import askers_of
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries import action_queries, approval_queries, attempt_queries, run_queries
+from pistage.master.state.queries import approval_queries, attempt_queries
 from pistage.wire.secrets import SecretsRequest
 
 log = logging.getLogger(__name__)
@@ -57,7 +58,8 @@ async def secrets_for(
     values: dict[str, str] = {}
     places: dict[str, str] = {}
     task = json.loads(row["spec"])
-    every = list(secret_uses_in(task["body"], _skipped_late(task, row["late"])))
+    every = secret_uses_of(task, row["late"])
+    await shell_rule.refuse_if_debugged(snapshot, row, every)
     for use in (one for one in every if one.name.startswith(ID_TOKEN)):
         claims = await _claims(snapshot, row, use)
         values[use.name] = signer.sign(use.name.removeprefix(ID_TOKEN), claims, wire.now_ms() // 1000)
@@ -83,19 +85,13 @@ async def secrets_for(
     return GrantedSecrets(values, places, row)
 
 
-def _skipped_late(task: Mapping[str, Any], values: str | None) -> set[str]:
-    """The ids of the steps that an output or a value of the matrix skips."""
-    late = zip(task.get("late") or (), json.loads(values or "[]"), strict=False)
-    return {one["at"] for one, reason in late if one["kind"] == "when" and reason}
-
-
 async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, Any]:
     """What an identity token says of a step: where it runs, and which registered action it belongs to, if any."""
     if row["is_untrusted"]:
         reason = "runs that are marked untrusted get no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="let a run that is trusted do this step")
     project, pipeline = row["project"], row["name"]
-    action = next((name for name, is_present in (await _askers(snapshot, row, use)).items() if is_present), "")
+    action = next((name for name, is_present in (await askers_of(snapshot, row, use)).items() if is_present), "")
     return {
         "sub": f"project:{project}:action:{action}" if action else f"project:{project}:pipeline:{pipeline}",
         "jti": wire.new_id(),
@@ -148,7 +144,7 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
         hint = f"let the task ask for such an agent: agent: {wanted!r}"
         raise PistageError(Code.FORBIDDEN, reason, hint=hint)
     if rule.actions:
-        _refuse_unless_asked_by(rule.actions, use, await _askers(snapshot, row, use))
+        _refuse_unless_asked_by(rule.actions, use, await askers_of(snapshot, row, use))
     if rule.approved_by:
         _refuse_unless_approved(
             use.name, rule, await approval_queries.given_to(snapshot, row["run_id"], row["task_name"])
@@ -200,15 +196,3 @@ def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Map
     if use.shared:
         raise PistageError(Code.FORBIDDEN, f"{reason}, and {use.shared}", hint=ISOLATE)
     raise PistageError(Code.FORBIDDEN, reason, hint=f"`pistage secret set {use.name} --action …` changes that")
-
-
-async def _askers(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, bool]:
-    """The registered actions that ask for a secret, and whether each does so by its present version.
-
-    That is the action whose text names the secret, and the one whose text is that of the whole run.
-    """
-    pins, source = await run_queries.pinned_actions(snapshot, row["run_id"])
-    texts = [pins.get(use.action)]
-    if not use.is_exposed:
-        texts.append(hashlib.sha256(source.encode()).hexdigest())
-    return await action_queries.with_texts(snapshot, row["project"], [text for text in texts if text])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
@@ -71,6 +72,8 @@ PROJECT_OF_RUN: Final = web.RequestKey("project_of_run", str)
 #: Decides again whether the request is allowed, if anything has changed since; raises PistageError if it is not.
 Confirm = Callable[[], Awaitable[None]]
 CONFIRM: Final[web.RequestKey[Confirm]] = web.RequestKey("confirm")
+#: A handler that puts an event here is told by it when its caller loses access, and is not hung up on.
+WITHDRAWN: Final = web.RequestKey("withdrawn", asyncio.Event)
 
 
 def project_named(request: web.Request, caller: Caller) -> str:

@@ -10,11 +10,15 @@ from dataclasses import dataclass, field
 from aiohttp import WSMsgType, web
 
 from pistage import wire
+from pistage.client.shells.line import ShellLine
+from pistage.client.shells.session import ShellSession, begun
 from pistage.core import limits
-from pistage.core.commands import ArtifactStored, AttemptEvent, Finished, StepFinished, StepHeld
+from pistage.core.commands import ArtifactStored, AttemptEvent, Finished, StepFinished, StepHeld, StepStarted
 from pistage.core.model import AgentInfo, HoldOutcome
 from pistage.core.plans.plan import Block, Context, Network, Node, Program, Step, Task, Volume
+from pistage.errors import Code, PistageError
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess
+from pistage.wire.shells import AGENT_SHELLS_PATH, ShellAnswer
 from pistage.wire.stored_files import pack_fields
 from tests.support.agent.fake_files import FakeFiles
 from tests.support.agent.fake_store import FakeStore
@@ -51,12 +55,14 @@ class FakeMaster:
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
     _runner: web.AppRunner | None = None
     _fence: int = 0
+    _shells: dict[str, web.WebSocketResponse] = field(default_factory=dict)
 
     async def start(self, port: int = 0) -> None:
         app = web.Application(client_max_size=limits.BLOCK_BYTES_MAX + 1)
         app.add_routes(self.files.routes())
         self.files.changed = self._changed.set
         app.router.add_get("/agent/v1/session", self._serve)
+        app.router.add_get(AGENT_SHELLS_PATH + "{id}", self._take_shell)
         app.router.add_post(CHECKOUT_PATH, self._give_access)
         self._runner = web.AppRunner(app, shutdown_timeout=0.1)
         await self._runner.setup()
@@ -76,6 +82,14 @@ class FakeMaster:
 
     async def _give_access(self, _: web.Request) -> web.Response:
         return web.Response(body=pack_fields(self.access))
+
+    async def _take_shell(self, request: web.Request) -> web.WebSocketResponse:
+        socket, shell_id = web.WebSocketResponse(compress=False), request.match_info["id"]
+        await socket.prepare(request)
+        self._shells[shell_id] = socket
+        self._changed.set()
+        await self.until(lambda: shell_id not in self._shells)
+        return socket
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":
@@ -179,6 +193,25 @@ class FakeMaster:
         self.live_runs.append(assign.run_id)
         await self.send(assign)
         return assign
+
+    @asynccontextmanager
+    async def shell(
+        self, assign: wire.Assign, *words: str, step: str = "1", terminal: wire.ShellTerminal | None = None
+    ) -> AsyncIterator[ShellSession]:
+        """A shell beside a step, once that has begun."""
+        order = wire.OpenShell(
+            shell_id=wire.new_id(), attempt_id=assign.attempt_id, step=step, command=words, terminal=terminal
+        )
+        key = (assign.attempt_id, step)
+        await self.until(lambda: key in [(e.attempt_id, e.step) for e in self.events if isinstance(e, StepStarted)])
+        await self.send(order)
+        await self.until(lambda: order.shell_id in self._shells)
+        line = ShellLine(self._shells[order.shell_id], ShellAnswer, PistageError(Code.UNAVAILABLE, "hung up"))
+        try:
+            async with begun(line, {}) as session:
+                yield session
+        finally:
+            del self._shells[order.shell_id]
 
     async def finished(self, assign: wire.Assign, timeout_s: float = WAIT_S) -> Finished:
         await self.until(lambda: self.end_of(assign) is not None, timeout_s)

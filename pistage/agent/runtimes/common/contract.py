@@ -189,6 +189,28 @@ class Running(Protocol):
         """Send "TERM" or "KILL" to all processes of the command; does nothing if it has ended."""
 
 
+class ShellPipes(Protocol):
+    """The input and the output of the supervisor's verb `shell` (shell.c)."""
+
+    async def write(self, data: bytes) -> None:
+        """Write to it. If it has ended, that does nothing."""
+
+    async def read(self) -> bytes:
+        """What it has printed next, on either stream; empty once it has ended, or cannot be reached."""
+
+    async def close(self) -> None:
+        """Close both, which ends it with all its processes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShellPlace:
+    """A supervisor that waits beside a step as its user, and the variables and the directory that it is to use."""
+
+    pipes: ShellPipes
+    env: Mapping[str, str] = field(repr=False)
+    workdir: str
+
+
 class Notebook(Protocol):
     """Notes of an attempt, which a later agent process needs to find its containers or processes again."""
 
@@ -227,6 +249,13 @@ class Executor(Protocol):
 
     async def start(self, context: Context, command: StepCommand) -> Running:
         """Start `command`, or find it if an earlier agent process started it. ExecutionError if neither works."""
+
+    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+        """Prepare all that `start` would for `command`, but start the supervisor's `shell`. ExecutionError if not.
+
+        Asked only while a step of `context` has begun and not finished. The key of `command` is its own, and so are its
+        `secret_files`, for `forget_secrets`.
+        """
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
         """The files that the steps of `context` have left in PISTAGE_OUTPUTS so far, by name. ExecutionError if not.

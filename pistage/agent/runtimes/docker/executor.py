@@ -16,6 +16,7 @@ from pistage.agent.runtimes.common.contract import (
     FetchLogin,
     Notebook,
     Running,
+    ShellPlace,
     StepCommand,
     TellWaiting,
     no_login,
@@ -37,6 +38,7 @@ from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper
+from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step
 from pistage.core.plans.users import is_root
@@ -74,6 +76,8 @@ class DockerExecutor:
         self._made: set[str] = set()
         self._removals: dict[str, asyncio.Task[bool]] = {}
         self._shared: dict[str, SharedContainer] = {}
+        self._supervised: set[str] = set()  # containers of one command that have got the supervisor for a shell
+        self._supervisor_lock = asyncio.Lock()
         self._workspace_container = ""
         self._workspace_lock = asyncio.Lock()
         self._programs = DockerPrograms(self._engine, self._images, resources.packages, assign, create=self._create_as)
@@ -123,6 +127,22 @@ class DockerExecutor:
             if self._has_keeper(context) or await self._needs_keeper(context, command):
                 return await self._shared_container(context).start(command)
             return await self._start_own(context, command)
+
+    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+        """See `Executor`."""
+        command = output_files.with_directories(self._assign.task, command)
+        with translated_errors():
+            if command.program is not None:  # for its variables
+                command = await self._programs.prepared(context, command, command.program)
+            if context.id in self._shared:
+                return await self._shared[context.id].shell(command)
+            name = f"{self._prefix}-{context.id}"
+            async with self._supervisor_lock:
+                if name not in self._supervised:
+                    await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
+                    self._supervised.add(name)
+            pipes = await ShellExec.start(self._engine, name, "")
+        return ShellPlace(pipes=pipes, env=command.env, workdir=command.workdir)
 
     def _has_keeper(self, context: Context) -> bool:
         """Whether a process of ours is beside the steps anyhow: for several commands, for caches or for secrets."""

@@ -24,6 +24,7 @@ from pistage.agent.runtimes.common.contract import (
     Exit,
     Notebook,
     Running,
+    ShellPlace,
     Sink,
     StepCommand,
 )
@@ -34,6 +35,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
+from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
 from pistage.core.plans.plan import FailureClass
 
@@ -99,6 +101,14 @@ class SharedContainer:
             if not self._container:
                 await self._open()
         return self._container
+
+    async def shell(self, command: StepCommand) -> ShellPlace:
+        """See `Executor`."""
+        container, user = await self.opened(), self._user(command)
+        if command.secret_files:
+            await secret_files.write_files(self._engine, container, command, user)
+        pipes = await ShellExec.start(self._engine, container, user)
+        return ShellPlace(pipes=pipes, env={**command.env, **secret_paths(command)}, workdir=command.workdir)
 
     async def forget_secrets(self, command: StepCommand) -> None:
         """Remove the secrets that the command had as files."""

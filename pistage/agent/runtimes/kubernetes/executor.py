@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from pistage.agent.runtimes.common import output_files
@@ -14,6 +15,7 @@ from pistage.agent.runtimes.common.contract import (
     FetchLogin,
     Notebook,
     Running,
+    ShellPlace,
     StepCommand,
     TellWaiting,
 )
@@ -32,6 +34,7 @@ from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
+from pistage.agent.runtimes.kubernetes.shell_link import ShellLink
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_orders, secret_removals
@@ -124,18 +127,12 @@ class KubernetesExecutor:
         if self._notebook.read(_STARTED + command.key):
             self._furnished.add(container.name)
             return running
-        before = await self._directories(container, context)
-        if command.program is not None:
-            scripts = self._scripts.setdefault(context.id, PodScripts(self._pod(), context.id, self._site.settings))
-            command, files = await scripts.prepared(command, command.program)
-            before += files
-        before.append(await self._become(container, command.user))
-        before += secret_orders(command)
+        command, before = await self._prepared(container, context, command)
         is_complete = command.script is not None or command.entrypoint is not None
         image = ImageConfiguration(digest="") if is_complete else await self._image(container)
         await running.start(
             words_of(command, image.entrypoint, image.command),
-            {**output_files.with_directories(self._assign.task, command).env, **secret_paths(command)},
+            command.env,
             workdir=command.workdir,
             stdin=command.input,
             before=before,
@@ -144,6 +141,27 @@ class KubernetesExecutor:
         self._notebook.write(_STARTED + command.key, True)
         self._furnished.add(container.name)
         return running
+
+    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+        """See `Executor`."""
+        container = self._containers[context.id]
+        command, before = await self._prepared(container, context, command)
+        pipes = await ShellLink.start(self._pod(), container.name, b"".join(before))
+        return ShellPlace(pipes=pipes, env=command.env, workdir=command.workdir)
+
+    async def _prepared(
+        self, container: specs.PodContainer, context: Context, command: StepCommand
+    ) -> tuple[StepCommand, list[bytes]]:
+        """The command with all its variables, and the orders that write its files and turn into its user."""
+        before = await self._directories(container, context)
+        if command.program is not None:
+            scripts = self._scripts.setdefault(context.id, PodScripts(self._pod(), context.id, self._site.settings))
+            command, files = await scripts.prepared(command, command.program)
+            before += files
+        before.append(await self._become(container, command.user))
+        before += secret_orders(command)
+        command = output_files.with_directories(self._assign.task, command)
+        return replace(command, env={**command.env, **secret_paths(command)}), before
 
     async def _directories(self, container: specs.PodContainer, context: Context) -> list[bytes]:
         """They are made with a context's first command, and not before: an earlier step may want an empty workspace."""

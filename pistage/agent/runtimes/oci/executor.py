@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -13,6 +14,7 @@ from pistage.agent.runtimes.common.contract import (
     FetchLogin,
     Notebook,
     Running,
+    ShellPlace,
     StepCommand,
     TellWaiting,
 )
@@ -24,6 +26,7 @@ from pistage.agent.runtimes.oci.container import Joined, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers, all_of
 from pistage.agent.runtimes.oci.files import OciTree
 from pistage.agent.runtimes.oci.images.store import StoredImage
+from pistage.agent.runtimes.oci.link import SocketLink
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import mounts_of
 from pistage.agent.runtimes.oci.scripts import OciPackages
@@ -31,6 +34,7 @@ from pistage.agent.runtimes.oci.services import OciService
 from pistage.agent.runtimes.oci.specification import ContainerWish
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, program_orders, secret_orders, secret_removals
+from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.wire import Assign
@@ -73,6 +77,29 @@ class OciExecutor:
         running = self._containers.command(context.id, command.key)
         if self._notebook.is_inherited and (self._notebook.read(_STARTED + command.key) or running.has_spool):
             return running
+        command, before = await self._prepared(context, command)
+        image = await self._image(context)
+        words = words_of(command, image.configuration.entrypoint, image.configuration.command)
+        self._containers.note_use(context.id)
+        self._commands.append(running)
+        command.launch.begin()
+        await running.start(words, command.env, workdir=command.workdir, stdin=command.input, before=before)
+        self._notebook.write(_STARTED + command.key, True)
+        return running
+
+    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+        """See `Executor`."""
+        command, before = await self._prepared(context, command)
+        link = SocketLink(self._containers.named(context.id).bundle)
+        try:
+            await link.turn_into("shell", before=b"".join(before))
+        except BaseException:
+            link.close()
+            raise
+        return ShellPlace(pipes=SocketPipes(link.socket), env=command.env, workdir=command.workdir)
+
+    async def _prepared(self, context: Context, command: StepCommand) -> tuple[StepCommand, list[bytes]]:
+        """The command with all its variables, and the orders that write its files and turn into its user."""
         container, image = await self._opened(context), await self._image(context)
         command = output_files.with_directories(self._assign.task, command)
         before: list[bytes] = []
@@ -81,14 +108,7 @@ class OciExecutor:
             before += program_orders(command.program, programs.directory_of(command, command.program), packages)
             command = programs.in_container(command, command.program, packages)
         before += [container.become(command.user or image.configuration.user), *secret_orders(command)]
-        words = words_of(command, image.configuration.entrypoint, image.configuration.command)
-        self._containers.note_use(context.id)
-        self._commands.append(running)
-        command.launch.begin()
-        env = {**command.env, **secret_paths(command)}
-        await running.start(words, env, workdir=command.workdir, stdin=command.input, before=before)
-        self._notebook.write(_STARTED + command.key, True)
-        return running
+        return replace(command, env={**command.env, **secret_paths(command)}), before
 
     async def _image(self, context: Context) -> StoredImage:
         if context.id not in self._known_images:

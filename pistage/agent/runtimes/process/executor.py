@@ -17,6 +17,7 @@ from pistage.agent.runtimes.common.contract import (
     Notebook,
     Running,
     RuntimeOffer,
+    ShellPlace,
     StepCommand,
     TellWaiting,
 )
@@ -115,6 +116,10 @@ class ProcessExecutor(ABC):
         """Start `command`; `directory` contains a workspace and a tmp directory."""
 
     @abstractmethod
+    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
+        """Start the supervisor of a shell where `launch` would start `command`."""
+
+    @abstractmethod
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
@@ -174,33 +179,40 @@ class ProcessExecutor(ABC):
             raise ExecutionError(
                 FailureClass.REFUSED, "the step has no command, and without an image there is none to take from it"
             )
-        assert context.id.isalnum(), "contexts are named by the planner"
-        directory = self._root / context.id
-        try:
-            self._make_room(directory)
-            if self._assign.task.outputs:
-                (self._root / "outputs").mkdir(exist_ok=True)
-                command = self.with_outputs(command, self._root / "outputs")
-            if command.variables_of:
-                (variables := self._variables_directory(command.variables_of)).mkdir(exist_ok=True)
-                command = self.with_variables(command, variables)
-            if command.program is not None:
-                command = await self._resources.programs.prepared(
-                    command, command.program, directory, holder=self._assign.attempt_id, start=self.start_installer
-                )
-            if command.secret_files:
-                secret_dir = self._resources.secret_files.write(
-                    self._assign.attempt_id, command.key, command.secret_files
-                )
-                command = self.with_secrets(command, secret_dir)
+        with _room():
+            directory, command = await self._furnished(context, command)
             await self._gpus.of(context)  # may take long; nothing has begun until then
             self._notebook.write(note, [0, 0])  # so that it never starts twice
             command.launch.begin()
             child = await self.launch(directory, context, command)
-        except OSError as error:
-            raise _no_room(error) from None
         self._children.append(child)
         return child
+
+    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+        """See `Executor`."""
+        with _room():
+            directory, command = await self._furnished(context, command)
+            return await self.launch_shell(directory, context, command)
+
+    async def _furnished(self, context: Context, command: StepCommand) -> tuple[Path, StepCommand]:
+        """The directory of the context, and the command with all its files in place."""
+        assert context.id.isalnum(), "contexts are named by the planner"
+        directory = self._root / context.id
+        self._make_room(directory)
+        if self._assign.task.outputs:
+            (self._root / "outputs").mkdir(exist_ok=True)
+            command = self.with_outputs(command, self._root / "outputs")
+        if command.variables_of:
+            (variables := self._variables_directory(command.variables_of)).mkdir(exist_ok=True)
+            command = self.with_variables(command, variables)
+        if command.program is not None:
+            command = await self._resources.programs.prepared(
+                command, command.program, directory, holder=self._assign.attempt_id, start=self.start_installer
+            )
+        if command.secret_files:
+            secret_dir = self._resources.secret_files.write(self._assign.attempt_id, command.key, command.secret_files)
+            command = self.with_secrets(command, secret_dir)
+        return directory, command
 
     def _make_room(self, directory: Path) -> None:
         for path in (self._root, directory, directory / "tmp"):

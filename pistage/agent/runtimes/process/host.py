@@ -11,12 +11,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from pistage.agent.gpus import Gpu, GpuPool, found_below
+from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, StepCommand, no_login
+from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, ShellPlace, StepCommand, no_login
 from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec, argv_of, started_at
 from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessRuntime
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.config import AgentConfig
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, Step
@@ -81,6 +83,15 @@ class HostExecutor(ProcessExecutor):
                     os.killpg(pid, signal.SIGKILL)
 
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
+        return await ChildProcess.launch(await self._spec(directory, context, command))
+
+    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
+        """See `ProcessExecutor`."""
+        step = await self._spec(directory, context, command)
+        pipes = ShellChild(ProcessSpec(argv=(str(supervisor.of_this_machine()), "shell"), env={}, directory=directory))
+        return ShellPlace(pipes=pipes, env=step.env, workdir=str(step.directory.absolute()))
+
+    async def _spec(self, directory: Path, context: Context, command: StepCommand) -> ProcessSpec:
         where = Path(command.workdir)
         if where.is_relative_to("/workspace") and ".." not in where.parts:
             below = where.relative_to("/workspace")
@@ -91,7 +102,7 @@ class HostExecutor(ProcessExecutor):
         gpus = self._gpus.environment(await self._gpus.of(context))
         env = {"PATH": _path(), "TMPDIR": str(directory / "tmp")} | inherited | dict(command.env)
         env |= gpus  # last, so that a job cannot choose other GPUs
-        return await ChildProcess.launch(ProcessSpec(argv=argv_of(command), env=env, directory=where))
+        return ProcessSpec(argv=argv_of(command), env=env, directory=where)
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
         """See `ProcessExecutor`."""

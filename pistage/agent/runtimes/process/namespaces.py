@@ -36,6 +36,7 @@ class SandboxMounts:
 
     directory: Path
     volumes: Sequence[tuple[Path, str, bool]] = ()  # host directory, mount point, whether it is read-only
+    has_terminals: bool = False  # with bubblewrap it always has
 
 
 #: Wraps a command so that it runs in a sandbox.
@@ -95,6 +96,7 @@ done
 mount -t tmpfs -o mode=0755 dev dev
 for name in null zero full random urandom; do : >"dev/$name"; mount --bind "/dev/$name" "dev/$name"; done
 ln -s /proc/self/fd dev/fd; ln -s fd/0 dev/stdin; ln -s fd/1 dev/stdout; ln -s fd/2 dev/stderr; mkdir -m 1777 dev/shm
+TERMINALS
 mount --bind "$room/tmp" tmp
 mount --bind "$room/workspace" workspace
 while [ "$1" != -- ]; do
@@ -114,12 +116,15 @@ set +e
 setpriv --no-new-privs --bounding-set=-all --inh-caps=-all -- "$@"
 exit $?
 """
+_TERMINALS = "mkdir dev/pts; mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts; ln -s pts/ptmx dev/ptmx"
+_TERMINALS += "; : >dev/tty; mount --bind /dev/tty dev/tty"
 
 
 def unshared(room: SandboxMounts, words: Sequence[str]) -> list[str]:
     """Wrap a command with util-linux `unshare`."""
     (room.directory / "root").mkdir(exist_ok=True)
     setup = _SETUP.replace("SYSTEM", " ".join(SYSTEM)).replace("ETC", " ".join(ETC)).replace("KERNEL", " ".join(KERNEL))
+    setup = setup.replace("TERMINALS", _TERMINALS if room.has_terminals else "")
     argv = ["unshare", "--user", "--map-root-user", "--mount", "--propagation", "private", "--pid", "--net", "--ipc"]
     argv += ["--uts", "--fork", "--kill-child=KILL", "--", "/bin/sh", "-c", setup, "sh", str(room.directory)]
     for source, target, is_read_only in room.volumes:

@@ -20,6 +20,7 @@ from pistage.agent.runtimes.common.contract import (
     Executor,
     FetchLogin,
     Notebook,
+    ShellPlace,
     StepCommand,
     no_login,
 )
@@ -28,6 +29,7 @@ from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessReso
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.namespaces import SYSTEM, SandboxMounts, Wrapper, bubblewrapped, unshared
 from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.config import AgentConfig
 from pistage.core import ids
@@ -109,20 +111,27 @@ class SandboxExecutor(ProcessExecutor):
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
         # What makes the sandbox runs outside of it, and must not heed the step's PATH or LD_PRELOAD. So the variables
         # pass under numbers, and get their names inside.
-        variables = _ENVIRONMENT | {"PWD": command.workdir} | dict(command.env)
+        variables = _variables_of(command)
         env = {"PATH": PATH} | {f"V{number}": value for number, value in enumerate(variables.values())}
-        # The working directory is created inside the sandbox, where no link leads out of the workspace.
-        words = ["/bin/sh", "-c", 'mkdir -p -- "$1" && cd -- "$1" && shift && exec "$@"', "sh", command.workdir]
-        words += [supervisor.PATH, "rename", str(len(variables)), *variables]
+        words = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]
+        argv = self._wrapper(self._room(directory, context, command), _in_directory(command.workdir, words))
+        return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
+
+    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
+        """See `ProcessExecutor`: a sandbox of its own with the step's files, as each command has."""
+        room = replace(self._room(directory, context, command), has_terminals=True)
+        argv = self._wrapper(room, _in_directory(command.workdir, [supervisor.PATH, "shell"]))
+        pipes = ShellChild(ProcessSpec(argv=argv, env={"PATH": PATH}, directory=directory))
+        return ShellPlace(pipes=pipes, env=_variables_of(command), workdir=".")
+
+    def _room(self, directory: Path, context: Context, command: StepCommand) -> SandboxMounts:
         binds = [(source, target, True) for source, target in command.binds]
         binds.append((supervisor.of_this_machine(), supervisor.PATH, True))
         if command.outputs is not None:
             binds.append((command.outputs, output_files.DIRECTORY, False))
         if command.variables is not None:
             binds.append((command.variables, output_files.variables_directory(command.variables_of), False))
-        room = SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds])
-        argv = self._wrapper(room, [*words, *argv_of(command)])
-        return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
+        return SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds])
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
         """See `ProcessExecutor`."""
@@ -178,6 +187,15 @@ class SandboxExecutor(ProcessExecutor):
         yield any(volume.is_external for volume in self._assign.volumes), "external volumes need containers"
         yield any(context.resources.gpus for context in contexts), "a sandbox is given no GPUs"
         yield any(step.user for step in task.steps()), "a sandbox has one user only: `user` needs containers"
+
+
+def _variables_of(command: StepCommand) -> dict[str, str]:
+    return _ENVIRONMENT | {"PWD": command.workdir} | dict(command.env)
+
+
+def _in_directory(workdir: str, words: Sequence[str]) -> list[str]:
+    """The directory is created inside the sandbox, where no link leads out of the workspace."""
+    return ["/bin/sh", "-c", 'mkdir -p -- "$1" && cd -- "$1" && shift && exec "$@"', "sh", workdir, *words]
 
 
 async def find_wrapper(root: Path) -> Wrapper:

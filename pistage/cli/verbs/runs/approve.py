@@ -63,7 +63,7 @@ def _print_waiting(items: list[Any], fmt: str) -> None:
         "BY": lambda one: ", ".join(one["by"]) or "any runner",
         "YOU": lambda one: "may" if one["may_approve"] else "may not",
         "INPUTS": lambda one: ", ".join((one["schema"] or {}).get("properties", ())) or "-",
-        "MESSAGE": lambda one: str(one["message"]),
+        "MESSAGE": lambda one: f"{'(debugged) ' if one.get('debugged') else ''}{one['message']}",
     }
     stdio.print_items(items, columns, fmt=fmt)
 

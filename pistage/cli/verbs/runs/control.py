@@ -207,6 +207,9 @@ def _described(run: Run) -> Iterator[str]:
     yield f"  owner    {terminal.one_line(run.get('owner') or '-')}"
     yield f"  created  {run.get('created_at')}"
     yield f"  started  {_started(run)}{', untrusted' if run.get('is_untrusted') else ''}"
+    if mark := run.get("debugged"):
+        had = f"{', '.join(mark['by'])} had a shell in {mark['run']}, first in {mark['task']} at {mark['at']}"
+        yield terminal.styled(f"  debugged {terminal.one_line(had)}", fg="yellow", bold=True)
     if run.get("queue"):
         yield f"  queue    {_place_of(run)}"
     if group := run.get("concurrency"):

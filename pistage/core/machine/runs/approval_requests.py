@@ -15,6 +15,7 @@ from pistage.core.machine import notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
+from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.model import Starter
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.git import GitEvent, GitFacts
@@ -100,10 +101,12 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
 def _ask(tx: Transaction, key: TaskKey, task: Task, approval: Approval, message: str) -> None:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
     named = {use.name for step in task.steps() if step.skip_reason is None for use in step.secrets}
+    mark = load_mark(tx.db, key.run_id)
+    starters = {*_starters(tx.db, key.run_id, is_of_fork=approval.is_of_fork), *(mark.by if mark else ())}
     terms = ApprovalTerms(
         by=approval.by,
         allows_self=approval.allows_self,
-        starters=_starters(tx.db, key.run_id, is_of_fork=approval.is_of_fork),
+        starters=tuple(sorted(starters)),
         secrets=tuple(sorted(name for name in named if ":" not in name)),
         is_of_fork=approval.is_of_fork,
     )
@@ -111,6 +114,8 @@ def _ask(tx: Transaction, key: TaskKey, task: Task, approval: Approval, message:
     times = (tx.at, tx.at + round(1000 * approval.timeout_s))
     tx.db.execute(_ASK, (*key.id, project, key.name, *times, message, codec.to_json(ApprovalTerms, terms)))
     reason = waiting_text(terms, load_demands(tx.db, project, terms), has_people=has_people(tx.db))
+    if mark is not None:
+        reason = shortened(f"{reason}; {mark.text}", limits.REASON_CHARS_MAX)
     tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
     command = approve_command(project, pipeline, number, key.name)
     tx.record(key.run_id, "approval_asked", task=key.name, reason=reason, message=message, command=command)

@@ -10,6 +10,7 @@ from pistage.core import commands as c
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
+from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.model import INSTANT_MAX
 
 _PUT_ARTIFACT: Final = """
@@ -54,7 +55,9 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
 
 
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
-    """Record a cache, for later runs of the pipeline. None is kept for a ref that is gone."""
+    """Record a cache, for later runs of the pipeline. None is kept for a ref that is gone, or of a debugged run."""
+    if load_mark(tx.db, run_id) is not None:
+        return
     owner = cache_owner(tx.db.execute(OWNER_OF_ATTEMPT, (event.attempt_id,)).fetchone())
     if owner.repository_id and not tx.db.execute(_HAS_HEAD, (owner.repository_id, owner.git_ref)).fetchone():
         return

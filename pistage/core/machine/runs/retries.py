@@ -12,7 +12,7 @@ from pistage.core import demand as demands
 from pistage.core.machine import commit_statuses
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import ref_of
-from pistage.core.machine.runs import approval_requests, concurrency, states, strangers
+from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, strangers
 from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.plan import Plan, Task
@@ -114,6 +114,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
     tx.db.execute(_COPY_LEGS, about)
     _set_hold(tx, command)
+    debug_marks.hand_to_retry(tx, command)
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     commit_statuses.claim(tx, project, command.run_id, plan.git)

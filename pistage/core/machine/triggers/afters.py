@@ -8,6 +8,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.approval_requests import inherit_starters
+from pistage.core.machine.runs.debug_marks import hand_to_later
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
@@ -131,6 +132,7 @@ def _decide(
             outcome, reason = _SKIPPED, refusal.message
         else:
             inherit_starters(tx, one.run_id, one.after_run)
+            hand_to_later(tx, one.run_id, one.after_run)
             outcome, made, reason = _FAILED if draft.plan.refusal else _RAN, one.run_id, draft.plan.refusal
     tx.db.execute(_DECIDE, (outcome, made, tx.at, reason, command.after_id, one.after_run))
 

@@ -71,6 +71,7 @@ def _operation(route: Route, components: Components) -> dict[str, Any]:
 
 
 _STATUSES: Final = {
+    101: "it goes on as a WebSocket",
     200: "done",
     201: "created",
     202: "accepted",

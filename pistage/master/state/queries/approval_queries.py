@@ -17,7 +17,7 @@ from pistage.master.state.timestamps import rfc3339
 _COLUMNS: Final = """
 approval.run_id, approval.position, approval.project, approval.task, approval.state, approval.asked_at, approval.until,
 approval.decided_at, approval.decided_by, approval.comment, approval.message, approval.terms, approval.inputs,
-task.reason, run.name, run.number, run.owner
+task.reason, run.name, run.number, run.owner, run.debugged
 """
 _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id

@@ -10,6 +10,7 @@ from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core import codec, limits
+from pistage.core.debugged import mark_in
 from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, NoticeContent
 from pistage.core.model import Trigger
 from pistage.core.notices import Notify, Receiver
@@ -159,7 +160,8 @@ def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
     view = approval_queries.approval_view(row)
     asked = {key: view[key] for key in ("task", "by", "command", "asked_at", "until")}
     asked["message"] = _printable(view["message"], limits.APPROVAL_TEXT_CHARS_MAX)
-    reason = f"task {asked['task']!r} waits for an approval: {asked['command']}"
+    after = "" if (mark := mark_in(row["debugged"])) is None else f", after {mark.text}"
+    reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}"
     return replace(told, event=APPROVAL_ASKED, run={**told.run, "reason": reason}, approval=asked)
 
 

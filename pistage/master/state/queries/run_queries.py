@@ -168,7 +168,7 @@ RUN_COLUMNS: Final = f"""
 id, project, name, number, owner, started_by, state, reason, priority, queue, concurrency, concurrency_limit, retry_of,
 (SELECT other.number FROM run AS other WHERE other.id = run.retry_of) AS retry_of_number,
 notes, cancel_reason, is_pinned, output_bytes, output_dropped_at, output_dropped_reason, created_at, started_at,
-finished_at, is_untrusted,
+finished_at, is_untrusted, debugged,
 CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$.git') END AS git,
 (SELECT json_group_array(task) FROM approval WHERE run_id = run.id AND +state = 'waiting') AS awaits_approval,
 (SELECT json_group_array(DISTINCT task) FROM hold WHERE run_id = run.id AND outcome IS NULL) AS held,

@@ -23,6 +23,11 @@ async def listed_secrets(snapshot: Snapshot, project: str, after: str, count: in
     return await snapshot.rows(sql, (project, after, count))
 
 
+async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | None:
+    """The rule of any kind of secret, and who has set or given it."""
+    return await snapshot.row("SELECT rule, owner FROM secret WHERE project = ? AND name = ?", (project, name))
+
+
 async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | None:
     """One secret without its value."""
     return await snapshot.row(f"{_SECRETS} WHERE project = ? AND name = ?", (project, name))

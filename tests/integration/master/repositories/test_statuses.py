@@ -49,6 +49,17 @@ async def test_a_status_follows_the_run_through_a_cancel_and_a_retry(tmp_path: P
         assert (len(statuses), statuses[-1].url) == (5, f"https://ci.example.org/runs/{again['id']}")
 
 
+async def test_a_status_says_that_somebody_had_a_shell(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched, an_agent(watched.api, features=tuple(Feature)) as (agent, _):
+        _, run_id = await a_push(watched)
+        assign = await agent.receive(Assign)
+        await agent.accept(assign)
+        await watched.api.call("POST", f"/api/v1/runs/{run_id}/shells", json={"task": assign.task.name})
+        await says(watched, "running Debugged in a shell: #1 runs")
+        await agent.finish(assign)
+        await says(watched, "success Debugged in a shell: #1 succeeded in")
+
+
 async def test_a_forge_that_comes_back_is_told_only_the_latest(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         _, run_id = await a_push(watched)

@@ -11,7 +11,7 @@ from pistage.core.repositories.statuses import RunStanding
 from pistage.master.state.database import Snapshot
 
 _OPEN: Final = """
-SELECT run.id, commit_id, context, posted, problem, git_ref, number, state, reason, started_at, finished_at,
+SELECT run.id, commit_id, context, posted, problem, git_ref, number, state, reason, started_at, finished_at, debugged,
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND approval.state = 'waiting') AS is_asking
 FROM commit_status INDEXED BY commit_status_open JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ? AND is_final = 0 ORDER BY run_id
@@ -45,6 +45,7 @@ def _status_of(row: Row) -> OpenStatus:
         reason=row["reason"],
         seconds=round((finished_at - started_at) / 1000) if started_at and finished_at else None,
         waits_for_approval=bool(row["is_asking"]),
+        is_debugged=row["debugged"] is not None,
     )
     return OpenStatus(
         run_id=row["id"],

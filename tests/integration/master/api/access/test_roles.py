@@ -56,6 +56,7 @@ ROUTES = {
     """,
     "editor": """
         POST scripts, POST runs/{id}/priority, POST runs/{id}/pin, POST runs/{id}/unpin, POST runs/{id}/resume
+        POST runs/{id}/shells, GET runs/{id}/shells/{shell}
         DELETE runs/{id}/artifacts/{task}/{artifact}, DELETE caches/{name}, PUT actions/{name}, DELETE actions/{name}
         PUT schedules/{name}, DELETE schedules/{name}, POST schedules/{name}/pause, POST schedules/{name}/resume
         PUT webhooks/{name}, DELETE webhooks/{name}, DELETE afters/{name}
@@ -80,6 +81,7 @@ ROUTES = {
     """,
     "agent": """
         GET /agent/v1/session, GET /agent/v1/restore, POST /agent/v1/uploads, POST /agent/v1/caches/find
+        GET /agent/v1/shells/{shell}
         GET /agent/v1/blocks/{digest}, PUT /agent/v1/blocks/{digest}, POST /agent/v1/blocks/missing
         POST /agent/v1/secrets, POST /agent/v1/secrets/many, POST /agent/v1/registries, POST /agent/v1/checkouts
     """,

@@ -70,6 +70,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
         await look_at_artifacts(api)
         await reject_an_approval(api)
         await let_a_held_task_fail(api)
+        await open_a_shell(api)
         await add_and_remove_a_user(api)
         await set_what_starts_and_tells(api, receiver.url)
         waits = await api.submit()
@@ -161,6 +162,20 @@ async def let_a_held_task_fail(api: CheckedApi) -> None:
         await ask(api, "GET", f"/api/v1/runs/{assign.run_id}/why")
         await ask(api, "POST", f"/api/v1/runs/{assign.run_id}/resume", json={"task": "main", "fail": True})
         await agent.finish(assign)
+    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
+
+
+async def open_a_shell(api: CheckedApi) -> None:
+    async with an_agent(api, features=("shells",)) as (agent, _):
+        shells = f"/api/v1/runs/{(await api.submit())['id']}/shells"
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        body = {"task": "main", "step": "1", "command": ["ls"], "terminal": {"rows": 24, "columns": 80}}
+        _, shell = await api.call("POST", shells, json=body)
+        async with api.session.ws_connect(f"{api.url}{shells}/{shell['id']}"):
+            assert (await agent.receive(wire.OpenShell)).command == ("ls",)
+            api.exchanges.seen.add("GET /api/v1/runs/{id}/shells/{shell}")
+        await agent.finish(assign)
+        await ask(api, "GET", f"/api/v1/runs/{assign.run_id}")
     await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import random
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -11,7 +12,8 @@ from pistage.agent.service import AgentService
 from pistage.core.commands import Accepted, StepStarted
 from pistage.core.model import State
 from pistage.core.plans.plan import Block, FailureClass, Parameter, Step, When
-from pistage.wire import Cancel, OutputRefused
+from pistage.errors import PistageError
+from pistage.wire import Cancel, OutputRefused, ShellTerminal
 from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
@@ -20,6 +22,7 @@ from tests.support.agent.runtimes.oci import (
     an_oci_agent,
     an_oci_process,
 )
+from tests.support.agent.shells import read_until
 from tests.support.claims import each
 from tests.support.kubernetes.agents import all_deleted, settings_in
 
@@ -382,6 +385,50 @@ async def test_a_program_that_a_script_has_started_is_asked_to_stop_and_may_save
 async def test_a_process_left_behind_does_not_hold_its_step(master: FakeMaster) -> None:
     end = await master.run(task(script("sleep 60 & echo started"), script("echo next", id="2")))
     assert (master.stdout(end.attempt_id), master.stdout(end.attempt_id, "2")) == (b"started\n", b"next\n")
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
+async def test_a_command_beside_a_step_has_its_place_and_exact_streams(master: FakeMaster, is_shared: bool) -> None:
+    waits = "echo mine >file; id -u >user; mkfifo go; echo ready; cat go"
+    step = script(waits, env={"A": "a b"}, workdir="/workspace/below")
+    assign = await master.assign(task(step, *([script("true", id="2")] if is_shared else [])))
+    await master.until(lambda: master.stdout(assign.attempt_id) == b"ready\n")
+    data = random.Random(1).randbytes(1_500_000)
+    text = 'cat; test "$(id -u)" = "$(cat user)" && echo "$A $PISTAGE_TASK $(cat file)" >&2; exit 7'
+    async with master.shell(assign, "sh", "-c", text) as shell:
+        assert await shell.communicate(data) == (data, b"a b a task mine\n")
+    assert shell.exit_code == 7
+    async with master.shell(assign, "no-such-program") as shell:
+        assert await shell.communicate(data) == (b"", b"no-such-program: No such file or directory\n")
+    assert shell.exit_code == 127
+    async with master.shell(assign, "sh", "-c", "sleep 1000 >go & echo begun; sleep 1000") as shell:
+        await read_until(shell, b"begun")
+        async with master.shell(assign, "sh", "-c", "echo opened >go") as other:
+            await other.communicate()
+    assert (await master.finished(assign)).result.state is State.SUCCEEDED, "its processes end with its socket"
+    assert master.stdout(assign.attempt_id) == b"ready\nopened\n"
+
+
+async def test_a_shell_has_a_terminal_and_ends_with_its_task(master: FakeMaster) -> None:
+    assign = await master.assign(task(script("sleep 1000")))
+    terminal = ShellTerminal(rows=24, columns=91, name="vt100")
+    async with master.shell(assign, terminal=terminal) as shell:
+        await shell.write(b"echo $TERM $(stty size)\n")
+        await read_until(shell, b"vt100 24 91")
+        await shell.resize(50, 132)
+        await shell.write(b"sh -c 'stty size; exec sleep 1000'\n")
+        await read_until(shell, b"50 132")
+        await shell.write(b"\x03")
+        await read_until(shell, b"^C")
+        await shell.write(b"exit $?\n")
+        assert [stream async for stream, _ in shell.output() if stream != 1] == []
+    assert shell.exit_code == 130
+    with pytest.raises(PistageError, match="the shell has ended: the last step in its container has ended"):
+        async with master.shell(assign, terminal=terminal) as shell:
+            await master.send(Cancel(attempt_id=assign.attempt_id, reason="enough"))
+            await shell.communicate()
+    await master.finished(assign)
+    assert master.stdout(assign.attempt_id) == b""
 
 
 async def test_a_repeated_assignment_is_not_a_second_execution(master: FakeMaster) -> None:

@@ -119,6 +119,19 @@ def test_notes_and_reports_come_with_the_end_of_an_attempt(cluster: Cluster) -> 
     ]
 
 
+def test_a_run_that_somebody_had_a_shell_in_stores_no_cache(cluster: Cluster) -> None:
+    cluster.submit()
+    key = begin(cluster)
+    where = {"run_id": "r1", "task": "main", "attempt_id": key["attempt_id"], "step": "1", "agent_id": "a1"}
+    cluster.report(cache(key, "before"))
+    for _ in range(2):
+        assert cluster.apply(c.MarkDebugged(**where, owner="ada")).error is None
+    cluster.report(cache(key, "after"), artifact(key), c.Finished(**key, result=DONE))
+    assert ([row[4] for row in caches(cluster)], len(artifacts(cluster))) == (["before"], 1)
+    assert cluster.kinds().count("run_debugged") == 1
+    assert "has just ended" in str(cluster.apply(c.MarkDebugged(**where, owner="bob")).error)
+
+
 def test_a_missing_cache_or_artifact_is_no_error_when_it_is_removed(cluster: Cluster) -> None:
     one = c.CacheKey(project="default", pipeline="demo", is_untrusted=True, key="pip", files_hash="")
     outcome = cluster.apply(c.RemoveCaches(at=1, keys=(one,)))

@@ -1,0 +1,107 @@
+"""The shells that people have beside the steps of one attempt. Each ends with the container of its step."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
+from pistage.agent.runtimes.supervisor.shell import ShellGoneError, SupervisedShell
+from pistage.background import running
+from pistage.client.shells.line import ShellLine
+from pistage.core.plans.plan import Context
+from pistage.errors import Code, PistageError
+from pistage.wire import OpenShell
+from pistage.wire.shells import ShellAnswer, ShellFrame
+
+_START_S: Final = 30.0
+#: A command may be what lets its step end. It gets this long to end by itself, and to tell its exit code.
+_GRACE_S: Final = 1.0
+_REASON_S: Final = 3.0  # a container may be gone before its step is known to have ended
+_TIDY_S: Final = 10.0
+
+
+@dataclass(slots=True, eq=False)
+class _Open:
+    context_id: str
+    to_end: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    is_gone: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+
+
+class AttemptShells:
+    """`command_of` has the context and the command of a step by its id and a key; None unless it is held or runs."""
+
+    def __init__(
+        self, executor: Executor, command_of: Callable[[str, str], tuple[Context, StepCommand] | None]
+    ) -> None:
+        self._executor, self._command_of = executor, command_of
+        self._open: set[_Open] = set()
+        self._ended: set[str | None] = set()  # contexts; None for all
+
+    async def serve(self, asked: OpenShell, line: ShellLine) -> ShellFrame:
+        """Run a shell to its end; returns its last frame, unsent. PistageError if it does not end by itself."""
+        try:
+            found = self._command_of(asked.step, f"{asked.step}-shell-{asked.shell_id}")
+            if found is None or not self._ended.isdisjoint({None, found[0].id}):
+                raise PistageError(Code.CONFLICT, f"step {asked.step} has just ended", hint="try again")
+            return await self._serve(asked, line, *found)
+        except ExecutionError as error:
+            raise PistageError(Code.CONFLICT, f"no shell could be opened: {error.reason}") from None
+
+    async def _serve(self, asked: OpenShell, line: ShellLine, context: Context, command: StepCommand) -> ShellFrame:
+        self._open.add(one := _Open(context.id))
+        async with AsyncExitStack() as stack:
+            stack.callback(one.is_gone.set_result, None)
+            stack.callback(self._open.remove, one)
+            stack.push_async_callback(self._forget_secrets, context, command)
+            async with running(_raise_when_told(one)):
+                try:
+                    async with asyncio.timeout(_START_S):
+                        place = await self._executor.shell(context, command)
+                        stack.push_async_callback(place.pipes.close)
+                        await (shell := SupervisedShell(place)).start(asked.command, asked.terminal)
+                    return await _carried(shell, line)
+                except TimeoutError:
+                    raise PistageError(Code.TIMEOUT, f"no shell could be opened within {_START_S:g} s") from None
+                except ShellGoneError:
+                    await asyncio.sleep(_REASON_S)
+                    raise
+        raise AssertionError("no callback suppresses an error")
+
+    async def _forget_secrets(self, context: Context, command: StepCommand) -> None:
+        if command.secret_files:
+            with suppress(ExecutionError, TimeoutError):  # they are in the memory of a container that is gone
+                async with asyncio.timeout(_TIDY_S):
+                    await self._executor.forget_secrets(context, command)
+
+    async def end(self, context_id: str | None = None) -> None:
+        """End the shells of a context that is over, else all, and open no more there."""
+        self._ended.add(context_id)
+        shells = [one for one in self._open if context_id in {None, one.context_id}]
+        if not shells:
+            return
+        await asyncio.wait([one.is_gone for one in shells], timeout=_GRACE_S)
+        for one in shells:
+            if not one.to_end.done():
+                one.to_end.set_result("the last step in its container has ended" if context_id else "its task is over")
+        await asyncio.wait([one.is_gone for one in shells])
+
+
+async def _raise_when_told(one: _Open) -> None:
+    await asyncio.wait([one.to_end])
+    raise PistageError(Code.CONFLICT, f"the shell has ended: {one.to_end.result()}")
+
+
+async def _carried(shell: SupervisedShell, line: ShellLine) -> ShellFrame:
+    async def pass_orders() -> None:
+        while True:
+            await shell.send(await line.receive())
+
+    await line.send(ShellFrame(ShellAnswer.BEGUN))
+    async with running(pass_orders()):
+        while not (answer := await shell.receive()).is_last:
+            await line.send(answer)
+        return answer

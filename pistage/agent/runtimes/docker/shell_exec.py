@@ -1,0 +1,44 @@
+"""The supervisor of a shell as an exec. The engine stores nothing of its streams, and closes its input with ours."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import aiohttp
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream, transport_of
+from pistage.agent.runtimes.docker.engine.attached import close
+from pistage.agent.runtimes.docker.engine.client import Engine
+
+
+class ShellExec:
+    """See `ShellPipes`."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+
+    @classmethod
+    async def start(cls, engine: Engine, container: str, user: str) -> ShellExec:
+        """Start it in a container that has the supervisor; without a `user`, as that of the container."""
+        streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
+        body = {"Cmd": [supervisor.PATH, "shell"], "User": user, "WorkingDir": "/", **streams}
+        return cls(await engine.start_exec(await engine.create_exec(container, body)))
+
+    async def write(self, data: bytes) -> None:
+        """See `ShellPipes`."""
+        if (transport := transport_of(self._stream)) is not None and not transport.is_closing():
+            with suppress(OSError, aiohttp.ClientError):
+                await self._stream.write_in(data)
+
+    async def read(self) -> bytes:
+        """See `ShellPipes`."""
+        with suppress(OSError, aiohttp.ClientError):
+            while (message := await self._stream.read_out()) is not None:
+                if message.data:
+                    return message.data
+        return b""
+
+    async def close(self) -> None:
+        """See `ShellPipes`."""
+        await close(self._stream)

@@ -1,0 +1,49 @@
+"""The supervisor of a shell as a child process. It ends with its input, and so with the agent."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+from typing import Final
+
+from pistage.agent.runtimes.process.child import ProcessSpec
+from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
+from pistage.background import run_in_thread
+
+_END_S: Final = 10.0
+
+
+class ShellChild(SocketPipes):
+    """See `ShellPipes`. OSError if it cannot be started."""
+
+    def __init__(self, spec: ProcessSpec) -> None:
+        ours, theirs = socket.socketpair()
+        try:
+            self._process = subprocess.Popen(
+                spec.argv,
+                stdin=theirs.fileno(),
+                stdout=theirs.fileno(),
+                stderr=theirs.fileno(),
+                env=spec.env,
+                cwd=spec.directory,
+                start_new_session=True,
+            )
+        except BaseException:
+            ours.close()
+            raise
+        finally:
+            theirs.close()
+        ours.setblocking(False)
+        super().__init__(ours)
+
+    async def close(self) -> None:
+        """See `ShellPipes`; on return its processes are gone."""
+        await super().close()
+        await run_in_thread(self._wait)
+
+    def _wait(self) -> None:
+        try:
+            self._process.wait(_END_S)
+        except subprocess.TimeoutExpired:  # a command has stopped it
+            self._process.kill()
+            self._process.wait()

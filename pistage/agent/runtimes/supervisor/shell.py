@@ -1,0 +1,75 @@
+"""The agent's side of the supervisor's verb `shell` (shell.c), in any runtime.
+
+On its pipes each frame of `wire.shells` has its length after the letter. A step can replace the supervisor, so what
+comes from there is checked like anything else that a step prints.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import Final
+
+from pistage.agent.runtimes.common.contract import ShellPlace
+from pistage.errors import Code, PistageError
+from pistage.wire import ShellTerminal
+from pistage.wire.shells import DATA_BYTES_MAX, ShellAnswer, ShellFrame, unpack_shell_frame
+
+_HEAD: Final = struct.Struct(">cI")
+_START: Final = b"S"  # DIRECTORY TERMINAL ROWS COLUMNS COUNT VARIABLE… WORD…, each with a zero after it
+_SAID_CHARS: Final = 300
+
+
+class ShellGoneError(PistageError):
+    """The supervisor has ended without a word."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.CONFLICT, "the shell has ended: it was killed, or its container is gone")
+
+
+class SupervisedShell:
+    """Sends orders and reads answers."""
+
+    def __init__(self, place: ShellPlace) -> None:
+        self._place = place
+        self._buffer = bytearray()
+
+    async def start(self, words: Sequence[str], terminal: ShellTerminal | None) -> None:
+        """Start a command, or without words a shell. PistageError if that fails."""
+        env = dict(self._place.env) | ({} if terminal is None else {"TERM": terminal.name})
+        size = ("", "0", "0") if terminal is None else ("terminal", str(terminal.rows), str(terminal.columns))
+        texts = [self._place.workdir, *size, str(len(env)), *(f"{name}={value}" for name, value in env.items()), *words]
+        if any("\0" in text for text in texts):
+            raise PistageError(Code.INVALID, "no shell could be opened: a variable or a word has a zero byte")
+        data = b"".join(text.encode("utf-8", "surrogateescape") + b"\0" for text in texts)
+        await self._place.pipes.write(_HEAD.pack(_START, len(data)) + data)
+        if (first := await self.receive()).kind is not ShellAnswer.BEGUN:
+            raise _error_of(first.packed())
+
+    async def send(self, order: ShellFrame) -> None:
+        """Pass an order on."""
+        await self._place.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
+
+    async def receive(self) -> ShellFrame:
+        """The next answer. PistageError for an error, for what is no answer, and at the end of the pipes."""
+        await self._fill(_HEAD.size)
+        letter, length = _HEAD.unpack_from(self._buffer)
+        if length > DATA_BYTES_MAX:  # such as a complaint of the engine
+            raise _error_of(bytes(self._buffer))
+        await self._fill(end := _HEAD.size + length)
+        answer = unpack_shell_frame(letter + self._buffer[_HEAD.size : end], ShellAnswer)
+        del self._buffer[:end]
+        if answer.kind is ShellAnswer.ERROR:
+            raise _error_of(answer.data)
+        return answer
+
+    async def _fill(self, count: int) -> None:
+        while len(self._buffer) < count:
+            if not (more := await self._place.pipes.read()):
+                raise ShellGoneError
+            self._buffer += more
+
+
+def _error_of(said: bytes) -> PistageError:
+    text = " ".join("".join(one if one.isprintable() else " " for one in said.decode(errors="replace")).split())
+    return PistageError(Code.CONFLICT, f"no shell could be opened: {text[:_SAID_CHARS]}")

@@ -1,0 +1,33 @@
+"""The pipes of a shell where its supervisor is at the other end of a socket."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from typing import Final
+
+_READ_BYTES: Final = 131_072
+
+
+class SocketPipes:
+    """See `ShellPipes`. It owns the socket, which does not block."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
+
+    async def write(self, data: bytes) -> None:
+        """See `ShellPipes`."""
+        with suppress(OSError):
+            await asyncio.get_running_loop().sock_sendall(self._socket, data)
+
+    async def read(self) -> bytes:
+        """See `ShellPipes`."""
+        await asyncio.sleep(0)  # a socket that always has more never lets others run
+        with suppress(OSError):
+            return await asyncio.get_running_loop().sock_recv(self._socket, _READ_BYTES)
+        return b""
+
+    async def close(self) -> None:
+        """See `ShellPipes`."""
+        self._socket.close()

@@ -1,0 +1,48 @@
+"""The agent's socket for a shell: a connection of its own to the leader, so that it holds up nothing of the session."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import aiohttp
+from yarl import URL
+
+from pistage.agent.session.access import MasterAccess, url_at
+from pistage.client.shells.line import ShellLine
+from pistage.core import ids, limits
+from pistage.errors import Code, PistageError
+from pistage.wire import OpenShell
+from pistage.wire.shells import AGENT_SHELLS_PATH, MESSAGE_BYTES_MAX, ShellFrame, ShellOrder, error_frame
+
+log = logging.getLogger(__name__)
+
+_DIAL_S: Final = 15.0
+
+
+async def serve_shell(
+    access: MasterAccess, leader: URL, asked: OpenShell, serve: Callable[[OpenShell, ShellLine], Awaitable[ShellFrame]]
+) -> None:
+    """Connect, and let `serve` run the shell. The frame that it returns, or its PistageError, is the last."""
+    if not ids.is_id(asked.shell_id):  # it becomes a part of paths
+        raise PistageError(Code.INVALID, "a shell with a malformed id")
+    async with access.http(timeout=aiohttp.ClientTimeout()) as http:
+        try:
+            async with asyncio.timeout(_DIAL_S):
+                url = url_at(leader, AGENT_SHELLS_PATH + asked.shell_id)
+                socket = await http.ws_connect(url, max_msg_size=MESSAGE_BYTES_MAX)
+        except (aiohttp.ClientError, OSError) as error:
+            log.warning("attempt=%s no socket for a shell at %s: %s", asked.attempt_id, leader, access.explain(error))
+            return
+        line = ShellLine(socket, ShellOrder, PistageError(Code.UNAVAILABLE, "the shell has ended: it was hung up on"))
+        log.info("attempt=%s step=%s a shell is opened", asked.attempt_id, asked.step)
+        try:
+            try:
+                last = await serve(asked, line)
+            except PistageError as error:
+                last = error_frame(error)
+            await line.finish(last, limits.SHELL_IDLE_S)
+        finally:
+            await line.close()

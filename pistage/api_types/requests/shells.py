@@ -1,0 +1,37 @@
+"""The body of a request for a shell."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+
+from pistage.api_types.requests.common import Body
+from pistage.core import limits
+
+
+def _checked(words: list[str]) -> list[str]:
+    if any("\0" in word for word in words):
+        raise ValueError("a word of a command has no zero byte")
+    if sum(len(word.encode()) + 1 for word in words) > limits.SHELL_COMMAND_BYTES_MAX:
+        raise ValueError(f"a command has at most {limits.SHELL_COMMAND_BYTES_MAX:,} bytes: send more as its input")
+    return words
+
+
+class TerminalBody(BaseModel):
+    """The size of a terminal, and its value of TERM."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
+
+    rows: int = Field(ge=0, le=65_535)
+    columns: int = Field(ge=0, le=65_535)
+    name: str = Field("xterm", pattern=r"^[A-Za-z0-9._+-]{1,64}$")
+
+
+class ShellBody(Body):
+    """Where to open a shell. `step` is an id or a name; without a `command` it is bash or sh."""
+
+    task: str = Field(max_length=limits.REASON_CHARS_MAX)
+    step: str | None = Field(None, max_length=limits.REASON_CHARS_MAX)
+    command: Annotated[list[str], AfterValidator(_checked)] = Field(default_factory=list)
+    terminal: TerminalBody | None = None

@@ -1,0 +1,138 @@
+"""Joins the streams, the terminal and the signals of this process to a shell beside a step.
+
+The streams are shared with other processes, so none is made non-blocking: each is used only when it is ready.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import select
+import signal
+import termios
+import tty
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from typing import TYPE_CHECKING, Final
+
+from pistage.background import running
+from pistage.cli.screen import stdio, terminal
+
+if TYPE_CHECKING:
+    from pistage.client import Client
+    from pistage.client.shells.session import ShellSession
+
+_READ_BYTES: Final = 65_536
+_ENDING: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+#: Undoes what a program that was killed may have set: its screen, cursor, keys, mouse, pasting and colours.
+_RESET: Final = b"\x1b[?1047l\x1b[?25h\x1b[?1l\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[0m\r\n"
+
+
+class ShellAttachment:
+    """One shell in the task that has this `title`."""
+
+    def __init__(self, title: str, *, has_terminal: bool) -> None:
+        self._title, self._has_terminal = title, has_terminal
+
+    def run(self, client: Client, run_id: str, task: str, command: Sequence[str], step: str | None) -> int:
+        """Run it to its end, and return its exit code. KeyboardInterrupt after a signal that ends this process."""
+        try:
+            return asyncio.run(self._run(client, run_id, task, command, step))
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
+
+    async def _run(self, client: Client, run_id: str, task: str, command: Sequence[str], step: str | None) -> int:
+        name = os.environ.get("TERM", "")
+        name = name if re.fullmatch(r"[A-Za-z0-9._+-]{1,64}", name) else "xterm"
+        size = _size() if self._has_terminal else None
+        async with client.open_shell(run_id, task, command, step=step, size=size, terminal=name) as shell:
+            _cancel_at_signals()
+            if self._has_terminal and not command:
+                self._greet(shell)
+            with _raw_terminal() if self._has_terminal else nullcontext():
+                async with running(_pass_input(shell), *([_pass_sizes(shell)] if self._has_terminal else [])):
+                    async for stream, data in shell.output():
+                        await _write(stream, data)
+        assert shell.exit_code is not None, "its output has ended"
+        return shell.exit_code
+
+    def _greet(self, shell: ShellSession) -> None:
+        about = shell.about
+        where = f"{self._title}, step {about['step']} ({about['step_name']}), on {about['agent_name']}"
+        stdio.say(terminal.one_line(f"a shell in {where}; `exit` ends it"))
+        if about["runtime"] == "host":
+            stdio.say("note: this is no container: you are the agent's user on its machine", fg="yellow", bold=True)
+
+
+def _cancel_at_signals() -> None:
+    main = asyncio.current_task()
+    assert main is not None, "it is called in one"
+    for number in _ENDING:
+        if signal.getsignal(number) != signal.SIG_IGN:
+            asyncio.get_running_loop().add_signal_handler(number, main.cancel)
+
+
+@contextmanager
+def _raw_terminal() -> Iterator[None]:
+    """All keys go to the shell during the block, Ctrl-C too."""
+    before = termios.tcgetattr(0)
+    try:
+        tty.setraw(0, termios.TCSANOW)
+        yield
+    except BaseException:
+        with suppress(OSError):
+            os.write(1, _RESET)
+        raise
+    finally:
+        with suppress(termios.error):  # it has hung up
+            termios.tcsetattr(0, termios.TCSAFLUSH, before)
+
+
+def _size() -> tuple[int, int]:
+    columns, rows = os.get_terminal_size(1)
+    return rows, columns
+
+
+async def _pass_sizes(shell: ShellSession) -> None:
+    has_changed = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGWINCH, has_changed.set)
+    while True:  # also at once: it may have changed since the request
+        has_changed.clear()
+        with suppress(OSError):
+            await shell.resize(*_size())
+        await has_changed.wait()
+
+
+async def _pass_input(shell: ShellSession) -> None:
+    with suppress(OSError):  # it is closed, or its terminal has hung up
+        while True:
+            await _until_ready(0, is_written=False)
+            if not (data := os.read(0, _READ_BYTES)):
+                break
+            await shell.write(data)
+    await shell.end_input()
+
+
+async def _write(fd: int, data: bytes) -> None:
+    with memoryview(data) as view:
+        written = 0
+        while written < len(view):
+            if not select.select([], [fd], [], 0)[1]:
+                await _until_ready(fd, is_written=True)
+            with suppress(BlockingIOError):
+                written += os.write(fd, view[written : written + select.PIPE_BUF])
+
+
+async def _until_ready(fd: int, *, is_written: bool) -> None:
+    loop, is_ready = asyncio.get_running_loop(), asyncio.Event()
+    add, remove = (loop.add_writer, loop.remove_writer) if is_written else (loop.add_reader, loop.remove_reader)
+    try:
+        add(fd, is_ready.set)
+    except OSError:  # a file is always ready, and cannot be waited for
+        await asyncio.sleep(0)
+        return
+    try:
+        await is_ready.wait()
+    finally:
+        remove(fd)

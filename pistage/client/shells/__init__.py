@@ -1,0 +1,1 @@
+"""Shells beside steps: the request for one, its socket, and what a program does with it."""

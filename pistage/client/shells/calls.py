@@ -1,0 +1,49 @@
+"""Requests for shells."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+from pistage.client.calls import API, Calls, quoted
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.shells import Shell
+    from pistage.client.shells.session import ShellSession
+
+
+class ShellCalls(Calls):
+    """One method for both routes."""
+
+    @asynccontextmanager
+    async def open_shell(
+        self,
+        run: str,
+        task: str,
+        command: Sequence[str] = (),
+        *,
+        step: str | None = None,
+        size: tuple[int, int] | None = None,
+        terminal: str = "xterm",
+    ) -> AsyncIterator[ShellSession]:
+        """Run `command`, else a shell, beside a step that is held or runs. That marks the run for good.
+
+        With a `size` of rows and columns it gets a terminal, whose TERM is `terminal`. Its processes end with the
+        block. It needs an event loop, whatever the network is.
+        """
+        from pistage.client.shells.session import connected
+
+        body: dict[str, Any] = {"task": task, "step": step, "command": list(command)}
+        if size is not None:
+            body["terminal"] = {"rows": size[0], "columns": size[1], "name": terminal}
+        try:
+            about: Shell = await self._post(f"/runs/{quoted(run)}/shells", body)
+        except PistageError as error:
+            if error.code is Code.NOT_FOUND and error.message.endswith("/shells: Not Found"):
+                raise PistageError(Code.USAGE, "these masters are too old for shells", hint="upgrade them") from None
+            raise
+        url, headers, tls_ca = self._transport.address_of(f"{API}/runs/{about['run_id']}/shells/{about['id']}")
+        async with connected(url, headers, tls_ca, about) as session:
+            yield session

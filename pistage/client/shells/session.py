@@ -1,0 +1,136 @@
+"""A shell that is open: its input, its output and its end. It needs an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import aiohttp
+from yarl import URL
+
+from pistage.background import running
+from pistage.client.aio import through_proxy
+from pistage.client.network import CONNECT_S
+from pistage.client.proxies import proxy_for
+from pistage.client.shells.line import ShellLine
+from pistage.client.trust import trusting
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.wire.shells import (
+    DATA_BYTES_MAX,
+    MESSAGE_BYTES_MAX,
+    WINDOW_BYTES,
+    ShellAnswer,
+    ShellFrame,
+    ShellOrder,
+    error_in,
+)
+
+if TYPE_CHECKING:
+    from pistage.api_types.shells import Shell
+
+
+class ShellSession:
+    """A command beside a step; `about` says where. Write and read at the same time, as with pipes."""
+
+    def __init__(self, line: ShellLine, about: Shell) -> None:
+        self._line = line
+        self.about = about
+        self.exit_code: int | None = None  # once `output` has ended; 128 + n after signal n
+        self._room_bytes = WINDOW_BYTES
+        self._has_room = asyncio.Event()
+
+    async def write(self, data: bytes) -> None:
+        """Send input; waits while the command takes none."""
+        sent = 0
+        while sent < len(data):
+            while not self._room_bytes:
+                self._has_room.clear()
+                await self._has_room.wait()
+            piece = data[sent : sent + min(self._room_bytes, DATA_BYTES_MAX)]
+            self._room_bytes -= len(piece)
+            sent += len(piece)
+            await self._line.send(ShellFrame(ShellOrder.INPUT, piece))
+
+    async def end_input(self) -> None:
+        """Close the command's input, unless that is a terminal."""
+        await self._line.send(ShellFrame(ShellOrder.END_OF_INPUT))
+
+    async def resize(self, rows: int, columns: int) -> None:
+        """Change the size of its terminal."""
+        await self._line.send(ShellFrame(ShellOrder.RESIZE, b"%d %d" % (rows, columns)))
+
+    async def output(self) -> AsyncGenerator[tuple[int, bytes], None]:
+        """What it prints, with the stream (1 or 2), until it exits. PistageError if it is ended in another way."""
+        while self.exit_code is None:
+            frame = await self._line.receive()
+            match frame.kind:
+                case ShellAnswer.STDOUT | ShellAnswer.STDERR:
+                    yield int(frame.kind), frame.data
+                case ShellAnswer.TAKEN:
+                    self._room_bytes += int(frame.data)
+                    self._has_room.set()
+                case ShellAnswer.EXIT:
+                    self.exit_code = int(frame.data)
+                case ShellAnswer.ERROR:
+                    raise error_in(frame)
+
+    async def communicate(self, data: bytes = b"") -> tuple[bytes, bytes]:
+        """Send this as all of its input, and return stdout and stderr once it has exited."""
+
+        async def feed() -> None:
+            await self.write(data)
+            await self.end_input()
+
+        printed = {1: bytearray(), 2: bytearray()}
+        async with running(feed()):
+            async for stream, piece in self.output():
+                printed[stream] += piece
+        return bytes(printed[1]), bytes(printed[2])
+
+
+@asynccontextmanager
+async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Shell) -> AsyncIterator[ShellSession]:
+    """Connect to a shell that was asked for, which starts it. Its processes end with the block."""
+    connector = aiohttp.TCPConnector(ssl=trusting(tls_ca) if tls_ca else True)
+    timeout = aiohttp.ClientTimeout(total=limits.SHELL_SILENCE_S, sock_connect=CONNECT_S)  # of the handshake
+    master = URL(url).origin()
+    async with aiohttp.ClientSession(connector=connector, middlewares=[through_proxy], timeout=timeout) as http:
+        try:
+            socket = await http.ws_connect(URL(url, encoded=True), headers=headers, max_msg_size=MESSAGE_BYTES_MAX)
+        except (aiohttp.ClientError, OSError) as error:
+            raise _not_connected(str(master), error) from None
+        lost = f"the shell has ended: the connection to the master at {master} is lost"
+        line = ShellLine(socket, ShellAnswer, PistageError(Code.UNAVAILABLE, lost, hint="open another"))
+        async with begun(line, about) as session:
+            yield session
+
+
+@asynccontextmanager
+async def begun(line: ShellLine, about: Shell) -> AsyncIterator[ShellSession]:
+    """The shell at the other end of a socket, once it has begun. The socket is closed after the block."""
+    try:
+        async with running(_ping(line)):
+            if (first := await line.receive()).kind is not ShellAnswer.BEGUN:
+                raise error_in(first)
+            yield ShellSession(line, about)
+    finally:
+        await line.close()
+
+
+async def _ping(line: ShellLine) -> None:
+    while True:
+        await asyncio.sleep(limits.SHELL_PING_S)
+        await line.send(ShellFrame(ShellOrder.PING))
+
+
+def _not_connected(master: str, error: Exception) -> PistageError:
+    status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else 0
+    reason = f"it answered {status}" if status else str(error) or "no answer in time"
+    hint = "try again; a proxy in front of the masters must pass WebSockets on"
+    if (proxy := proxy_for(master)) is not None:
+        hint = f"a shell needs a WebSocket, and {proxy.hint}"
+    code = {401: Code.UNAUTHENTICATED, 403: Code.FORBIDDEN}.get(status, Code.UNAVAILABLE)
+    return PistageError(code, f"no shell could be opened through {master}: {reason}", hint=hint)

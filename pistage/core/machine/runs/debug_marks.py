@@ -1,0 +1,74 @@
+"""Marks a run before somebody gets a shell in it, and the runs that are made from it. No command removes a mark."""
+
+from __future__ import annotations
+
+import sqlite3
+from dataclasses import replace
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.approvals import ApprovalTerms
+from pistage.core.debugged import DebugMark, mark_in
+from pistage.core.machine.outcome import Transaction
+from pistage.core.plans.plan import Task
+from pistage.errors import Code, PistageError
+
+_LIVE: Final = """
+SELECT run.name, run.number FROM attempt JOIN run ON run.id = attempt.run_id
+WHERE attempt.id = ? AND attempt.run_id = ? AND attempt.state = 'running'
+"""
+_WAITING: Final = "SELECT position, terms FROM approval WHERE run_id = ? AND state = 'waiting' ORDER BY position"
+
+
+def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
+    """Mark the run of an attempt that runs."""
+    live = tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone()
+    if live is None:
+        raise PistageError(Code.CONFLICT, f"the task {command.task!r} has just ended", hint="see pistage why")
+    first = DebugMark(by=(), at=tx.at, run=f"{live[0]}#{live[1]}", task=command.task)
+    known = load_mark(tx.db, command.run_id) or first
+    if command.owner not in known.by:
+        if len(known.by) >= limits.DEBUGGERS_MAX:
+            raise PistageError(Code.CONFLICT, f"{len(known.by)} people have had a shell in this run, and no more may")
+        _write(tx, command.run_id, replace(known, by=(*known.by, command.owner)))
+        _count_as_starter(tx, command.run_id, command.owner)
+        tx.record(command.run_id, "run_debugged", task=command.task, step=command.step, owner=command.owner)
+    return {}
+
+
+def load_mark(db: sqlite3.Connection, run_id: str) -> DebugMark | None:
+    """The mark of a run, if it has one."""
+    row = db.execute("SELECT debugged FROM run WHERE id = ?", (run_id,)).fetchone()
+    return None if row is None else mark_in(row[0])
+
+
+def hand_to_retry(tx: Transaction, command: c.RetryRun) -> None:
+    """A retry has the mark unless it begins with nothing of the earlier run: no task, and no checkpoint."""
+    known = load_mark(tx.db, command.retry_of)
+    if known is not None and (known.is_of_cause or command.kept or _has_checkpoints(tx.db, command.retry_of)):
+        _write(tx, command.run_id, known)
+
+
+def hand_to_later(tx: Transaction, run_id: str, earlier_id: str) -> None:
+    """A run that comes after another has its mark: a shell may have decided how that one ended."""
+    if (known := load_mark(tx.db, earlier_id)) is not None:
+        _write(tx, run_id, replace(known, is_of_cause=True))
+
+
+def _has_checkpoints(db: sqlite3.Connection, run_id: str) -> bool:
+    specs = db.execute("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,)).fetchall()
+    tasks: list[Task | None] = [codec.from_json_or_none(Task, spec) for (spec,) in specs]
+    return any(task is None or any(one.is_resumed for one in task.artifacts) for task in tasks)
+
+
+def _write(tx: Transaction, run_id: str, known: DebugMark) -> None:
+    tx.db.execute("UPDATE run SET debugged = ? WHERE id = ?", (codec.to_json(DebugMark, known), run_id))
+
+
+def _count_as_starter(tx: Transaction, run_id: str, owner: str) -> None:
+    """In the approvals that wait already: whoever may have changed a run is no second person for it."""
+    for position, text in tx.db.execute(_WAITING, (run_id,)).fetchall():
+        terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
+        changed = codec.to_json(ApprovalTerms, replace(terms, starters=tuple(sorted({*terms.starters, owner}))))
+        tx.db.execute("UPDATE approval SET terms = ? WHERE run_id = ? AND position = ?", (changed, run_id, position))

@@ -1,0 +1,151 @@
+"""Shells on the leader: keeps those that were asked for, and joins the socket of each person to one of the agent.
+
+A shell has sockets of its own, so whatever it sends holds up no heartbeat and no output. None of it is stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from pistage import wire
+from pistage.background import running
+from pistage.client.shells.line import ShellLine
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.agents.sessions import Sessions
+from pistage.master.group.replica import Replica
+from pistage.wire.shells import ShellFrame
+
+_CLAIM_S: Final = 30.0  # from the request for a shell to its socket
+_DIAL_S: Final = 20.0  # for the agent's socket
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class AskedShell:
+    """A shell that `user` may open once, with the same `credential`."""
+
+    order: wire.OpenShell
+    run_id: str
+    agent_id: str
+    agent_name: str
+    user: str
+    credential: str
+    asked_at: float = field(default_factory=time.monotonic)
+    is_allowed: bool = False  # its run is marked
+    agent_line: asyncio.Future[ShellLine] | None = None  # once it is claimed
+    is_over: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.is_allowed and self.agent_line is None and time.monotonic() - self.asked_at < _CLAIM_S
+
+
+class ShellRelay:
+    """The shells of a leader. Each lasts no longer than the session of its agent, and so than the leadership."""
+
+    def __init__(self, replica: Replica, sessions: Sessions) -> None:
+        self._replica, self._sessions = replica, sessions
+        self._shells: dict[str, AskedShell] = {}
+
+    def add(self, shell: AskedShell) -> None:
+        """Keep a shell until it is opened, or for a short time. PistageError `conflict` if there are too many."""
+        oldest = time.monotonic() - _CLAIM_S
+        self._shells = {key: one for key, one in self._shells.items() if one.agent_line or one.asked_at > oldest}
+        shells, attempt_id = self._shells.values(), shell.order.attempt_id
+        for whose, count, most in (
+            ("this task", sum(one.order.attempt_id == attempt_id for one in shells), limits.SHELLS_OF_ATTEMPT_MAX),
+            (shell.user, sum(one.user == shell.user for one in shells), limits.SHELLS_OF_USER_MAX),
+            ("the cluster", len(shells), limits.SHELLS_MAX),
+        ):
+            if count >= most:
+                raise PistageError(Code.CONFLICT, f"{whose} has {count} shells, which is the most", hint="end one")
+        self._shells[shell.order.shell_id] = shell
+
+    def drop(self, shell: AskedShell) -> None:
+        """Forget a shell."""
+        self._shells.pop(shell.order.shell_id, None)
+        shell.is_over.set()
+
+    def find(self, shell_id: str, *, run_id: str, user: str, credential: str) -> AskedShell:
+        """The shell that this caller has asked for, and not opened. PistageError `not_found`."""
+        shell = self._shells.get(shell_id)
+        if shell and shell.is_waiting and (shell.run_id, shell.user, shell.credential) == (run_id, user, credential):
+            return shell
+        message = "no such shell waits: it was opened, its time is over, or another master leads"
+        raise PistageError(Code.NOT_FOUND, message, hint="ask for another")
+
+    async def carry(self, shell: AskedShell, person: ShellLine) -> ShellFrame:
+        """Start a shell, and pass its frames on; returns the last one, unsent. PistageError if it is ended."""
+        shell.agent_line = asyncio.get_running_loop().create_future()
+        try:
+            async with running(self._raise_at_end_of_session(shell)):
+                self._sessions.send(shell.agent_id, shell.order)
+                await asyncio.wait([shell.agent_line], timeout=_DIAL_S)
+                if not shell.agent_line.done():
+                    message = f"the agent {shell.agent_name} did not connect for the shell"
+                    raise PistageError(Code.TIMEOUT, message, hint="its log may say why")
+                return await relayed(person, shell.agent_line.result())
+        finally:
+            self.drop(shell)
+
+    async def _raise_at_end_of_session(self, shell: AskedShell) -> None:
+        if (ended := self._sessions.end_of(shell.agent_id)) is not None:
+            await ended.wait()
+        raise agent_gone(shell) if self._replica.is_leading else leader_gone()
+
+    async def attach(
+        self, shell_id: str, agent_id: str | None, accept: Callable[[AskedShell], Awaitable[ShellLine]]
+    ) -> None:
+        """`accept` the socket of the agent that was asked (None may be any), and return when the shell is over."""
+        shell = self._shells.get(shell_id)
+        if shell is None or shell.agent_line is None or agent_id not in {None, shell.agent_id}:
+            raise PistageError(Code.NOT_FOUND, "no such shell waits for this agent")
+        line = await accept(shell)
+        try:
+            if not shell.agent_line.done():
+                shell.agent_line.set_result(line)
+                await shell.is_over.wait()
+        finally:
+            await line.close()
+
+
+async def relayed(person: ShellLine, far: ShellLine) -> ShellFrame:
+    """Pass orders to `far` and its answers back; returns the last one, unsent. PistageError, also if it is idle."""
+    active_at = time.monotonic()
+
+    async def receive(line: ShellLine) -> ShellFrame:
+        nonlocal active_at
+        if (frame := await line.receive()).is_activity:
+            active_at = time.monotonic()
+        return frame
+
+    async def pass_orders() -> None:
+        while True:
+            await far.send(await receive(person))
+
+    async def raise_when_idle() -> None:
+        while (left_s := active_at + limits.SHELL_IDLE_S - time.monotonic()) > 0:  # noqa: ASYNC110 - it is moved on
+            await asyncio.sleep(left_s)
+        message = f"the shell has ended: it had no input or output for {limits.SHELL_IDLE_S / 60:g} minutes"
+        raise PistageError(Code.TIMEOUT, message, hint="open another")
+
+    async with running(pass_orders(), raise_when_idle()):
+        while not (answer := await receive(far)).is_last:
+            await person.send(answer)
+        return answer
+
+
+def agent_gone(shell: AskedShell) -> PistageError:
+    """The error of a shell whose agent cannot be reached."""
+    message = f"the shell has ended: the masters have lost their connection to the agent {shell.agent_name}"
+    return PistageError(Code.UNAVAILABLE, message, hint="open another when it is back; see pistage why")
+
+
+def leader_gone() -> PistageError:
+    """The error of a shell whose leader has died, or leads no longer."""
+    message = "the shell has ended: the master that led the cluster is gone, or leads no longer"
+    return PistageError(Code.UNAVAILABLE, message, hint="the task goes on: open another")

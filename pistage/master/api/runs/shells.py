@@ -1,0 +1,207 @@
+"""Routes of shells: ask for one, its WebSocket on any master, and that of its agent."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass
+from sqlite3 import Row
+from typing import Final
+
+from aiohttp import web
+
+from pistage import wire
+from pistage.api_types.requests.shells import ShellBody
+from pistage.api_types.shells import Shell
+from pistage.background import running
+from pistage.client.shells.line import CLOSE_S, ShellLine
+from pistage.core import codec, limits
+from pistage.core.commands import MarkDebugged
+from pistage.core.model import Feature
+from pistage.core.plans.plan import Step, Task
+from pistage.errors import Code, PistageError
+from pistage.master.agents.sessions import Sessions
+from pistage.master.agents.shells import AskedShell, ShellRelay, agent_gone, leader_gone, relayed
+from pistage.master.api import leader_proxy
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.masters import Masters
+from pistage.master.audit.texts import printable
+from pistage.master.group.replica import Replica
+from pistage.master.secrets.shell_rule import refuse_shell
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import run_queries
+from pistage.master.state.queries.access import shell_queries
+from pistage.master.web import bodies, http
+from pistage.master.web.authentication import AGENT
+from pistage.master.web.caller import WITHDRAWN
+from pistage.master.web.permissions import Permission
+from pistage.wire.shells import AGENT_SHELLS_PATH, MESSAGE_BYTES_MAX, ShellAnswer, ShellFrame, ShellOrder, error_frame
+
+_EXPECTED: Final = '{"task": name, "step": id or name, "command": [words], "terminal": {"rows", "columns", "name"}}'
+_LAST_WORD_S: Final = 10.0  # for a client to read why its shell was ended
+_NAMED_MAX: Final = 10
+
+
+@dataclass
+class ShellHandlers:
+    """Handlers under /api/v1/runs/{id}/shells, and of the agents' ends of shells."""
+
+    replica: Replica
+    masters: Masters
+    callers: Callers
+    sessions: Sessions
+    shell_relay: ShellRelay
+
+    @Route(
+        "POST",
+        "/api/v1/runs/{id}/shells",
+        Permission.EDITOR,
+        By.LEADER,
+        not_in_query="task step command terminal",
+        body=ShellBody,
+        answers={201: Shell},
+    )
+    @summary("""Ask for a shell beside a step that is held or runs: {"task", "step", "command", "terminal"}. That marks
+    the run for good. 403 if it could reach a secret that is not the caller's to use.""")
+    async def ask(self, request: web.Request) -> web.Response:
+        sent = await bodies.read(request, ShellBody, expected=_EXPECTED)
+        caller = self.callers.caller_of(request)
+        async with self.replica.reader.snapshot() as snapshot:
+            attempt = await self._attempt(snapshot, await self.callers.run_of(request, snapshot), sent.task)
+            step = _chosen(attempt, await shell_queries.open_steps(snapshot, attempt["attempt_id"]), sent.step)
+            await refuse_shell(snapshot, attempt, caller.name)
+        order = wire.OpenShell(
+            shell_id=wire.new_id(),
+            attempt_id=attempt["attempt_id"],
+            step=step.id,
+            command=tuple(sent.command),
+            terminal=None if sent.terminal is None else wire.ShellTerminal(**sent.terminal.model_dump()),
+        )
+        where = {key: attempt[key] for key in ("run_id", "agent_id", "agent_name")}
+        shell = AskedShell(order=order, user=caller.name, credential=caller.credential, **where)
+        self.shell_relay.add(shell)
+        try:
+            await self._mark(shell, attempt)
+        except BaseException:
+            self.shell_relay.drop(shell)
+            raise
+        about = {key: attempt[key] for key in ("run_id", "agent_name", "runtime")}
+        about |= {"id": order.shell_id, "task": sent.task, "step": step.id, "step_name": step.name}
+        return http.answer(about, status=201)
+
+    async def _attempt(self, snapshot: Snapshot, run_id: str, task: str) -> Row:
+        """The attempt of a task, if its agent can open a shell now."""
+        await run_queries.refuse_unless_task(snapshot, run_id, task)
+        attempt = await shell_queries.running_attempt(snapshot, run_id, task)
+        if attempt is None:
+            hint = "`pistage run --hold 30m` and `pistage retry --hold 30m` keep a step that fails"
+            raise PistageError(Code.CONFLICT, f"the task {task!r} is not held, and does not run", hint=hint)
+        if Feature.SHELLS not in json.loads(attempt["info"]).get("features", ()):
+            message = f"the agent {attempt['agent_name']} opens no shells"
+            raise PistageError(Code.CONFLICT, message, hint="it is too old for that, or has `allow_shells: false`")
+        if not self.sessions.is_connected(attempt["agent_id"]):
+            message = f"the agent {attempt['agent_name']} is not connected"
+            raise PistageError(Code.UNAVAILABLE, message, hint="try again when it is back")
+        return attempt
+
+    async def _mark(self, shell: AskedShell, attempt: Row) -> None:
+        """Mark the run, and check again: a task that has begun meanwhile may have got its secrets before the mark."""
+        await self.replica.propose(
+            MarkDebugged(
+                run_id=shell.run_id,
+                task=attempt["task_name"],
+                attempt_id=shell.order.attempt_id,
+                step=shell.order.step,
+                owner=shell.user,
+                agent_id=shell.agent_id,
+                command=printable(shlex.join(shell.order.command)),
+            )
+        )
+        async with self.replica.reader.snapshot() as snapshot:
+            await refuse_shell(snapshot, attempt, shell.user)
+        shell.is_allowed = True
+
+    @Route("GET", "/api/v1/runs/{id}/shells/{shell}", Permission.EDITOR, By.THIS_MASTER, answers={101: None})
+    @summary("""The WebSocket of a shell, which starts it: once, within 30 s, and by the credential that has asked for
+    it. Its processes end with the socket.""")
+    async def connect(self, request: web.Request) -> web.WebSocketResponse:
+        socket = _new_socket()
+        if not socket.can_prepare(request):
+            raise PistageError(Code.USAGE, "a shell is a WebSocket", hint="`pistage debug` opens one")
+        withdrawn = request[WITHDRAWN] = asyncio.Event()
+        await socket.prepare(request)
+        person = ShellLine(socket, ShellOrder, PistageError(Code.TIMEOUT, "the shell has ended: its client was silent"))
+        try:
+            async with running(_raise_once(withdrawn)):
+                await person.finish(await self._carry(request, person), limits.SHELL_IDLE_S)
+        except PistageError as error:
+            await person.finish(error_frame(error), _LAST_WORD_S)
+        await person.close()
+        return socket
+
+    async def _carry(self, request: web.Request, person: ShellLine) -> ShellFrame:
+        """Pass frames on to the agent, or to the leader; returns the last answer."""
+        if (url := await leader_proxy.leader_url(self.masters)) is None:
+            async with self.replica.reader.snapshot() as snapshot:
+                run_id = await self.callers.run_of(request, snapshot)
+            caller, shell_id = self.callers.caller_of(request), request.match_info["shell"]
+            shell = self.shell_relay.find(shell_id, run_id=run_id, user=caller.name, credential=caller.credential)
+            return await self.shell_relay.carry(shell, person)
+        if leader_proxy.FORWARDED in request.headers:
+            raise leader_gone()
+        socket = await leader_proxy.forward_socket(self.masters, request, url, message_bytes_max=MESSAGE_BYTES_MAX)
+        leader = ShellLine(socket, ShellAnswer, leader_gone())
+        try:
+            async with running(self._raise_once_deposed(url)):
+                return await relayed(person, leader)
+        finally:
+            await leader.close()
+
+    async def _raise_once_deposed(self, url: str) -> None:
+        try:
+            await leader_proxy.raise_once_deposed(self.masters, url)
+        except PistageError:
+            raise leader_gone() from None
+
+    @Route("GET", AGENT_SHELLS_PATH + "{shell}", Permission.AGENT, By.THIS_MASTER)
+    @summary("The WebSocket of an agent for a shell that the leader has asked it for.")
+    async def attach(self, request: web.Request) -> web.WebSocketResponse:
+        socket = _new_socket()
+
+        async def accept(shell: AskedShell) -> ShellLine:
+            await socket.prepare(request)
+            return ShellLine(socket, ShellAnswer, agent_gone(shell))
+
+        await self.shell_relay.attach(request.match_info["shell"], request.get(AGENT), accept)
+        return socket
+
+
+def _new_socket() -> web.WebSocketResponse:
+    return web.WebSocketResponse(compress=False, max_msg_size=MESSAGE_BYTES_MAX, timeout=CLOSE_S)
+
+
+async def _raise_once(withdrawn: asyncio.Event) -> None:
+    await withdrawn.wait()
+    raise PistageError(Code.FORBIDDEN, "the shell has ended: your access was withdrawn, or has expired")
+
+
+def _chosen(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
+    """The step that is named by its id or its name; without that the only one that is held, or else runs."""
+    planned = {step.id: step for step in codec.from_json(Task, attempt["spec"]).steps()}
+    steps: list[Step] = [planned[row["id"]] for row in rows if row["id"] in planned]
+    if not steps:
+        message = f"no step of the task {attempt['task_name']!r} runs at this moment"
+        raise PistageError(Code.CONFLICT, message, hint="try again when one has begun")
+    if wanted is None:
+        held = {row["id"] for row in rows if row["is_held"]}
+        found = [step for step in steps if step.id in held] or steps
+    else:
+        found = [step for step in steps if step.id == wanted] or [step for step in steps if step.name == wanted]
+    if len(found) == 1:
+        return found[0]
+    listed = ", ".join(f"{step.id} ({printable(step.name)})" for step in (found or steps)[:_NAMED_MAX])
+    message = "several steps are held or run" if found else f"no step {wanted!r} is held or runs"
+    raise PistageError(Code.CONFLICT, message, hint=f"choose one with --step: {listed}")

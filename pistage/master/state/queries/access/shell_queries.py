@@ -1,0 +1,44 @@
+"""Queries for shells: where one can be opened, and what it would reach."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.machine.runs.legs import SPEC
+from pistage.master.state.database import Snapshot
+
+_RUNNING: Final = f"""
+SELECT attempt.id AS attempt_id, attempt.run_id, attempt.position, attempt.agent_id, attempt.runtime,
+  agent.name AS agent_name, agent.info, run.project, run.repository_id, task.name AS task_name, {SPEC} AS spec
+FROM task JOIN attempt ON attempt.run_id = task.run_id AND attempt.position = task.position
+JOIN run ON run.id = task.run_id JOIN agent ON agent.id = attempt.agent_id
+WHERE task.run_id = ? AND task.name = ? AND attempt.state = 'running'
+"""
+_OPEN_STEPS: Final = """
+SELECT id, EXISTS (SELECT 1 FROM hold WHERE attempt_id = ?1 AND hold.step = step.id AND outcome IS NULL) AS is_held
+FROM step WHERE attempt_id = ?1 AND state = 'running' ORDER BY CAST(id AS INTEGER)
+"""
+_WITHIN_REACH: Final = f"""
+SELECT task.name, {SPEC} AS spec,
+  (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late
+FROM task WHERE task.run_id = ?1
+  AND (task.position = ?2 OR task.gang = (SELECT gang FROM task WHERE run_id = ?1 AND position = ?2))
+  AND EXISTS (SELECT 1 FROM attempt WHERE run_id = ?1 AND position = task.position)
+ORDER BY task.position <> ?2, task.position
+"""
+
+
+async def running_attempt(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
+    """The attempt of a task that its agent works on, with its run and that agent."""
+    return await snapshot.row(_RUNNING, (run_id, task))
+
+
+async def open_steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:
+    """The steps of an attempt that have begun and not ended, and whether each `is_held`."""
+    return await snapshot.rows(_OPEN_STEPS, (attempt_id,))
+
+
+async def begun_within_reach(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
+    """A task, and those of its gang that have had an attempt: they share volumes or networks."""
+    return await snapshot.rows(_WITHIN_REACH, (run_id, position))

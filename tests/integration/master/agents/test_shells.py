@@ -1,0 +1,93 @@
+"""Shells go through the masters to a real agent, and end with a word."""
+
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from pistage.client import Client
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from tests.support.agent.shells import read_until
+from tests.support.master.fakes import TOKEN, Api
+from tests.support.master.people import a_cookie, a_user
+from tests.support.master.shells import WAITS, at_work
+from tests.support.master.three_masters import three_masters
+from tests.support.waiting import until
+
+LASTS = ("sh", "-c", "sleep 1000 & echo $! begun; wait")
+
+
+async def end_of(client: Client, run_id: str, cause: object) -> PistageError:
+    """How a shell ends once `cause` has been awaited; its processes must end, too."""
+    async with client.open_shell(run_id, "main", LASTS) as shell:
+        pid = int((await read_until(shell, b"begun")).split()[0])
+        await cause
+        with pytest.raises(PistageError) as ended:
+            await shell.communicate()
+    await until(lambda: not Path(f"/proc/{pid}").exists())
+    return ended.value
+
+
+async def test_a_shell_ends_with_access_with_idleness_and_with_its_agent(
+    api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ada = await a_user(api, "ada", default="editor")
+    async with at_work(api, tmp_path) as (run_id, agent), Client([api.url], TOKEN) as client:
+        async with Client([api.url], ada.token) as own:
+            ended = await end_of(own, run_id, api.call("DELETE", f"/api/v1/tokens/{ada.token_id}"))
+        assert (ended.code, "your access was withdrawn" in ended.message) == (Code.FORBIDDEN, True)
+        with monkeypatch.context() as patch, pytest.raises(PistageError, match="no input or output"):
+            patch.setattr(limits, "SHELL_IDLE_S", 0.05)
+            async with client.open_shell(run_id, "main", ["sleep", "1000"]) as shell:
+                await shell.communicate()
+
+        async def stop() -> None:
+            agent.request_stop()
+
+        assert "lost their connection to the agent" in (await end_of(client, run_id, stop())).message
+
+
+async def test_output_that_nobody_reads_holds_up_nothing_else(api: Api, tmp_path: Path) -> None:
+    size = 30_000_000  # more than all sockets on its way hold
+    async with (
+        at_work(api, tmp_path) as (run_id, _),
+        Client([api.url], TOKEN) as client,
+        client.open_shell(run_id, "main", ["sh", "-c", f"head -c {size} /dev/zero; touch done"]) as unread,
+    ):
+        assert (await api.ended((await api.submit("name: Other\nrun: echo hello\n"))["id"]))["state"] == "succeeded"
+        async with client.open_shell(run_id, "main", ["ls"]) as other:
+            assert await other.communicate() == (b"", b"")
+        assert sum([len(data) async for _, data in unread.output()]) == size
+        assert (await api.call("GET", f"/api/v1/runs/{run_id}/logs"))[1] == ""
+
+
+async def test_a_shell_is_opened_once_by_who_asked_and_by_no_page_of_others(api: Api, tmp_path: Path) -> None:
+    ada, bob = [await a_user(api, name, default="editor") for name in ("ada", "bob")]
+    async with at_work(api, tmp_path) as (run_id, _):
+        path, body = f"/api/v1/runs/{run_id}/shells", {"task": "main", "command": ["true"]}
+        foreign = await a_cookie(api, "ada") | {"Origin": "http://elsewhere.example"}
+        assert (await api.call("POST", path, json=body, headers=foreign))[0] == 403
+        url = f"{api.url}{path}/{(await ada.call('POST', path, json=body))[1]['id']}"
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await api.session.ws_connect(url, headers=foreign)
+
+        async def first_letter(headers: dict[str, str]) -> bytes:
+            async with api.session.ws_connect(url, headers=headers) as socket:
+                return (await socket.receive_bytes())[:1]
+
+        assert [await first_letter(who.headers) for who in (bob, ada, ada)] == [b"E", b"B", b"E"]
+
+
+async def test_a_shell_goes_through_any_master_and_ends_with_the_leadership(tmp_path: Path) -> None:
+    async with three_masters(tmp_path) as masters:
+        leader = await masters.leader()
+        follower = next(url for url in masters.urls if url != leader.url)
+        async with (
+            at_work(leader, tmp_path, *masters.urls, text=WAITS + "on_partition: continue\n") as (run_id, _),
+            Client([follower], TOKEN, first_patience_s=120, patience_s=120) as client,
+        ):
+            async with client.open_shell(run_id, "main", ["cat"]) as shell:
+                assert await shell.communicate(b"there and back") == (b"there and back", b"")
+            ended = await end_of(client, run_id, masters.stop((await masters.leader()).url))
+            assert "is gone, or leads no longer" in ended.message

@@ -1,0 +1,15 @@
+"""Reading what a shell prints."""
+
+from contextlib import aclosing
+
+from pistage.client.shells.session import ShellSession
+
+
+async def read_until(shell: ShellSession, text: bytes) -> bytes:
+    """Read until it has printed this text."""
+    printed = b""
+    async with aclosing(shell.output()) as output:
+        async for _, data in output:
+            if text in (printed := printed + data):
+                return printed
+    raise AssertionError(f"it has ended without {text!r}: {printed!r}")

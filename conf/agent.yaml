@@ -11,12 +11,16 @@ masters:
 # The cluster token, by file; the environment variable PISTAGE_TOKEN does as well.
 # token_file: /etc/pistage/token
 
-# docker: containers on a Docker-compatible engine. kubernetes: pods of a cluster. sandbox: processes in namespaces.
-# host: plain processes.
+# docker: containers on a Docker-compatible engine. oci: containers without an engine, by runc. kubernetes: pods of a
+# cluster. sandbox: processes in namespaces. host: plain processes.
 runtime: docker
 
 # The engine's socket; DOCKER_HOST or unix:///var/run/docker.sock unless set.
 # engine: unix:///var/run/docker.sock
+
+# With oci: whether containers reach servers outside their networks, and their addresses, which nothing else may have.
+# oci_outbound: true
+# oci_subnet: 10.213.0.0/20
 
 # Labels that tasks may ask for, beside os, arch, host, and gpu and gpu_vendor where there are GPUs.
 labels: {}

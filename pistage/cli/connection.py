@@ -156,7 +156,7 @@ async def _owned(
 
     start_logging(0, quiet=True, is_brief=True)
     leaving = stack.enter_context(ExitStack())  # closed after the cluster, so that no new guest arrives while it ends
-    choice = asyncio.run(embedded.choose_runtime(runtime, open_paths=open_paths)) if needs_agent else None
+    choice = asyncio.run(embedded.choose_runtime(runtime, open_paths=open_paths, home=home)) if needs_agent else None
     if choice is not None and choice.note:
         say(f"note: {choice.note}", fg="yellow", bold=True)
     network = SocketNetwork()

@@ -56,7 +56,7 @@ def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
         click.option(
             "--runtime",
             type=click.Choice(RUNTIMES),
-            help="How steps run in an embedded cluster; by default docker if an engine answers, else sandbox.",
+            help="How steps run in an embedded cluster; by default the first of docker, oci and sandbox that works.",
         ),
     )
     decorated: Callable[..., Any] = collected

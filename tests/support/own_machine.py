@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -29,3 +32,19 @@ def on_own_machine(directory: Path) -> list[str]:
     settings.write_text(f"nameserver {RESOLVER}\nsearch example.test\n")
     settings.chmod(0o644)
     return ["unshare", "--net", "--mount", "--", "/bin/sh", "-ec", _SETUP, "sh", str(settings)]
+
+
+@contextmanager
+def a_machine_with(directory: Path, servers: Sequence[str], ports: Sequence[int]) -> Iterator[list[str]]:
+    """A new machine on which these commands of the shell listen at `ports`; the words that put a command on it."""
+    listening = [f"until ss -Hltn sport = {port} | grep -q .; do sleep 0.05; done" for port in ports]
+    # It ends them when its input ends, which is so also if the test is killed.
+    script = "\n".join(["trap 'kill 0' EXIT", *(f"{one} >&2 &" for one in servers), *listening, "echo ready", "read _"])
+    words = [*on_own_machine(directory), "/bin/sh", "-c", script]
+    with (
+        (directory / "machine.log").open("wb") as log,
+        subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, process_group=0) as machine,
+    ):
+        assert machine.stdout is not None
+        assert machine.stdout.readline() == b"ready\n", (directory / "machine.log").read_text()
+        yield ["nsenter", f"--target={machine.pid}", "--net", "--mount", "--"]

@@ -1,5 +1,6 @@
 """Ports on loopback for servers of tests, which nobody else takes before they listen."""
 
+import functools
 import os
 import random
 import socket
@@ -20,6 +21,16 @@ def free_port() -> int:
 
 def free_ports(count: int) -> list[int]:
     return [free_port() for _ in range(count)]
+
+
+def no_registry() -> dict[str, str]:
+    """Variables by which a run without an engine asks a closed port for its image, and so takes the sandbox."""
+    return {"PISTAGE_REGISTRY_MIRRORS": f"docker.io=http://127.0.0.1:{_closed_port()}"}
+
+
+@functools.cache
+def _closed_port() -> int:
+    return free_port()
 
 
 def _is_free(port: int) -> bool:

@@ -30,6 +30,7 @@ from pistage.core.definition.templates.values import Fuel
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit
 from tests.support.paths import ROOT
+from tests.support.ports import no_registry
 
 PAGES = [
     "README",
@@ -242,6 +243,7 @@ class Reader:
             name: value for name, value in os.environ.items() if not name.startswith(("PISTAGE_", "XDG_", "DOCKER"))
         }
         self.env = kept | {"HOME": str(home), "TERM": "dumb", "PATH": f"{home}/bin:{os.environ['PATH']}"}
+        self.env |= no_registry()
         self.here = {"/tmp/weather": str(home), "8080": str(a_free_port())}  # paths and ports that differ here
         self.started: list[subprocess.Popen[str]] = []
 

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from pistage.cli.local import probes
+from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import Endpoint
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
@@ -130,6 +130,10 @@ def _kubernetes_settings() -> dict[str, Any]:
     return known.settings.model_dump(exclude_unset=True)
 
 
+def _oci_settings(home: Home) -> dict[str, Any]:
+    return oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
+
+
 @asynccontextmanager
 async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None) -> AsyncIterator[None]:
     """Run an agent during the block; an error of either ends both and is raised as itself."""
@@ -146,6 +150,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         allow_host_runtime=choice.runtime == "host",
         bind_paths=choice.open_paths,
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
+        **(_oci_settings(home) if choice.runtime == "oci" else {}),
     )
     agent = AgentService(settings, token=token)
     failure: Exception | None = None
@@ -161,20 +166,23 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         raise failure
 
 
-async def choose_runtime(asked: str | None, *, may_wait: bool = False, open_paths: Sequence[str] = ()) -> RuntimeChoice:
-    """The requested runtime; by default docker if an engine answers, else the sandbox.
+async def choose_runtime(
+    asked: str | None, *, may_wait: bool = False, open_paths: Sequence[str] = (), home: Home | None = None
+) -> RuntimeChoice:
+    """The requested runtime; by default docker if an engine answers, else oci, else the sandbox.
 
-    Its steps may mount what is below `open_paths` and PISTAGE_BIND_PATHS.
+    oci is chosen where it works and the default image can be had in `home`, whose lock the caller holds. Steps may
+    mount what is below `open_paths` and PISTAGE_BIND_PATHS.
 
-    PistageError `unavailable` says what to do if neither works, or if docker was requested and no engine answers,
+    PistageError `unavailable` says what to do if none works, or if docker was requested and no engine answers,
     unless the cluster `may_wait` for one.
     """
-    choice = await _chosen(asked, may_wait=may_wait)
+    choice = await _chosen(asked, home, may_wait=may_wait)
     known = load(AgentConfig, environ={key: os.environ[key] for key in ("PISTAGE_BIND_PATHS",) if key in os.environ})
     return replace(choice, open_paths=(*known.settings.bind_paths, *open_paths))
 
 
-async def _chosen(asked: str | None, *, may_wait: bool) -> RuntimeChoice:
+async def _chosen(asked: str | None, home: Home | None, *, may_wait: bool) -> RuntimeChoice:
     if asked == "docker" and not may_wait and not (engine := await probes.probe_engine()).is_usable:
         raise PistageError(
             Code.UNAVAILABLE,
@@ -187,13 +195,22 @@ async def _chosen(asked: str | None, *, may_wait: bool) -> RuntimeChoice:
     engine = await probes.probe_engine()
     if engine.is_usable:
         return RuntimeChoice(runtime="docker", ignores_images=False)
+    why = engine.reason
+    if home is not None:
+        image = _settings_in(os.environ).default_image or DEFAULT_IMAGE
+        oci = await oci_probes.probe_oci_for_runs(oci_probes.oci_settings(home.agent_dir), image, home.oci_probe_file)
+        if oci.is_usable:
+            return RuntimeChoice(
+                runtime="oci", ignores_images=False, note=f"{why}: steps run in containers without one (runtime oci)"
+            )
+        why = f"{why}; oci: {oci.reason}"
     sandbox = await probes.probe_sandbox()
     if sandbox.is_usable:
-        return RuntimeChoice(runtime="sandbox", ignores_images=True, note=_note("sandbox", engine.reason))
+        return RuntimeChoice(runtime="sandbox", ignores_images=True, note=_note("sandbox", why))
     raise PistageError(
         Code.UNAVAILABLE,
-        f"no runtime is available: no engine ({engine.reason}) and no sandbox ({sandbox.reason})",
-        hint="start a Docker engine, or install bubblewrap; `pistage doctor` says more",
+        f"no runtime is available: no containers ({why}) and no sandbox ({sandbox.reason})",
+        hint="start a Docker engine, or install runc or bubblewrap; `pistage doctor` says more",
     )
 
 

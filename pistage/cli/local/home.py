@@ -41,6 +41,7 @@ class Home:
         self.agent_dir = path / "agent"
         self.token_file = path / "token"
         self.cluster_key_file = path / "cluster-key"
+        self.oci_probe_file = path / "oci-probe.json"
         self._endpoint_file = path / "endpoint.json"
 
     def is_used(self) -> bool:

@@ -21,6 +21,7 @@ class Probe:
 
     is_usable: bool
     reason: str
+    lacks: tuple[str, ...] = ()  # what it cannot give here although it is usable, in sentences
 
 
 async def probe_engine(address: str = "") -> Probe:

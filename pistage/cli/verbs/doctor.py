@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Literal
 import click
 
 from pistage.cli.arguments import options
-from pistage.cli.local import probes
+from pistage.cli.local import oci_probes, probes
+from pistage.cli.local.home import Home
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.screen import stdio, terminal
 from pistage.config import ClientConfig, Config
@@ -41,8 +42,8 @@ class Check:
     "doctor",
     help="""Find problems on this machine and say how to fix them.
 
-    Checks Python, the engine, the sandbox, Git, the data directory and its disk, the server, the token and TLS. Exits
-    with 1 if something needs fixing.
+    Checks Python, the engine, the runtime oci, the sandbox, Git, the data directory and its disk, the server, the token
+    and TLS. Exits with 1 if something needs fixing.
     """,
 )
 @click.option(
@@ -50,7 +51,7 @@ class Check:
     "images",
     multiple=True,
     metavar="IMAGE",
-    help="Also check that the engine has this image or can pull it.",
+    help="Also check that the engine, or else oci, has this image or can pull it.",
 )
 @click.option(
     "--kubernetes",
@@ -97,8 +98,7 @@ async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[
     except PistageError as refusal:
         checks.append(Check(name="system", verdict="note", text=refusal.message))
     else:
-        checks += [check async for check in _runtimes()]
-        checks += [await _image(image) for image in images]
+        checks += [check async for check in _runtimes(config.settings.data_dir, images)]
     checks.append(_git())
     checks += await _server(config)
     return checks
@@ -138,30 +138,43 @@ def _disk(directory: Path) -> list[Check]:
     return [Check(name="disk", verdict="fine", text=said)]
 
 
-async def _runtimes() -> AsyncIterator[Check]:
-    engine, sandbox = await probes.probe_engine(), await probes.probe_sandbox()
+async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Check]:
+    """One runtime is enough. Images are asked of the one that a run would take."""
+    settings = oci_probes.oci_settings(Home(directory).agent_dir)
+    engine, oci, sandbox = (
+        await probes.probe_engine(),
+        await oci_probes.probe_oci(settings),
+        await probes.probe_sandbox(),
+    )
+    missing: Literal["note", "bad"] = "note" if engine.is_usable or oci.is_usable or sandbox.is_usable else "bad"
     if engine.is_usable:
         yield Check(name="engine", verdict="fine", text=engine.reason)
     else:
-        yield Check(
-            name="engine",
-            verdict="note" if sandbox.is_usable else "bad",
-            text=engine.reason,
-            hint="containers need a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST",
-        )
+        hint = "the runtime docker needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
+        yield Check(name="engine", verdict=missing, text=engine.reason, hint=hint)
+    if oci.is_usable:
+        yield Check(name="oci", verdict="fine", text=f"containers run without an engine, by {oci.reason}")
+        for lack in oci.lacks:
+            yield Check(name="oci lacks", verdict="note", text=lack)
+    else:
+        hint = "containers without an engine need the packages runc, iproute2 and slirp4netns; a user also needs uidmap"
+        yield Check(name="oci", verdict=missing, text=oci.reason, hint=hint)
     if sandbox.is_usable:
         yield Check(name="sandbox", verdict="fine", text=f"steps can run in one, made by {sandbox.reason}")
     else:
-        verdict: Literal["note", "bad"] = "note" if engine.is_usable else "bad"
         hint = "install bubblewrap, and allow unprivileged user namespaces"
-        yield Check(name="sandbox", verdict=verdict, text=sandbox.reason, hint=hint)
+        yield Check(name="sandbox", verdict=missing, text=sandbox.reason, hint=hint)
+    for image in images:
+        if oci.is_usable and not engine.is_usable:
+            yield _image(image, await oci_probes.probe_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES")
+        else:
+            yield _image(image, await probes.probe_image(image), "load it into the engine")
 
 
-async def _image(image: str) -> Check:
-    probe = await probes.probe_image(image)
+def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:
     if probe.is_usable:
         return Check(name=f"image {image}", verdict="fine", text=probe.reason)
-    hint = "make sure that the registry can be reached, or load the image into the engine yourself"
+    hint = f"make sure that the registry can be reached, or take an archive of the image and {by_hand}"
     return Check(name=f"image {image}", verdict="bad", text=probe.reason, hint=hint)
 
 

@@ -10,6 +10,7 @@ import pytest
 from pistage.cli.root import execute
 from pistage.master.web.server import listening
 from tests.support.cli.fake_master import FakeMaster, Pistage
+from tests.support.ports import no_registry
 
 
 @pytest.fixture
@@ -53,6 +54,8 @@ def clean_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "share"))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    for name, value in no_registry().items():
+        monkeypatch.setenv(name, value)
     monkeypatch.setenv("TERM", "dumb")
 
 

@@ -24,7 +24,6 @@ from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.agent.runtimes.oci.tools import find_tool, said_by, tool_environment
 from pistage.core.plans.plan import FailureClass
 
-PROGRAMS: Final = ("runc", "crun")
 _LISTENER: Final = 3  # as in keep.c
 _ERRORS: Final = "errors"
 _STOP_S: Final = 5.0
@@ -33,11 +32,6 @@ _MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="(.*)"$', re.MULTILINE)
 _SHORTAGES: Final = ("no space left", "quota exceeded", "cannot allocate memory", "too many open", "temporarily")
 #: Signals that Python, or what has started the agent, may ignore.
 _IGNORED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
-
-
-def find_programs() -> list[str]:
-    """The paths of those that are installed, the preferred one first."""
-    return [path for name in PROGRAMS if (path := find_tool(name)) is not None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

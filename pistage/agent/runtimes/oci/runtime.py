@@ -29,9 +29,10 @@ from pistage.agent.runtimes.oci.images.store import ImageStore, StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory
 from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
-from pistage.agent.runtimes.oci.runc import Runc, find_programs
+from pistage.agent.runtimes.oci.runc import Runc
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish
+from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.config import AgentConfig
 from pistage.core.model import Trait
 from pistage.core.plans.plan import FailureClass
@@ -47,8 +48,8 @@ class OciRuntime:
     name = "oci"
     is_lasting = True
 
-    def __init__(self, settings: AgentConfig) -> None:
-        self._settings = settings
+    def __init__(self, settings: AgentConfig, *, logs_lacks: bool = True) -> None:
+        self._settings, self._logs_lacks = settings, logs_lacks
         self._root = settings.data_dir.absolute() / "oci"
         self._opened: tuple[OciMachine, OciPackages] | None = None
         self._closing = AsyncExitStack()
@@ -77,6 +78,17 @@ class OciRuntime:
         }
         return RuntimeOffer(refuses=tuple(trait for trait, is_lacking in lacks.items() if is_lacking))
 
+    @property
+    def program(self) -> str:
+        """The path of runc or crun, once it is open."""
+        return self._machine.runc.path
+
+    @property
+    def lacks(self) -> tuple[str, ...]:
+        """What this machine cannot give, as sentences, once it is open."""
+        machine = self._machine
+        return (*machine.privileges.lacks, *([] if machine.host.groups else [NO_CGROUPS]), *machine.networks.lacks)
+
     async def open(self, background: asyncio.TaskGroup) -> None:
         """See `Runtime`. It starts an empty container: an agent that can start none would attract every task."""
         if not (programs := find_programs()):
@@ -104,8 +116,8 @@ class OciRuntime:
         )
         machine = await _with_working_program(machine, programs)
         self._opened = machine, OciPackages(machine)
-        log.info("program=%s", machine.runc.path)
-        for lack in (*privileges.lacks, *([] if groups else [NO_CGROUPS])):
+        log.info("program=%s", self.program)
+        for lack in self.lacks if self._logs_lacks else ():
             log.warning("%s", lack)
 
     async def close(self) -> None:

@@ -30,6 +30,11 @@ def find_tool(name: str) -> str | None:
     return shutil.which(name, path=tool_environment()["PATH"])
 
 
+def find_programs() -> list[str]:
+    """The paths of runc and crun, as far as they are installed, the preferred one first."""
+    return [path for name in ("runc", "crun") if (path := find_tool(name)) is not None]
+
+
 def said_by(output: bytes) -> str:
     """The end of a program's output, on one line."""
     return end_of("; ".join(output.decode("utf-8", "replace").strip().splitlines()), _SAID_CHARS)

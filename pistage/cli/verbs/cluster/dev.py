@@ -45,7 +45,7 @@ from pistage.errors import Code, PistageError
 @click.option(
     "--runtime",
     type=click.Choice(RUNTIMES),
-    help="How steps run; by default docker if an engine answers, else sandbox.",
+    help="How steps run; by default the first of docker, oci and sandbox that works.",
 )
 @click.option(
     "--bind-paths",
@@ -76,7 +76,7 @@ def dev_verb(
     open_paths = [str(Path(path.strip()).expanduser().resolve()) for path in bind_paths.split(",") if path.strip()]
 
     def choose() -> embedded.RuntimeChoice:
-        return asyncio.run(embedded.choose_runtime(runtime, may_wait=True, open_paths=open_paths))
+        return asyncio.run(embedded.choose_runtime(runtime, may_wait=True, open_paths=open_paths, home=home))
 
     return signals.run(
         _dev(home, config, choose, listen=embedded.dev_address(listen), has_demo=demo, is_left=is_left, is_plain=plain)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.oci.runc import find_programs
+from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.agent.service import AgentService
 from tests.support import nightly
 from tests.support.agent.agent_process import AgentProcess, agent_process

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from pistage.config import DEFAULT_PORT
+from tests.support.ports import no_registry
 
 DEMO = """
 name: Demo
@@ -33,7 +34,7 @@ class Shell:
         clean = {
             name: value for name, value in os.environ.items() if not name.startswith(("PISTAGE_", "XDG_", "DOCKER"))
         }
-        self.env = clean | {"HOME": str(home), "TERM": "dumb"}
+        self.env = clean | no_registry() | {"HOME": str(home), "TERM": "dumb"}
         self.started: list[subprocess.Popen[bytes]] = []
 
     def __call__(self, *argv: str, code: int = 0) -> subprocess.CompletedProcess[bytes]:

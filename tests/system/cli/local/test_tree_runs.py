@@ -6,6 +6,7 @@ from pathlib import Path
 
 from tests.support import program
 from tests.support.git.server import WorkingTree
+from tests.support.ports import no_registry
 from tests.support.waiting import until
 
 CI = """
@@ -25,7 +26,7 @@ uses:
 
 
 async def call(home: Path, directory: Path, *words: str, code: int = 0, stdin: bytes = b"", **variables: str) -> str:
-    environ = {"HOME": str(home), "PATH": os.environ["PATH"], **variables}
+    environ = {"HOME": str(home), "PATH": os.environ["PATH"], **no_registry(), **variables}
     async with asyncio.timeout(240):
         ended, out, err = await program.call(words, environ, directory=directory, stdin=stdin)
     assert ended == code, (out + err).decode()

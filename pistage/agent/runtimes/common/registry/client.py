@@ -113,7 +113,9 @@ class RegistryClient:
     async def _with_retries(
         self, reference: ImageReference, auth: RegistryAuth | None, fetch: Callable[[ImageRepository], Awaitable[T]]
     ) -> T:
-        repository = ImageRepository(self._client(), self._url_of(reference.registry), reference.repository, auth)
+        repository = ImageRepository(
+            self._client(), registry_url(reference.registry, self._mirrors), reference.repository, auth
+        )
         try:
             async with asyncio.timeout(self._timeout_s):
                 for tried in range(1, _TRIES):
@@ -127,15 +129,6 @@ class RegistryClient:
         except TimeoutError:
             raise RegistryError(f"{reference.registry} did not answer in time") from None
 
-    def _url_of(self, registry: str) -> URL:
-        if registry in self._mirrors:
-            return URL(self._mirrors[registry])
-        try:
-            url = URL(f"https://{'registry-1.docker.io' if registry == DOCKER_HUB else registry}")
-            return URL(f"http://{registry}") if is_loopback(url.host or "") else url
-        except ValueError:
-            raise RegistryError(f"{registry} is not the name of a host") from None
-
     def _client(self) -> aiohttp.ClientSession:
         if self._session is None:
             self._session = aiohttp.ClientSession(
@@ -147,6 +140,17 @@ class RegistryClient:
                 middlewares=[through_proxy],
             )
         return self._session
+
+
+def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:
+    """Where a registry is asked; RegistryError if its name is no host's."""
+    if registry in mirrors:
+        return URL(mirrors[registry])
+    try:
+        url = URL(f"https://{'registry-1.docker.io' if registry == DOCKER_HUB else registry}")
+        return URL(f"http://{registry}") if is_loopback(url.host or "") else url
+    except ValueError:
+        raise RegistryError(f"{registry} is not the name of a host") from None
 
 
 async def _fetch_documents(

@@ -142,6 +142,10 @@ class ImageStore:
             is_shortage = error.errno in SHORTAGE_ERRNOS or isinstance(error, ChildProcessError | TimeoutError)
             raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
 
+    async def is_there(self, holder: str, name: str) -> bool:
+        """Whether `ensure` would ask no registry; then the holder has the image. RegistryError about an archive."""
+        return await self._without_registry(holder, parse_reference(name)) is not None
+
     async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
         """Remove what is too old, beyond `bytes_max`, or left by a crash, and make the rest durable. Logs failures."""
         directory, now = self._directory, now or time.time()

@@ -249,7 +249,6 @@ class Networks:
                 f"containers reach nothing outside their networks ({error}): the agent needs slirp4netns and the right "
                 "to open /dev/net/tun when it starts, or `oci_outbound: false`",
             )
-            log.warning("%s", *self.lacks)
 
     async def _make_spares(self, router: Router) -> None:
         taken = {*self._spares, *self._ended, *(member.number for member in self._members)}

@@ -1,0 +1,63 @@
+"""Trials of the runtime `oci` on this machine, for `doctor` and for the choice of a runtime.
+
+They use a directory of their own, so that an agent that runs here is not disturbed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+from pistage.agent.runtimes.oci.images.store import ImageStore
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.agent.runtimes.oci.runtime import OciRuntime
+from pistage.background import running
+from pistage.config import AgentConfig
+from pistage.wire import new_id
+
+
+async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
+    """Open the runtime: its program, and what the machine lacks. PistageError if it can start no container."""
+    with _scratch(settings) as directory:
+        runtime = OciRuntime(settings.model_copy(update={"data_dir": directory, "images_dir": None}), logs_lacks=False)
+        background: asyncio.Future[asyncio.TaskGroup] = asyncio.get_running_loop().create_future()
+        try:
+            async with running(_lend(background)):
+                await runtime.open(await background)
+                return runtime.program, runtime.lacks
+        finally:
+            await runtime.close()
+
+
+@contextlib.asynccontextmanager
+async def image_store(settings: AgentConfig) -> AsyncIterator[tuple[ImageStore, str]]:
+    """The store of an agent with these settings, and a holder that is released at the end."""
+    async with contextlib.AsyncExitStack() as stack:
+        directory = stack.enter_context(_scratch(settings))
+        privileges = await Privileges.open(directory)
+        stack.push_async_callback(privileges.release)
+        own = {"data_dir": directory, "images_dir": settings.images_dir or settings.data_dir / "images"}
+        store, holder = ImageStore(settings.model_copy(update=own), privileges), new_id()
+        stack.push_async_callback(store.close)
+        await store.open()
+        stack.callback(store.release, holder)
+        yield store, holder
+
+
+@contextlib.contextmanager
+def _scratch(settings: AgentConfig) -> Iterator[Path]:
+    """A directory on the file system of the agent's, since not each can hold containers."""
+    near = next(path for path in (settings.data_dir, *settings.data_dir.absolute().parents) if os.access(path, os.F_OK))
+    with tempfile.TemporaryDirectory(prefix=".pistage-trial-", dir=near, ignore_cleanup_errors=True) as name:
+        yield Path(name)
+
+
+async def _lend(lent: asyncio.Future[asyncio.TaskGroup]) -> None:
+    """Own a group of background tasks until this is cancelled."""
+    async with asyncio.TaskGroup() as group:
+        lent.set_result(group)
+        await asyncio.Event().wait()

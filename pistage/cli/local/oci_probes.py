@@ -1,0 +1,129 @@
+"""Probes of the runtime `oci`: whether containers run here, and whether an image can be had."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+import os
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from pistage.cli.local.probes import Probe
+from pistage.errors import PistageError
+
+if TYPE_CHECKING:
+    from pistage.config import AgentConfig
+
+_VARIABLES: Final = ("PISTAGE_OCI_", "PISTAGE_IMAGES_", "PISTAGE_IMAGE_ARCHIVES", "PISTAGE_REGISTRY_MIRRORS")
+_TRIAL_S: Final = 60.0
+_PULL_S: Final = 120.0
+#: Somebody waits for their run meanwhile, on a machine that may have no network at all.
+_REGISTRY_S: Final = 2.0
+#: A refusal is remembered this long, a success until the machine is started again.
+_REFUSAL_KEPT_S: Final = 300.0
+
+
+def oci_settings(agent_dir: Path) -> AgentConfig:
+    """The settings of an embedded agent with this runtime, from the environment."""
+    from pistage.config import AgentConfig, load
+
+    environ = {key: text for key, text in os.environ.items() if key.startswith(_VARIABLES)}
+    return load(AgentConfig, flags={"data_dir": str(agent_dir)}, environ=environ).settings
+
+
+async def probe_oci(settings: AgentConfig) -> Probe:
+    """Start a container. No registry is asked."""
+    from pistage.agent.runtimes.common.contract import ExecutionError
+    from pistage.agent.runtimes.oci.checks import try_runtime
+
+    try:
+        async with asyncio.timeout(_TRIAL_S):
+            program, lacks = await try_runtime(settings)
+    except TimeoutError:
+        return Probe(is_usable=False, reason=f"a container did not start within {_TRIAL_S:g} s")
+    except (PistageError, ExecutionError, OSError) as error:
+        return Probe(is_usable=False, reason=str(error))
+    return Probe(is_usable=True, reason=program, lacks=lacks)
+
+
+async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool = True) -> Probe:
+    """Whether the store has `image` or can pull it. Unless it `may_pull`, it is enough that its registry answers."""
+    from pistage.agent.runtimes.common.contract import ExecutionError
+    from pistage.agent.runtimes.common.registry.client import registry_url
+    from pistage.agent.runtimes.common.registry.documents import RegistryError
+    from pistage.agent.runtimes.common.registry.references import parse_reference
+    from pistage.agent.runtimes.oci.checks import image_store
+
+    try:
+        async with image_store(settings) as (store, holder), asyncio.timeout(_PULL_S):
+            if await store.is_there(holder, image):
+                return Probe(is_usable=True, reason="the runtime oci has it")
+            url = str(registry_url(parse_reference(image).registry, settings.registry_mirrors)).rstrip("/")
+            if why := await _silence_of(url):
+                return Probe(is_usable=False, reason=f"{image} cannot be pulled from {url}: {why}")
+            if may_pull:
+                await store.ensure(holder, image, None)
+    except TimeoutError:
+        return Probe(is_usable=False, reason=f"pulling {image} took longer than {_PULL_S:g} s")
+    except (PistageError, ExecutionError, RegistryError, OSError) as error:
+        return Probe(is_usable=False, reason=str(error))
+    return Probe(is_usable=True, reason="pulled" if may_pull else "its registry answers")
+
+
+async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) -> Probe:
+    """Whether containers run here and `image` can be had. The answer is kept in the file `memory`."""
+    from pistage.agent.runtimes.oci.tools import find_programs
+    from pistage.wire.clock import boot_id
+
+    if not (programs := find_programs()):
+        return Probe(is_usable=False, reason="neither runc nor crun is installed")
+    facts = (boot_id(), os.geteuid(), programs, image, settings.model_dump_json())
+    key = hashlib.sha256(repr(facts).encode()).hexdigest()
+    with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
+        known = json.loads(memory.read_bytes())  # noqa: ASYNC240 - nothing else runs yet
+        if known["key"] == key and (known["is_usable"] or 0 <= time.time() - known["at"] < _REFUSAL_KEPT_S):
+            return Probe(is_usable=bool(known["is_usable"]), reason=str(known["reason"]))
+    # What fails soonest comes first, and nothing is pulled that cannot run.
+    probe = await probe_oci_image(settings, image, may_pull=False)
+    probe = await probe_oci(settings) if probe.is_usable else probe
+    probe = await probe_oci_image(settings, image) if probe.is_usable else probe
+    said = {"is_usable": probe.is_usable, "reason": probe.reason}
+    with contextlib.suppress(OSError):
+        memory.write_text(json.dumps({"key": key, "at": time.time(), **said}))  # noqa: ASYNC240 - as above
+    return probe
+
+
+async def _silence_of(url: str) -> str:
+    """Why a registry does not answer; "" if it does, whatever it says."""
+    from pistage.client.blocking import done
+    from pistage.client.network import BROKEN
+    from pistage.client.sockets import SocketNetwork
+
+    def ask() -> str:
+        network = SocketNetwork()
+        try:
+            done(network.send("GET", f"{url}/v2/", {}, None, silence_s=_REGISTRY_S))
+        except (*BROKEN, PistageError) as error:
+            return str(error) or "it does not answer"
+        finally:
+            done(network.close())
+        return ""
+
+    try:
+        return await asyncio.wait_for(asyncio.wrap_future(_aside(ask)), _REGISTRY_S)
+    except TimeoutError:
+        return f"no answer within {_REGISTRY_S:g} s"
+
+
+def _aside(work: Callable[[], str]) -> Future[str]:
+    """Do `work` in a thread that nobody waits for: the look-up of a name cannot be interrupted, and may take long."""
+    outcome: Future[str] = Future()
+    outcome.set_running_or_notify_cancel()
+    threading.Thread(target=lambda: outcome.set_result(work()), daemon=True).start()
+    return outcome

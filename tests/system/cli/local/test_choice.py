@@ -1,0 +1,79 @@
+"""Which runtime a run without an engine takes, and what `doctor` says about `oci`."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from pistage.agent.runtimes.oci.tools import find_programs
+from pistage.cli.local import probes
+from pistage.cli.local.embedded import RuntimeChoice, choose_runtime
+from pistage.cli.local.home import Home
+from tests.support.oci_images import FakeRegistry, Layer, entry
+from tests.support.ordinary_user import as_ordinary_user
+from tests.support.ports import no_registry
+from tests.support.program import PISTAGE
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0 or not find_programs(), reason="needs root and runc")
+
+
+@pytest.fixture(autouse=True)
+async def no_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not (await probes.probe_sandbox()).is_usable:
+        pytest.skip("no sandbox here")
+    for name, value in {"DOCKER_HOST": f"unix://{tmp_path}/none.sock", **no_registry()}.items():
+        monkeypatch.setenv(name, value)
+
+
+async def chosen(directory: Path) -> RuntimeChoice:
+    return await choose_runtime(None, home=Home(directory))
+
+
+async def test_without_a_registry_it_is_the_sandbox_and_the_note_says_why(tmp_path: Path) -> None:
+    choice = await chosen(tmp_path)
+    assert choice.runtime == "sandbox"
+    assert "no engine answers at" in choice.note
+    assert "oci: alpine:3 cannot be pulled from http://127.0.0.1:" in choice.note
+
+
+async def test_a_silent_registry_is_waited_for_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("PISTAGE_REGISTRY_MIRRORS", f"docker.io=http://127.0.0.1:{silent.getsockname()[1]}")
+        first = await chosen(tmp_path)
+        silent.accept()[0].close()
+        assert (first.runtime, await chosen(tmp_path)) == ("sandbox", first)
+        silent.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+
+async def test_it_is_oci_once_the_image_can_be_had_and_stays_so_without_the_registry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.cli.local.oci_probes._REGISTRY_S", 120.0)  # the machine may be busy
+    async with FakeRegistry.serving() as registry:
+        monkeypatch.setenv("PISTAGE_DEFAULT_IMAGE", f"{registry.address}/missing")
+        assert (await chosen(tmp_path)).runtime == "sandbox"
+        monkeypatch.setenv("PISTAGE_DEFAULT_IMAGE", registry.push("small", [Layer.of(entry("file"))]))
+        choice = await chosen(tmp_path)
+    assert (choice.runtime, choice.ignores_images) == ("oci", False)
+    assert "no engine answers at" in choice.note
+    Home(tmp_path).oci_probe_file.write_text("damaged")
+    assert await chosen(tmp_path) == choice
+
+
+def test_doctor_tells_a_user_what_oci_lacks_and_leaves_nothing(tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    words = [*as_ordinary_user(home, has_subordinate_ids=False, has_tun=False), *PISTAGE, "doctor", "-o", "json"]
+    environ = {name: os.environ[name] for name in ("PATH", "DOCKER_HOST")}
+    done = subprocess.run(words, env=environ, capture_output=True, text=True, timeout=240, check=False)
+    checks = json.loads(done.stdout)
+    assert [check["verdict"] for check in checks if check["name"] == "oci"] == ["fine"], checks
+    lacks = " ".join(check["text"] for check in checks if check["name"] == "oci lacks")
+    assert all(missing in lacks for missing in ("/etc/subuid", "/dev/net/tun", "control group")), lacks
+    assert not list(home.iterdir())

@@ -33,6 +33,8 @@ class WaitingApproval(Approval, total=False):
     number: int
     owner: str
     debugged: Debugged | None  # of its run
+    opened_by: str | None  # the login at the forge of who opened the run's pull request; "" if that is not known
+    pushed_by: str | None  # the same of who pushed, if a push made the run
     reason: str  # for whom it waits, in words
     may_approve: bool  # and reject
     refusal: str  # why not

@@ -20,6 +20,7 @@ from pistage.core.approvals import ApprovalTerms, Approver, approver_of, refusal
 from pistage.core.commands import DecideApproval
 from pistage.core.definition.inputs import schema_of
 from pistage.core.definition.readers.approvals import checked_inputs, declared_inputs
+from pistage.core.model import Starter
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
@@ -65,10 +66,13 @@ class ApprovalHandlers:
             secrets = {name for row in rows for name in _terms_of(row).secrets}
             demands = await approval_queries.demands(snapshot, project, secrets)
             has_people = await approval_queries.has_people(snapshot)
+            heads = await runs.runs_of(snapshot, sorted({row["run_id"] for row in rows}))
             applied_index = await snapshot.applied_index()
         name = self.callers.owner_of(request)
         who = approver_of(name, self.directory.accounts.get(name), project, self._role_of(request, project))
         items = await asyncio.to_thread(_listed, rows, who, demands, has_people=has_people)  # patterns are compiled
+        for item in items:
+            item.update(_people_at_forge(heads[item["run_id"]]))
         cursor = f"{rows[-1]['run_id']}-{rows[-1]['position']}" if len(found) > limit else None
         return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
 
@@ -135,6 +139,14 @@ def _listed(
             | {"may_approve": refusal is None, "refusal": "" if refusal is None else refusal.message, "schema": schema}
         )
     return items
+
+
+def _people_at_forge(run: Mapping[str, Any]) -> dict[str, str | None]:
+    """Who brought the commit of a run. Its `owner` is only who added the repository."""
+    git = run["git"]
+    pull = git and git["pull_request"]
+    is_pushed = git and not pull and run["started_by"]["kind"] == Starter.REPOSITORY
+    return {"opened_by": pull["author"] if pull else None, "pushed_by": git["sender"] if is_pushed else None}
 
 
 def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:

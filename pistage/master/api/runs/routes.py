@@ -350,12 +350,17 @@ class RunHandlers:
             runs.hide_from_visitor(run)
         return http.answer_cached(request, run)
 
-    @Route("GET", "/api/v1/runs/{id}/plan", Permission.VIEWER, By.READ, answers={200: ShownPlan})
-    @summary("Show the plan that the run executes, with credentials replaced by stars.")
+    @Route("GET", "/api/v1/runs/{id}/plan", Permission.VIEWER, By.READ, query="task", answers={200: ShownPlan})
+    @summary("""Show the plan that the run executes, with credentials replaced by stars. With ?task= only that task;
+    for a leg, its matrix.""")
     async def plan(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
-            plan = await run_queries.plan_of(snapshot, run_id)
+            if (task := request.query.get("task")) is None:
+                plan = await run_queries.plan_of(snapshot, run_id)
+            else:
+                await run_queries.refuse_unless_task(snapshot, run_id, task)
+                plan = await run_queries.plan_of_task(snapshot, run_id, task)
         return http.answer({"plan": plan_view(plan)})
 
     @Route(

@@ -43,6 +43,17 @@ async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
     return replace(head, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
 
 
+async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
+    """The plan of the run with one of its tasks alone. For a leg that is its matrix."""
+    head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
+    specs = await snapshot.rows(
+        "SELECT spec FROM task WHERE run_id = ?1"
+        " AND position = (SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ?1 AND name = ?2)",
+        (run_id, name),
+    )
+    return replace(head, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunToRetry:
     """A run as `core.partial_retry` needs it: its state, and its tasks with their dependencies."""

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from tests.support.e2e.processes import until
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.triggers.deliveries import put, send
 from tests.support.master.triggers.outcomes import until_fired
@@ -61,3 +62,17 @@ async def test_bodies_may_have_any_text_encoding_but_no_repeated_key(tmp_path: P
         twice = '{"action": "Release", "with": {"a": 1, "a": 2}}'
         status, refused = await api.call("POST", "/api/v1/runs", data=twice)
         assert (status, "the key 'a' is there twice" in refused["detail"]) == (422, True)
+
+
+async def test_the_plan_is_shown_for_one_task_and_for_a_leg_it_is_that_of_its_matrix(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        made = await api.submit("name: A\nimage: a\nuses: {one: {run: x}, many: {matrix: {n: [1, 2]}, run: y}}")
+        path = f"/api/v1/runs/{made['id']}/plan?task="
+
+        async def has_legs() -> bool:
+            return len((await api.run(made["id"]))["tasks"]) == 4
+
+        await until(has_legs)
+        for asked, shown in (("one", "one"), ("many", "many"), ("many:2", "many")):
+            assert [task["name"] for task in (await api.call("GET", path + asked))[1]["plan"]["tasks"]] == [shown]
+        assert (await api.call("GET", f"{path}none"))[0] == 404

@@ -18,6 +18,7 @@ from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.files.bundles import store_bundle
 from tests.support.master.people import UserApi, a_project, a_token, a_user
+from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 from tests.support.master.secrets.asking import FEATURES, RELEASE, asked
 from tests.support.master.three_masters import three_masters
 from tests.support.waiting import until
@@ -250,3 +251,12 @@ async def test_an_input_whose_name_is_half_a_surrogate_pair_is_refused(api: Api)
     await waiting(bob, run_id)
     status, refusal = await decide(bob, run_id, **{"with": {"a\ud800": 1}})
     assert (status, refusal["detail"]) == (422, "there is no input 'a?' of the approval")
+
+
+async def test_an_approval_of_a_commit_names_who_brought_it(api: Api) -> None:
+    await a_repository(api)
+    fork = await a_run_of(api, a_pull_request(is_fork=True), HELLO_YAML)
+    push = await a_run_of(api, a_push(sender="ada"), GATED)
+    own = (await api.submit(GATED))["id"]
+    items = [await waiting(api, run_id) for run_id in (fork, push, own)]
+    assert [(one["opened_by"], one["pushed_by"]) for one in items] == [("bob", None), (None, "ada"), (None, None)]

@@ -39,7 +39,7 @@ const PAGES = {
   device: () => import('./pages/device.js'),
 }
 
-const SHEETS = ['log.css', 'graph.css', 'start.css'] // the first pages do without them
+const SHEETS = ['log.css', 'graph.css', 'run.css', 'start.css'] // the first pages do without them
 const CLOCK_MS = 30_000 // pages say how long ago things were
 const PATIENCE_MS = 100 // what the first page shows mostly comes within this time: nothing else is drawn before it
 

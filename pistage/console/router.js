@@ -56,7 +56,7 @@ export function go(to, { replace = false } = {}) {
   for (const listener of listeners) listener(here())
 }
 
-// The same page with another query: `null` takes a name out.
+/** The same page with another query: `null` takes a name out. @param {object} changes @param {{replace?: boolean, hash?: string?}} [how] */
 export function goWith(changes, { replace = true, hash = null } = {}) {
   const url = new URL(location.href)
   for (const [name, value] of Object.entries(changes)) {

@@ -1,7 +1,7 @@
-// What a viewer chose for this browser: theme, time zone, view. Every tab follows at once.
+// What a viewer chose for this browser: theme, time zone, times in logs. Every tab follows at once.
 
 const PREFIX = 'pistage.'
-const DEFAULTS = { theme: 'system', zone: 'local', view: 'graph' }
+const DEFAULTS = { theme: 'system', zone: 'local' }
 const listeners = new Set()
 
 function stored(name) {

@@ -3,7 +3,7 @@
 import { hasFailed, isOver } from '../states.js'
 
 export const ROW = 28
-export const HEAD = 44
+export const HEAD = 48
 const HEAD_MIN = 190 // so that its counts are read
 const PAD = 4
 const [WIDTH_MIN, WIDTH_MAX] = [72, 180]
@@ -44,6 +44,9 @@ export function stateOf({ all, succeeded, failed, running, waiting }) {
 
 const rank = ({ state }) => (hasFailed(state) ? 0 : state === 'running' ? 1 : isOver(state) ? 3 : 2)
 
+// A matrix of a few legs shows them until it is closed.
+export const beginsOpen = (box) => box.matrices.length > 0 && box.tasks.length <= LONG
+
 export const hasTimes = (tasks) => tasks.length <= MANY
 
 // How wide a task is drawn, in the whole graph: at least nine of ten names are seen in full if they are not very long.
@@ -55,8 +58,8 @@ export function widthFor(tasks) {
 }
 
 // The box with `width`, `height`, whether it has a `head`, and `cells`: tasks with their places in it. `wide` is the width
-// of a task, `chosen` the one that is shown even in a closed fold.
-export function measure(box, tasks, { isOpen, wide, chosen }) {
+// of a task, `chosen` the one that is shown even in a closed fold. In a strip a fold is its head alone.
+export function measure(box, tasks, { isOpen, wide, chosen, isStrip }) {
   const isShort = box.kind === 'chain' && box.tasks.length <= LONG
   if (box.kind === 'task' || isShort) {
     const cells = box.tasks.map((task, at) => ({ task, x: 0, y: at * ROW, width: wide }))
@@ -64,7 +67,7 @@ export function measure(box, tasks, { isOpen, wide, chosen }) {
   }
   const shown = isOpen
     ? box.kind === 'chain' ? box.tasks : box.tasks.toSorted((a, b) => rank(tasks[a]) - rank(tasks[b]) || a - b)
-    : noted(box, tasks, chosen)
+    : isStrip ? [] : noted(box, tasks, chosen)
   const columns = Math.max(1, Math.round(Math.sqrt((shown.length * ROW * SHAPE) / wide)))
   const rows = Math.ceil(shown.length / columns)
   const width = Math.max(wide, (HEAD_MIN - 2 * PAD) / columns)

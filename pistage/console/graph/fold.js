@@ -6,18 +6,20 @@ export const FEW = 12 // up to so many boxes nothing is folded: they are read at
 const ALIKE_MIN = 3
 const MANY = 60 // boxes, which no screen shows with their names
 
-// Fold tasks (`{name, needs, steps}`) into boxes. Gives `{boxes: [{id, kind, name, tasks}], edges}`: `tasks` are places in the
+// Fold tasks (`{name, needs, steps}`) into boxes. Gives `{boxes: [{id, kind, name, tasks, matrices}], edges}`: `tasks` are places in the
 // given list, `kind` is task, group or chain, and `edges` pairs of boxes, without those that a longer path replaces.
+// The legs of a matrix are always one box. Their task has no place of its own: it is among the `matrices` of that box.
 // States play no part: a graph keeps its shape while its tasks run.
 export function fold(tasks, { few = FEW } = {}) {
   const links = linksOf(tasks)
-  let parts = tasks.map((_, at) => [at])
-  if (parts.length > few) parts = mergeLegs(tasks, links)
+  const split = new Set(tasks.map(({ leg_of: matrix }) => matrix))
+  let parts = grouped(tasks.keys(), (at) => tasks[at].leg_of ?? tasks[at].name)
+  if (parts.length > few) parts = mergeLegs(tasks, parts, links)
   if (parts.length > few) parts = mergeAlike(tasks, parts, between(parts, links, tasks.length))
   if (parts.length > MANY) parts = mergeLevels(tasks, parts, between(parts, links, tasks.length))
   let edges = essential(parts.length, between(parts, links, tasks.length))
   const chains = parts.length > few ? chainsOf(parts, edges) : parts.map((_, at) => [at])
-  const boxes = chains.map((chain) => boxOf(tasks, chain.map((part) => parts[part])))
+  const boxes = chains.map((chain) => boxOf(tasks, chain.map((part) => parts[part]), split))
   if (chains.length < parts.length) edges = between(chains, edges, parts.length)
   return { boxes, edges }
 }
@@ -58,13 +60,13 @@ function grouped(list, keyOf) {
 
 const isAcyclic = (parts, edges) => layersOf(parts.length, edges).order.length === parts.length
 
-// The legs of a matrix are called `load:orders`, `load:items`. Other names with colons may need each other in a circle.
-function mergeLegs(tasks, links) {
-  const parts = grouped(tasks.keys(), (at) => {
+// Tasks that are named like legs: `load:orders`, `load:items`. Such names may need each other in a circle.
+function mergeLegs(tasks, parts, links) {
+  const larger = grouped(parts, ([at, ...legs]) => {
     const colon = tasks[at].name.indexOf(':')
-    return colon > 0 ? tasks[at].name.slice(0, colon + 1) : ` ${at}`
-  })
-  return isAcyclic(parts, between(parts, links, tasks.length)) ? parts : tasks.map((_, at) => [at])
+    return colon > 0 && !legs.length ? tasks[at].name.slice(0, colon + 1) : ` ${at}`
+  }).map((alike) => alike.flat())
+  return isAcyclic(larger, between(larger, links, tasks.length)) ? larger : parts
 }
 
 const stemOf = (name) => name.match(/^[^\s\d_.:/-]+/)?.[0] ?? ''
@@ -141,12 +143,13 @@ function chainsOf(parts, edges) {
   return chains
 }
 
-function boxOf(tasks, parts) {
-  const members = parts.flat()
+// `split` are the names of the tasks that have legs.
+function boxOf(tasks, parts, split) {
+  const { members = [], matrices = [] } = Object.groupBy(parts.flat(), (at) => (split.has(tasks[at].name) ? 'matrices' : 'members'))
   const names = members.map((at) => tasks[at].name)
   const kind = members.length === 1 ? 'task' : parts.length === 1 ? 'group' : 'chain'
   const name = kind === 'task' ? names[0] : kind === 'chain' ? `${names[0]} … ${names.at(-1)}` : groupName(names)
-  return { id: `${kind} ${names[0]}`, kind, name, tasks: members }
+  return { id: `${kind} ${names[0]}`, kind, name, tasks: members, matrices }
 }
 
 // "load" for load:orders and load:items, "load_…" for load_orders and load_items.

@@ -1,6 +1,6 @@
 // The graph as it is drawn: boxes with their places, and the lines between them. It changes with folds, not with states.
 
-import { measure, SIZE, widthFor } from './boxes.js'
+import { beginsOpen, measure, SIZE, widthFor } from './boxes.js'
 import { layout } from './layout.js'
 
 const FULL = 0.68 // the smallest scale with everything in its usual size
@@ -8,20 +8,20 @@ const READABLE = 0.36 // a smaller one has no room for names
 const NAME_PX = 9.5 // on the screen, at least
 const TURNED_MAX = 600 // boxes; a larger graph is laid out once
 
-// `folded` as of `fold`, `opened` ids of boxes, `chosen` a task. `room` is what can be seen at once: the graph runs to the side that fits it.
-export function sceneOf(folded, tasks, { opened, chosen, room }) {
+// `folded` as of `fold`, `toggled` ids of the boxes that were opened or closed, `chosen` a task. `room` is what can be seen at once: the graph runs to the side that fits it.
+export function sceneOf(folded, tasks, { toggled, chosen, room, isStrip }) {
   const wide = widthFor(tasks)
-  const boxes = folded.boxes.map((box) => measure(box, tasks, { isOpen: opened.has(box.id), wide, chosen }))
-  const isNarrow = room.width < 600
+  const boxes = folded.boxes.map((box) => measure(box, tasks, { isOpen: !isStrip && toggled.has(box.id) !== beginsOpen(box), wide, chosen, isStrip }))
+  const isNarrow = room.width < 600 && !isStrip
   let placed = { isDown: isNarrow, ...layout(boxes, folded.edges, { isDown: isNarrow }) }
-  if (fitting(placed, room) < READABLE && boxes.length <= TURNED_MAX && !isNarrow) {
+  if (fitting(placed, room) < READABLE && boxes.length <= TURNED_MAX && !isNarrow && !isStrip) {
     const turned = { isDown: true, ...layout(boxes, folded.edges, { isDown: true }) }
     if (fitting(turned, room) > fitting(placed, room)) placed = turned
   }
   const boxOf = new Int32Array(tasks.length)
   boxes.forEach((box, at) => {
     Object.assign(box, placed.boxes[at])
-    for (const task of box.tasks) boxOf[task] = at
+    for (const task of [...box.tasks, ...box.matrices]) boxOf[task] = at
   })
   const { width, height, isDown } = placed
   return { wide, boxes, boxOf, lines: placed.lines.map((line) => withBounds(line, isDown)), width, height, isDown }

@@ -2,6 +2,7 @@
 
 import { draw, h } from '../dom.js'
 import { countsOf, HEAD, ROW, stateOf } from './boxes.js'
+import { chosenOf } from '../run/choice.js'
 import { colourOf, hasFailed } from '../states.js'
 import { boxView, cellView, listView } from './drawing.js'
 import { fold } from './fold.js'
@@ -13,10 +14,22 @@ const SCALE_MIN = 0.02
 const SCALE_MAX = 2
 const SCALE_BEGIN = 0.7 // of a graph that does not fit
 const HEIGHT_PART = 0.62 // of the window, at most
+const STRIP_PART = 0.2
+const STRIP_BOXES_MAX = 40
+const STRIP_HEIGHT_MAX = 230 // six tasks side by side
+
+// What there is to see of these tasks: whether any line, and whether all of it is read in a low strip. States play no part.
+export function sightOf(tasks) {
+  const folded = fold(tasks)
+  const hasLines = folded.edges.length > 0
+  const asStrip = () => sceneOf(folded, tasks, { toggled: new Set(), chosen: -1, room: { width: Infinity, height: Infinity }, isStrip: true })
+  return { hasLines, fitsStrip: hasLines && folded.boxes.length <= STRIP_BOXES_MAX && asStrip().height <= STRIP_HEIGHT_MAX }
+}
 
 // `choose(name)` is called when a task is picked. The page puts `mount` into an element, and calls `show` with the tasks
 // and the name of the chosen one as often as they change; `isAsked` if somebody chose it, so that it has to be seen.
-export function graphView({ choose }) {
+// A strip is low and has no tools; a fold there does not open, but chooses its task that matters most.
+export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART }) {
   let element = null
   let tasks = []
   let folded = null
@@ -33,10 +46,10 @@ export function graphView({ choose }) {
   let drawn = null // the part of the graph that is in the page
   let list = null // the element with the same in words
   let listed = null // the tasks that it tells of
-  const opened = new Set()
+  const toggled = new Set()
 
   const scroller = () => element.querySelector('.graph-scroll')
-  const room = () => ({ width: element.clientWidth - 2 * EDGE, height: innerHeight * HEIGHT_PART - 2 * EDGE })
+  const room = () => ({ width: element.clientWidth - 2 * EDGE, height: innerHeight * (isStrip ? STRIP_PART : heightPart) - 2 * EDGE })
 
   function show(list, name, isAsked = true) {
     tasks = list
@@ -53,16 +66,16 @@ export function graphView({ choose }) {
     const isOther = shape !== before || !folded
     if (isOther) {
       folded = fold(tasks)
-      opened.clear()
+      toggled.clear()
     }
     // A fold shows what failed in it, and the chosen task. Else a new state changes colours alone.
     const folds = folded.boxes.filter(({ kind }) => kind !== 'task')
     const noted = folds.map((box) => box.tasks.filter((at) => at === chosen || hasFailed(tasks[at].state)))
-    const next = [noted.join(';'), [...opened], room().width].join('|')
+    const next = [noted.join(';'), [...toggled], room().width].join('|')
     if (isOther || next !== sizes) {
-      scene = sceneOf(folded, tasks, { opened, chosen, room: room() })
+      scene = sceneOf(folded, tasks, { toggled, chosen, room: room(), isStrip })
       sizes = next
-      if (!isOther && isFitted && !opened.size) scale = startingScale()
+      if (!isOther && isFitted && !toggled.size) scale = startingScale()
     }
     if (isOther) {
       isFitted = true
@@ -77,7 +90,7 @@ export function graphView({ choose }) {
 
   const startingScale = () => {
     const fit = fitting(scene, room())
-    return isReadable(fit) ? fit : SCALE_BEGIN
+    return (isStrip ? isFull(fit) : isReadable(fit)) ? fit : SCALE_BEGIN
   }
 
   // What is in view, and half as much around it, so that scrolling shows no empty parts.
@@ -88,7 +101,7 @@ export function graphView({ choose }) {
   }
 
   function render() {
-    const height = Math.min(innerHeight * HEIGHT_PART, scene.height * scale + 2 * EDGE + 2)
+    const height = Math.min(innerHeight * heightPart, scene.height * scale + 2 * EDGE + (isStrip ? 0 : 2))
     // The first drawing makes the element that says what is in view.
     if (!scroller()) draw(element, frame(height, null))
     drawn = null
@@ -119,7 +132,7 @@ export function graphView({ choose }) {
   function frame(height, part) {
     const size = { width: `${scene.width * scale + 2 * EDGE}px`, height: `${scene.height * scale + 2 * EDGE}px` }
     return [
-      h('div', { class: 'graph-tools', role: 'group', 'aria-label': 'Size of the graph' },
+      !isStrip && h('div', { class: 'graph-tools', role: 'group', 'aria-label': 'Size of the graph' },
         h('button', { 'aria-label': 'Smaller', on: { click: () => zoom(scale / ZOOM) } }, '−'),
         h('button', { on: { click: () => zoom(fitting(scene, room()), true) } }, 'All'),
         h('button', { 'aria-label': 'Larger', on: { click: () => zoom(scale * ZOOM) } }, '+')),
@@ -137,7 +150,7 @@ export function graphView({ choose }) {
     const lines = Map.groupBy(scene.lines.filter((line) => meets(line, part)), ({ from, to }) => from === box || to === box)
     const paths = (isNear) => ['path', 'tip'].map((what) =>
       h('path', { class: [isNear && 'near', what], d: (lines.get(isNear) ?? []).map((line) => line[what]).join('') }))
-    const state = { tasks, chosen, focused, toggle, choose: pick, hold }
+    const state = { tasks, chosen, focused, toggle: isStrip ? pickIn : toggle, choose: pick, hold, isStrip }
     return [
       h('svg', {
         class: 'graph-lines', 'aria-hidden': 'true', viewBox: `${part.x} ${part.y} ${part.width} ${part.height}`,
@@ -188,7 +201,7 @@ export function graphView({ choose }) {
 
   function wheel(event) {
     isMoved = true
-    if (!event.ctrlKey && !event.metaKey) return // the browser scrolls
+    if (isStrip || (!event.ctrlKey && !event.metaKey)) return // the browser scrolls
     event.preventDefault()
     zoomAround(event, scale * Math.exp(-event.deltaY / 300))
   }
@@ -220,9 +233,14 @@ export function graphView({ choose }) {
     choose(tasks[task].name)
   }
 
+  function pickIn(box) {
+    hold(box, -1)
+    choose(chosenOf(scene.boxes[box].tasks.map((at) => tasks[at])).name)
+  }
+
   function toggle(box) {
     const { id } = scene.boxes[box]
-    if (!opened.delete(id)) opened.add(id)
+    if (!toggled.delete(id)) toggled.add(id)
     focused = { box, task: -1 }
     arrange(false)
     seek(box, -1)
@@ -231,6 +249,7 @@ export function graphView({ choose }) {
   function keydown(event) {
     const { key } = event
     if (event.ctrlKey || event.metaKey || event.altKey || !scene.boxes.length) return
+    if (isStrip && '+=-0'.includes(key)) return
     if (key === '+' || key === '=') zoom(scale * ZOOM)
     else if (key === '-') zoom(scale / ZOOM)
     else if (key === '0') zoom(fitting(scene, room()), true)

@@ -40,7 +40,7 @@ export function searchBar(frame, { run, selection, log, place, show }) {
   }
 
   async function walk(by) {
-    if (!search) return
+    if (!search || !log()) return
     const mine = search
     const { seen, range } = log().state
     const from = at ?? range?.first ?? (by > 0 ? seen.first - 1 : seen.last + 1)

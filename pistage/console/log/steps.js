@@ -1,11 +1,14 @@
-// The tasks and steps of a run beside its output: their states, and which of them is shown.
+// The tasks and steps of a run beside its output: their states and durations, and which of them is shown.
 
 import { h } from '../dom.js'
-import { address, link } from '../router.js'
-import { inOrder } from '../run/choice.js'
+import { link } from '../router.js'
+import { listedOf } from '../run/choice.js'
 import { hasFailed, stateIcon, wordOf } from '../states.js'
+import { taken } from '../time.js'
+import { partsOf, titleOf } from './step.js'
 
-const STEPS_OF = 30 // tasks: of more, only the steps of the chosen one are listed
+const ROWS_MAX = 18 // with all steps: of a larger run only those of the chosen task are listed
+const LISTED = 100 // tasks, until more are asked for
 
 // Every failed step of the last attempt of its task, as what the address of its output says.
 export function failuresOf(run) {
@@ -17,29 +20,53 @@ export function failuresOf(run) {
   })
 }
 
-export function stepList(run, shown, keep) {
-  const entry = (selection, state, text, isHere, props) => h('li', props,
-    link(address(['runs', run.id, 'log'], { ...keep, ...selection }), [stateIcon(state), h('bdi', { title: text }, text), h('span', { class: 'unseen' }, wordOf(state))], {
-      'aria-current': isHere ? 'true' : null,
-    }))
-  const hasAll = run.tasks.length <= STEPS_OF
-  return h('ul', { class: 'log-steps' },
-    entry({}, run.state, 'Everything', !shown.task),
-    inOrder(run.tasks).map((task) => {
-      const isOpen = hasAll || shown.task === task.name
-      return [
-        entry({ task: task.name }, task.state, task.name, shown.task === task.name && !shown.step && !shown.attempt, { key: task.name }),
-        isOpen && task.attempts.map((attempt) => [
-          task.attempts.length > 1 && entry({ task: task.name, attempt: attempt.number }, attempt.state, `attempt ${attempt.number}`,
-            isShown(shown, task, attempt) && !shown.step, { key: attempt.id, class: 'attempt' }),
-          (task.attempts.length === 1 || attempt === task.attempts.at(-1) || isShown(shown, task, attempt)) &&
-            attempt.steps.map((step) => entry({ task: task.name, attempt: attempt.number, step: step.id }, step.state, step.name || `step ${step.id}`,
-              isShown(shown, task, attempt) && shown.step === step.id, { key: `${attempt.id}/${step.id}`, class: 'step' })),
-        ]),
-      ]
-    }))
+// Gives `view(run, shown, props)`, where `shown` is a selection. `hrefOf(selection)` is the address of one.
+export function stepList(frame, { hrefOf, hasEverything = false }) {
+  let listed = LISTED
+  let revealed = null
+
+  // Only when another one is chosen: in between the list is the user's to scroll.
+  const reveal = (shown) => (list) => requestAnimationFrame(() => { // once the page around it is drawn
+    const [row, key] = [list.querySelector('[aria-current]'), JSON.stringify(shown)]
+    if (!row || key === revealed || !list.clientHeight) return
+    revealed = key
+    const top = row.getBoundingClientRect().top - list.getBoundingClientRect().top
+    if (top < 0 || top + row.offsetHeight > list.clientHeight) list.scrollTop += top - list.clientHeight / 2
+  })
+
+  return (run, shown, props) => {
+    const chosen = partsOf(run, shown)
+    const tasks = listedOf(run.tasks, chosen.task, listed)
+    const isAllOpen = run.tasks.reduce((rows, { attempts }) => rows + 1 + (attempts.at(-1)?.steps.length ?? 0), 0) <= ROWS_MAX
+    return h('nav', { 'aria-label': 'Tasks and steps', update: reveal(shown), ...props },
+      h('ul', { class: 'log-steps' },
+        hasEverything && h('li', { key: '' }, rowView(hrefOf({}), run, 'Everything', !shown.task)),
+        tasks.map((task) => taskView(task, { shown, chosen, hrefOf, isOpen: isAllOpen || task === chosen.task }))),
+      run.tasks.length > tasks.length && h('p', { class: 'quiet' }, `${tasks.length} of ${run.tasks.length} tasks `,
+        h('button', { on: { click: () => { listed += 5 * LISTED; frame.draw() } } }, 'Show more')))
+  }
 }
 
-// A step without an attempt is that of every attempt, which the last one stands for.
-const isShown = (shown, task, attempt) => shown.task === task.name &&
-  (shown.attempt ? String(attempt.number) === shown.attempt : Boolean(shown.step) && attempt === task.attempts.at(-1))
+function taskView(task, { shown, chosen, hrefOf, isOpen }) {
+  const { name, attempts, leg_of: matrix } = task
+  const isChosen = task === chosen.task
+  const isAttemptShown = isChosen && !chosen.step && Boolean(shown.attempt) && attempts.length > 1
+  // The last attempt comes first; an earlier one shows its steps once it is chosen.
+  const rowsOf = (attempt) => [
+    attempts.length > 1 && h('li', { key: attempt.number, class: 'attempt' },
+      rowView(hrefOf({ task: name, attempt: attempt.number }), attempt, `Attempt ${attempt.number}`, isAttemptShown && attempt === chosen.attempt)),
+    (attempt === attempts.at(-1) || attempt === chosen.attempt) && attempt.steps.map((step) => h('li', { key: `${attempt.number}/${step.id}`, class: 'step' },
+      rowView(hrefOf({ task: name, step: step.id, attempt: attempt.number }), step, titleOf(step), step === chosen.step))),
+  ]
+  return h('li', { key: name, class: ['entry', matrix && 'is-leg', isChosen && 'is-chosen'] },
+    rowView(hrefOf({ task: name }), task, name, isChosen && !chosen.step && !isAttemptShown),
+    isOpen && attempts.length > 0 && h('ul', {}, attempts.toReversed().map(rowsOf)))
+}
+
+function rowView(href, { state, started_at: from, finished_at: to, approval }, text, isHere) {
+  const note = approval?.state === 'waiting' ? 'approval' : state === 'held' ? 'held' : null
+  return link(href, [
+    stateIcon(state), h('bdi', { title: text }, text), h('span', { class: 'unseen' }, wordOf(state)),
+    h('span', { class: ['figure', note ? 'is-waiting' : 'quiet'] }, note ?? (state === 'skipped' ? '' : taken(from, to))),
+  ], { 'aria-current': isHere ? 'true' : null })
+}

@@ -17,15 +17,9 @@ const CONTEXT = 3 // rows that are shown above a line that was asked for
 const SCREEN = 40 // rows, about
 const PIECE_ROWS = 8 // of the screen, in a piece of a long line
 
-// A part for any page: `logView({run: id, task, step, attempt, stream, frame})`. Give it a height, or its parent one.
-export function logView({ run, frame, ...selection }) {
-  const key = ['log', run, ...Object.values(selection)].join('/')
-  return h('div', { key, class: 'log', mount: (element) => openLog(element, { run, selection, frame }).close })
-}
-
-// The same for a page that has more to do with it. `selection` is what the API calls task, step, attempt and stream;
-// `range` is marked and shown; `onChange()` follows each change of `state`.
-export function openLog(element, { run, selection, frame, range = null, isEnd = false, onChange = () => {} }) {
+// `selection` is what the API calls task, step, attempt and stream; `path` is that of the page, for links to lines.
+// `range` is marked and shown; `onChange()` follows each change of `state`; `silence()` may say why there are no lines.
+export function openLog(element, { run, selection, path, frame, range, isEnd, hasOrigins, onChange, silence }) {
   const state = { total: null, isLive: true, problem: null, range, seen: { first: 0, last: 0 } }
   let list = null
   let copier = null
@@ -50,13 +44,13 @@ export function openLog(element, { run, selection, frame, range = null, isEnd = 
     state.isLive = false
     drawAll()
   }
-  const href = (line) => address(['runs', run, 'log'], selection, `L${line + 1}`)
+  const href = (line) => address(path, selection, `L${line + 1}`)
   const look = {
     href,
     isMarked: (line) => state.range !== null && line >= state.range.first && line <= state.range.last,
     hits: (parts) => find(parts.map(({ text }) => text).join('')),
     hasTimes: false,
-    hasOrigins: !selection.task,
+    get hasOrigins() { return hasOrigins() },
   }
 
   function mountList(scroller) {
@@ -103,7 +97,7 @@ export function openLog(element, { run, selection, frame, range = null, isEnd = 
     if (!anchor || !event.shiftKey || event.ctrlKey || event.metaKey) return
     event.preventDefault()
     const line = Number(anchor.closest('[data-line]').dataset.line)
-    go(address(['runs', run, 'log'], selection, hashOf(extended(state.range, line))), { replace: true })
+    go(address(path, selection, hashOf(extended(state.range, line))), { replace: true })
   }
   const keydown = (event) => {
     const control = event.ctrlKey || event.metaKey ? event.key.toLowerCase() : ''
@@ -135,7 +129,7 @@ export function openLog(element, { run, selection, frame, range = null, isEnd = 
       state.problem ? h('div', { key: 'note', class: 'note' }, errorView(state.problem))
         : failures > 1 ? h('p', { key: 'note', class: 'note' }, 'These lines cannot be read now; the page tries again. ',
           'If they were archived, the archive may not answer: the log of the master says more.')
-        : isEmpty && h('p', { key: 'note', class: 'note quiet' }, state.isLive ? 'Nothing has been printed yet.' : 'Nothing was printed.'),
+        : isEmpty && h('p', { key: 'note', class: 'note quiet' }, silence() || (state.isLive ? 'Nothing has been printed yet.' : 'Nothing was printed.')),
       news > 0 && !list?.seen.hasEnd && h('button', { key: 'news', class: 'news', on: { click: () => list.toEnd() } },
         news === 1 ? '1 new line ↓' : `${news} new lines ↓`),
     ])
@@ -175,6 +169,7 @@ export function openLog(element, { run, selection, frame, range = null, isEnd = 
     },
     toLine: (line) => list.toLine(line, true, CONTEXT),
     toEnd: () => list.toEnd(),
+    redraw: () => list.redraw(),
     // `find(text)` tells where hits of a search are in it.
     highlight(finder) {
       find = finder

@@ -1,100 +1,106 @@
-// What belongs to the whole run: its tests and artifacts, parameters and where each came from, the plan, notices, and how long output is kept.
+// What belongs to the whole run: its tests, its artifacts, and its details, such as what it was given and its plan.
 
 import { may } from '../access.js'
 import { addressOf, get } from '../api.js'
 import { h, inParts } from '../dom.js'
 import { apart } from '../marks.js'
+import { badge } from '../pieces.js'
 import { address, link } from '../router.js'
+import { plain } from '../said.js'
 import { isOver } from '../states.js'
 import { table } from '../table.js'
 import { duration, time } from '../time.js'
 import { bytes } from '../units.js'
 import { artifactsOf } from './artifacts.js'
+import { commitFacts } from './commit.js'
+import { debuggedText } from './holds.js'
 import { parametersOf, stepsOf } from './plan.js'
 import { reportsOf } from './reports.js'
 import { sentence } from './words.js'
 
-const SMALL = 100 // tasks: the plan of a larger run is fetched when somebody opens it, and what it left once it is over
+const SMALL = 100 // tasks: what a larger run left is fetched once it is over
 
-export function aboutOf(frame) {
-  let of = null // the run that the plan belongs to
-  let plan = null
-  let notices = null
-  let retention = null
-  let isWanted = false
+// `views(run)` are those of the page that it has something for. `hrefOf(query)` is an address of that page.
+export function aboutOf(frame, hrefOf) {
   let left = null // how far the run was when its artifacts and reports were fetched
+  const answers = new Map() // path → its answer, or null until that has come
   const artifacts = artifactsOf(frame)
-  const reports = reportsOf(frame)
-  const opened = new Set() // names of tasks whose plan is shown
+  const reports = reportsOf(frame, hrefOf)
+  const opened = new Set() // names of tasks whose plan is shown, and null for the plan itself
 
   const miss = (error) => {
-    if (error.code === 'unreachable') of = left = null // all is fetched again when the run is
+    if (error.code === 'unreachable') left = null // all is fetched again when the run is
     frame.miss(error)
   }
-  const into = (request, take) => request.then((value) => { take(value); frame.draw() }).catch(miss)
-
+  // Details are fetched when somebody looks at them.
+  function answerOf(path) {
+    if (!answers.has(path)) {
+      answers.set(path, null)
+      get(path).then((answer) => { answers.set(path, answer); frame.draw() }, miss)
+    }
+    return answers.get(path)
+  }
   function load(run) {
-    if (may('viewer') && of !== run.id) {
-      of = run.id
-      plan = notices = null
-      isWanted ||= run.tasks.length <= SMALL
-      into(get('/retention'), ({ items }) => { retention = items })
-      if (isWanted) fetchPlan(run)
-    }
-    if (may('viewer') && isOver(run.state) && (notices === null || notices.some(({ ended_at: end }) => !end))) {
-      into(get(`/runs/${run.id}/notices`), ({ items }) => { notices = items })
-    }
-    const ended = isOver(run.state) ? 'all' : run.tasks.length <= SMALL ? endedOf(run) : left
+    if (left === null) for (const [path, answer] of answers) if (answer === null) answers.delete(path)
+    const ended = isOver(run.state) ? 'all' : run.tasks.length <= SMALL ? endedOf(run) : 'none'
     if (ended === left) return
     left = ended
+    if (ended === 'none') return
     artifacts.load(run).catch(miss)
     reports.load(run).catch(miss)
   }
-  const fetchPlan = (run) => into(get(`/runs/${run.id}/plan`), (answer) => { plan = answer.plan })
-  const open = (run) => ({ target }) => {
-    if (!target.open || isWanted) return
-    isWanted = true
-    fetchPlan(run)
-  }
-
-  return {
-    load,
-    view: (run) => h('div', { class: 'about' },
-      run.notes.length > 0 && h('section', { class: 'sheet notes' }, h('h2', {}, 'Notes'), h('ul', {}, run.notes.map((note) => h('li', {}, h('bdi', {}, sentence(note)))))),
-      reports.view(),
-      artifacts.view(run),
-      may('viewer') && [['Parameters', () => parameters(parametersOf(plan)), run.tasks.length <= SMALL], ['Plan', () => planView(run, plan, opened, frame), false]]
-        .map(([title, view, isOpen]) => h('details', { key: title, class: 'sheet', open: isOpen, on: { toggle: open(run) } },
-          h('summary', {}, title), plan ? view() : h('p', { class: 'quiet' }, 'One moment …'))),
-      may('viewer') && h('details', { class: 'sheet', open: true }, h('summary', {}, 'Output and notices'), kept(run, retention),
-        notices?.map((notice) => h('p', { key: notice.delivery }, noticeLine(notice))),
-        notices?.length === 0 && h('p', { class: 'quiet' }, 'Nobody is told how it ended. ', link(address('triggers'), 'Notices')))),
-  }
-}
-
-const endedOf = (run) => run.tasks.reduce((count, { attempts }) => count + attempts.filter(({ finished_at: end }) => end).length, 0)
-
-function parameters(list) {
-  if (!list.length) return h('p', { class: 'quiet' }, 'It has none.')
-  return table(['Name', 'Value', 'From'], list.map(({ name, value, origin, tasks }) => h('tr', { key: `${name}\n${value}\n${origin}` },
-    h('td', {}, h('code', {}, h('bdi', {}, name))), h('td', {}, h('code', { class: 'value' }, h('bdi', {}, value))),
-    h('td', {}, originView(origin), tasks && h('span', { class: 'reason' }, h('bdi', {}, `in ${tasks.map(apart).join(', ')}`))))))
-}
-
-// Of `with`, the key, nobody should read a word.
-const originView = (origin) => (origin.startsWith('with of ') ? [h('code', {}, 'with'), origin.slice('with'.length)] : h('bdi', {}, origin))
-
-function planView(run, plan, opened, frame) {
   const toggle = (name) => ({ target }) => {
     opened[target.open ? 'add' : 'delete'](name)
     frame.draw()
   }
+  function details(run) {
+    const part = (title, ...content) => h('section', { key: title, class: 'sheet', 'aria-label': title }, h('h2', {}, title), content)
+    const once = (path, view) => (answerOf(path) ? view(answerOf(path)) : h('p', { class: 'quiet' }, 'One moment …'))
+    const notes = notesOf(run)
+    return h('div', { key: 'details', class: 'about' },
+      notes.length > 0 && part('Notes', notes.map((note) => h('p', {}, h('bdi', {}, note)))),
+      may('viewer') && part('Parameters', once(`/runs/${run.id}/source`, (source) => given(source.with))),
+      run.git && part('About the commit', commitFacts(run.git)),
+      part('Output and notices', kept(run, may('viewer') ? answerOf('/retention')?.items : null),
+        run.notices.map((notice) => h('p', { key: notice.delivery }, noticeLine(notice))),
+        may('viewer') && isOver(run.state) && !run.notices.length && h('p', { class: 'quiet' }, 'Nobody is told how it ended. ', link(address('triggers'), 'Notices'))),
+      may('viewer') && h('details', { key: 'plan', class: 'sheet', open: opened.has(null), on: { toggle: toggle(null) } }, h('summary', {}, 'Plan'),
+        opened.has(null) && once(`/runs/${run.id}/plan`, ({ plan }) => planView(run, plan, opened, toggle))))
+  }
+  const views = (run) => [reports.tab(run), artifacts.tab(), {
+    name: 'details', word: 'Details', mark: run.notes.length > 0 && badge(run.notes.length === 1 ? '1 note' : `${run.notes.length} notes`), view: details,
+  }]
+  return { load, views }
+}
+
+const notesOf = ({ notes, debugged }) => [...notes.map(sentence), ...(debugged ? [debuggedText(debugged)] : [])]
+
+const endedOf = (run) => run.tasks.reduce((count, { attempts }) => count + attempts.filter(({ finished_at: end }) => end).length, 0)
+
+const code = (text) => h('code', { class: 'value' }, h('bdi', {}, text))
+
+function given(values) {
+  const entries = Object.entries(values)
+  if (!entries.length) return h('p', { class: 'quiet' }, 'None were given.')
+  return h('dl', {}, entries.map(([name, value]) => h('div', { key: name },
+    h('dt', {}, h('bdi', {}, name)), h('dd', {}, typeof value === 'string' ? code(value) : ['the secret ', code(value.from_secret)]))))
+}
+
+// Of `with`, the key, nobody should read a word.
+const originView = (origin) => (origin.startsWith('with ') ? [h('code', {}, 'with'), h('bdi', {}, origin.slice('with'.length))] : h('bdi', {}, origin))
+
+function planView(run, plan, opened, toggle) {
+  const parameters = (list) => list.length > 0 && table(['Parameter', 'Value', 'From'], list.map(({ name, value, origin }) =>
+    h('tr', {}, h('td', {}, code(name)), h('td', {}, code(value)), h('td', {}, originView(origin)))))
   return [
     h('p', {}, h('a', { href: addressOf(`/runs/${run.id}/plan`), target: '_blank' }, 'All of it as JSON')),
-    plan.tasks.map((task) => h('details', { key: task.name, on: { toggle: toggle(task.name) } },
+    plan.tasks.map((task) => h('details', { key: task.name, open: opened.has(task.name), on: { toggle: toggle(task.name) } },
       h('summary', {}, h('bdi', {}, task.name), task.needs.length > 0 && h('span', { class: 'quiet' }, ` after ${task.needs.map(apart).join(', ')}`)),
-      opened.has(task.name) && stepsOf(task).map((step) => h('div', { key: step.id, class: 'planned' },
-        h('p', { class: 'quiet' }, h('bdi', {}, `${apart(step.name)}${step.image ? ` · ${step.image}` : ''}`)), h('pre', {}, step.does))))),
+      opened.has(task.name) && [
+        stepsOf(task).map((step) => h('div', { key: step.id, class: 'planned' },
+          h('p', { class: 'quiet' }, h('bdi', {}, `${apart(step.name)}${step.image ? ` · ${step.image}` : ''}`)), h('pre', { tabindex: 0 }, step.does))),
+        parameters(parametersOf(task)),
+      ])),
   ]
 }
 
@@ -105,7 +111,7 @@ function kept(run, retention) {
   const rule = retention?.find(({ name }) => name === run.name) ?? retention?.find(({ name }) => name === '*')
   if (!rule) return output && h('p', {}, `${output}.`)
   const bounds = [
-    rule.age_s !== null && `for ${duration(rule.age_s * 1000).replace(/ d 00:00$/, ' days')}`,
+    rule.age_s !== null && `for ${duration(rule.age_s * 1000)}`,
     rule.runs_max !== null && `for the last ${rule.runs_max} runs`,
     rule.bytes_max !== null && `up to ${bytes(rule.bytes_max)} of this pipeline`,
   ].filter(Boolean)
@@ -115,5 +121,5 @@ function kept(run, retention) {
 function noticeLine(notice) {
   const to = notice.receiver ?? notice.url
   const tries = notice.tries > 1 ? ` after ${notice.tries} tries` : ''
-  return [h('bdi', {}, to), `: ${notice.state}${tries}`, notice.reason && inParts`, ${notice.reason}`, notice.due_at && !notice.ended_at && [', next try ', time(notice.due_at)]]
+  return [h('bdi', {}, to), `: ${notice.state}${tries}`, notice.reason && inParts`, ${plain(notice.reason)}`, notice.due_at && !notice.ended_at && [', next try ', time(notice.due_at)]]
 }

@@ -36,6 +36,11 @@ export function actionsOf(frame, changed) {
       confirm('End the clean-up now', 'Steps that clean up are stopped where they are, and may leave things behind.', 'End it now',
         () => change('The clean-up is being ended', `/runs/${run.id}/cancel`, undefined, { task: task?.name, now: 1 }))
     },
+    resume: (run, { name }) => change(inText`${name} is resumed`, `/runs/${run.id}/resume`, { task: name }),
+    letFail(run, { name }) {
+      confirm(inText`Let ${name} fail`, 'Its container and its workspace are removed, with all that was changed there.', 'Let it fail now',
+        () => change(inText`${name} is held no longer`, `/runs/${run.id}/resume`, { task: name, fail: true }))
+    },
     pin: (run) => change(run.is_pinned ? 'Not pinned any more' : 'Pinned: its output is kept', `/runs/${run.id}/${run.is_pinned ? 'unpin' : 'pin'}`),
     prioritise(run) {
       const submit = (event) => {

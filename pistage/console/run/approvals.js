@@ -10,6 +10,7 @@ import { inText } from '../marks.js'
 import { address, link } from '../router.js'
 import { facts } from '../table.js'
 import { ago, time } from '../time.js'
+import { debuggedText } from './holds.js'
 import { nameOf } from './name.js'
 import { personOf } from './starter.js'
 import { sentence } from './words.js'
@@ -31,6 +32,9 @@ import { sentence } from './words.js'
  * @property {string} name
  * @property {number} number
  * @property {string} owner
+ * @property {string | null} [opened_by]
+ * @property {string | null} [pushed_by]
+ * @property {import('./types.js').Debugged | null} [debugged]
  * @property {string} task
  * @property {string} message
  * @property {string} reason
@@ -44,7 +48,7 @@ import { sentence } from './words.js'
 const COMMENT_CHARS_MAX = 1000
 const OF_RUN_MAX = 100
 
-/** The cards on the page of a run. Call `load` whenever the run has been read. @param {Frame} frame @param {() => void} changed */
+/** The cards on the page of a run. Call `load` whenever the run has been read. @param {Frame} frame @param {(task: string) => void} changed */
 export function approvalsOfRun(frame, changed) {
   /** @type {Waiting[]} */
   let waiting = []
@@ -62,7 +66,11 @@ export function approvalsOfRun(frame, changed) {
         frame.miss(error)
       }
     },
-    view: () => waiting.length > 0 && h('div', { key: 'approvals', class: 'cards' }, waiting.map((one) => approvalCard(one, frame, changed))),
+    /** The card of a task, or of its matrix. @param {import('./types.js').Task} task */
+    view({ name, leg_of: matrix }) {
+      const one = waiting.find(({ task }) => task === (matrix ?? name))
+      return one && approvalCard(one, frame, () => changed(name))
+    },
   }
 }
 
@@ -79,14 +87,21 @@ export function approvalCard(one, frame, changed) {
     one.message && h('p', {}, h('bdi', {}, one.message)),
     h('p', { class: 'is-waiting' }, h('bdi', {}, sentence(one.reason))),
     facts([
-      ['Started by', h('bdi', {}, personOf(one.owner))],
+      askerOf(one),
+      ['Debugged', one.debugged && h('bdi', { class: 'is-waiting' }, debuggedText(one.debugged))],
       ['Gets secrets', labels(one.secrets)],
       ['Asks for', labels(Object.keys(one.schema?.properties ?? {}))],
       ['Gives up', [time(one.until), ` (${ago(one.until)})`]],
     ]),
     one.may_approve
       ? h('p', { class: 'actions' }, button('Approve', false), button('Reject', true))
-      : h('p', { class: 'quiet' }, h('bdi', {}, `You cannot decide: ${one.refusal}.`)))
+      : h('p', { class: 'quiet' }, h('bdi', {}, sentence(`you cannot decide: ${one.refusal}`))))
+}
+
+/** The owner of a run of a repository is who added that, and has asked for nothing. @param {Waiting} one */
+function askerOf({ opened_by: opener, pushed_by: pusher, owner }) {
+  const [what, who] = opener != null ? ['Opened by', opener] : pusher != null ? ['Pushed by', pusher] : ['Started by', personOf(owner)]
+  return [what, who && h('bdi', {}, who)]
 }
 
 /** @param {Waiting} one @param {boolean} isRejected @param {Frame} frame @param {() => void} changed */
@@ -120,10 +135,10 @@ function decide(one, isRejected, frame, changed) {
 /** Who decided on the approval of a task, when, and what they gave. @param {Approval | null | undefined} approval */
 export function decisionOf(approval) {
   if (!approval?.decided_by) return null
-  return h('section', { key: 'approval' }, h('h3', {}, 'Approval'), facts([
+  return facts([
     ['Asked', approval.message && h('bdi', {}, approval.message)],
     [approval.state === 'approved' ? 'Approved by' : 'Rejected by', [h('bdi', {}, personOf(approval.decided_by)), ' at ', time(approval.decided_at)]],
     ['Comment', approval.comment && h('bdi', {}, approval.comment)],
     ...Object.entries(approval.inputs).map(([name, value]) => [`With ${name}`, value && h('code', { class: 'value' }, h('bdi', {}, value))]),
-  ]))
+  ])
 }

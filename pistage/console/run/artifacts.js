@@ -5,6 +5,7 @@ import { addressOf, fetchFrom, get } from '../api.js'
 import { confirm } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
+import { badge } from '../pieces.js'
 import { table } from '../table.js'
 import { time } from '../time.js'
 import { bytes } from '../units.js'
@@ -53,13 +54,10 @@ export function artifactsOf(frame) {
         h('a', { ...does('Download'), class: 'button', download: true, href: addressOf(path, { as: 'tar' }) }, 'Download'),
         may('editor') && h('button', { ...does('Remove'), on: { click: () => askRemove(run, artifact) } }, 'Remove'))))
   }
-  return {
-    load,
-    view: (run) => items.length > 0 && h('section', { key: 'artifacts', class: 'sheet', 'aria-labelledby': 'artifacts' },
-      h('h2', { id: 'artifacts' }, 'Artifacts'),
-      table(['Name', 'Files', 'Size', 'Kept', ''], items.map((artifact) => row(run, artifact))),
-      next && h('p', {}, h('button', { on: { click: () => load(run, next).catch(frame.fail) } }, 'Show more'))),
-  }
+  const view = (run) => h('section', { key: 'artifacts', class: 'about', 'aria-label': 'Artifacts' },
+    table(['Name', 'Files', 'Size', 'Kept', ''], items.map((artifact) => row(run, artifact))),
+    next && h('p', {}, h('button', { on: { click: () => load(run, next).catch(frame.fail) } }, 'Show more')))
+  return { load, tab: () => items.length > 0 && { name: 'artifacts', word: 'Artifacts', mark: badge(`${items.length}${next ? '+' : ''}`), view } }
 }
 
 // The page with which a report begins: index.html, or the only one beside its other files.

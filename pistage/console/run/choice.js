@@ -2,34 +2,69 @@
 
 import { hasFailed } from '../states.js'
 import { moment } from '../time.js'
+import { hasPrinted } from './words.js'
 
-// Failed tasks, the first to fail first: it is the cause more often than those after it. For a matrix its failed legs stand.
+// Failed tasks, the first to fail first: it is the cause more often than those after it. Those that may fail come last.
+// For a matrix its failed legs stand.
 export function failures(tasks) {
   const failed = tasks.filter(({ state }) => hasFailed(state))
   const split = new Set(failed.map(({ leg_of: matrix }) => matrix))
-  return failed.filter(({ name }) => !split.has(name)).toSorted((a, b) => moment(a.finished_at) - moment(b.finished_at))
+  return failed.filter(({ name }) => !split.has(name))
+    .toSorted((a, b) => Boolean(a.may_fail) - Boolean(b.may_fail) || moment(a.finished_at) - moment(b.finished_at))
 }
 
+// What waits for a person comes before a failure, and that before what goes on by itself.
 export function chosenOf(tasks, name) {
   return tasks.find((task) => task.name === name)
+    ?? tasks.find(({ state }) => state === 'held')
+    ?? tasks.find(({ approval }) => approval?.state === 'waiting')
     ?? failures(tasks)[0]
-    ?? tasks.find(({ state }) => state === 'running')
+    ?? tasks.find(({ state, attempts }) => state === 'running' && attempts.length)
     ?? tasks.find(({ state }) => state === 'queued')
-    ?? tasks.at(-1)
+    ?? tasks.findLast(({ attempts }) => attempts.length)
+    ?? tasks[0]
 }
 
-// Tasks in the order of the run, each matrix followed by its legs, which the run made last.
+// The task, attempt and step that the query of an address names; for each that it does not, the one to look at first.
+export function shownOf(tasks, query) {
+  const task = chosenOf(tasks, query.get('task'))
+  const asked = (name) => (task?.name === query.get('task') ? query.get(name) : null)
+  const attempt = task?.attempts.find(({ number }) => String(number) === asked('attempt')) ?? task?.attempts.at(-1)
+  return { task, attempt, step: attempt && (attempt.steps.find(({ id }) => id === asked('step')) ?? stepOfNote(attempt)) }
+}
+
+// What is held, what failed, what runs, or the last one that printed or began. Of several that failed, some may have
+// been allowed to, and others clean up after the one that the attempt names.
+function stepOfNote({ steps, reason }) {
+  const is = (wanted) => steps.find(({ state }) => state === wanted)
+  const failed = steps.filter(({ state }) => hasFailed(state))
+  return is('held') ?? failed.find(({ id }) => id === /^step (\d+)/.exec(reason)?.[1]) ?? is('running') ?? failed[0]
+    ?? steps.findLast(hasPrinted) ?? steps.findLast(({ started_at: at }) => at)
+}
+
+// The same as an address and the API name it.
+export const selectionOf = ({ task, attempt, step }) => ({
+  ...(task && { task: task.name }), ...(step && { step: step.id }), ...(attempt && { attempt: String(attempt.number) }),
+})
+
+// Tasks in the order of the run, each matrix followed by its legs, which the run made last. A matrix began with its first leg.
 export function inOrder(tasks) {
   const legs = Map.groupBy(tasks, (task) => task.leg_of ?? null)
-  return (legs.get(null) ?? []).flatMap((task) => [task, ...(legs.get(task.name) ?? [])])
+  return (legs.get(null) ?? []).flatMap((task) => {
+    const own = legs.get(task.name)
+    if (!own) return task
+    const [first = null] = own.map(({ started_at: at }) => at).filter(Boolean).sort()
+    return [{ ...task, started_at: task.started_at ?? first }, ...own]
+  })
 }
 
 // Of a long list the tasks that are looked for first, in the order of the run: those that failed, run or wait.
 export function listedOf(tasks, chosen, count) {
   if (tasks.length <= count) return tasks
-  const rank = ({ state }) => (hasFailed(state) ? 0 : state === 'running' ? 1 : state === 'queued' ? 2 : 3)
+  const rank = ({ state }) => (hasFailed(state) || state === 'held' ? 0 : state === 'running' ? 1 : state === 'queued' ? 2 : 3)
   const listed = new Set(tasks.toSorted((a, b) => rank(a) - rank(b)).slice(0, count))
-  return tasks.filter((task) => listed.has(task) || task === chosen)
+  const matrices = new Set([...listed, chosen].map((task) => task?.leg_of))
+  return tasks.filter((task) => listed.has(task) || task === chosen || matrices.has(task.name))
 }
 
 // The name `by` places after `name` in `list`, around its end.

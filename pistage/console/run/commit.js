@@ -3,6 +3,7 @@
 
 import { h, inParts } from '../dom.js'
 import { address, link } from '../router.js'
+import { facts } from '../table.js'
 import { face, outside } from './git.js'
 
 /** Who asks to merge what. @param {import('./git.js').Pull} pull */
@@ -10,14 +11,22 @@ export const mergeOf = ({ author, branch, base, is_fork: isFork }) => [
   author && inParts`${author}: `, h('bdi', {}, branch), isFork && ' of a fork', inParts` into ${base}`,
 ]
 
-/** @param {import('./git.js').Git} git */
+/** In a line, without its message and who sent it. @param {import('./git.js').Git} git */
 export function commitOf(git) {
   const pull = git.pull_request
-  const [subject, rest] = [h('bdi', {}, git.subject), git.message.trim().split('\n').slice(1).join('\n').trim()]
-  return h('section', { class: 'commit', 'aria-label': 'Commit' },
-    rest ? h('details', {}, h('summary', {}, subject), h('pre', {}, h('bdi', {}, rest))) : h('p', {}, subject),
-    h('p', { class: 'face' },
-      git.repository ? link(address(['repositories', git.repository]), h('bdi', {}, git.repository)) : 'a working tree',
-      face(git), h('code', {}, git.file)),
-    pull && h('p', { class: 'quiet' }, outside(pull.url, h('bdi', {}, pull.title || 'Pull request')), ' · ', mergeOf(pull)))
+  return h('section', { class: 'run-commit', 'aria-label': 'Commit' },
+    git.repository ? link(address(['repositories', git.repository]), h('bdi', {}, git.repository)) : 'a working tree',
+    face(git), pull && h('span', {}, mergeOf({ ...pull, author: pull.author === git.sender ? '' : pull.author })))
+}
+
+/** All of it. @param {import('./git.js').Git} git */
+export function commitFacts(git) {
+  const pull = git.pull_request
+  return facts([
+    ['Message', h('bdi', { class: 'value' }, git.message.trim())],
+    ['Author', git.author && h('bdi', {}, git.author)],
+    ['Commit', git.commit && outside(git.commit_url, h('code', {}, git.commit))],
+    ['Pull request', pull && outside(pull.url, h('bdi', {}, pull.title || `#${pull.number}`))],
+    ['File', git.file && h('code', {}, git.file)],
+  ])
 }

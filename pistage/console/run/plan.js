@@ -5,21 +5,10 @@ function* stepsIn(node) {
   else for (const child of node.children) yield* stepsIn(child)
 }
 
-// Each parameter once, as `{name, value, origin, tasks}`; `tasks` names those that have it, and is null if all do.
-export function parametersOf({ tasks }) {
-  const found = new Map()
-  for (const task of tasks) {
-    for (const step of stepsIn(task.body)) {
-      for (const { name, value, origin } of step.parameters) {
-        const key = JSON.stringify([name, value, origin])
-        if (!found.has(key)) found.set(key, { name, value, origin, tasks: new Set() })
-        found.get(key).tasks.add(task.name)
-      }
-    }
-  }
-  return [...found.values()]
-    .map((one) => ({ ...one, tasks: one.tasks.size === tasks.length ? null : [...one.tasks] }))
-    .sort((a, b) => (a.name < b.name ? -1 : a.name > b.name ? 1 : 0))
+// Each parameter of a task once, as `{name, value, origin}`.
+export function parametersOf(task) {
+  const all = [...stepsIn(task.body)].flatMap(({ parameters }) => parameters)
+  return [...new Map(all.map((one) => [JSON.stringify([one.name, one.value, one.origin]), one])).values()]
 }
 
 // The steps of a task as `{id, name, image, does}`: `does` is their script or command.

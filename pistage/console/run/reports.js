@@ -1,64 +1,120 @@
-// What the test reports of a run say: how many tests passed, which failed and why, and what took long.
+// What the test reports of a run say: each test that failed once, with the tasks in which it did; counts; what took long.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
+import { badge } from '../pieces.js'
+import { link } from '../router.js'
 import { stateMark } from '../states.js'
 import { duration } from '../time.js'
 import { sentence } from './words.js'
 
-const SHOWN = 20 // reports, and failures of each, until more are asked for
+const SHOWN = 20 // entries of a list, until more are asked for
+const NAMED = 8 // tasks beside a test
+const SLOWEST = 10
 
-export function reportsOf(frame) {
+// `hrefOf({task, attempt})` is the address of the output of an attempt.
+export function reportsOf(frame, hrefOf) {
   let items = []
-  let shown = SHOWN
+  let known = null // the reports in order, and the `tasks` of the run by which they were sorted
   let turn = 0
-  const opened = new Map() // report → how many of its failures are shown
+  const counts = new Map() // name of a list → how much of it is shown
 
   async function load(run) {
     const mine = ++turn
     const { items: reports } = await get(`/runs/${run.id}/tests`)
     if (mine !== turn) return // a newer answer is on its way
-    const last = new Map(reports.map(({ task, attempt }) => [task, attempt]))
-    const rank = ({ tests, isLast }) => (tests?.failed || tests?.is_incomplete ? (isLast ? 0 : 1) : 2)
-    items = reports.map(({ task, attempt, summary }) => ({ ...summary, task, attempt, isLast: last.get(task) === attempt }))
-      .toSorted((a, b) => rank(a) - rank(b))
+    items = reports.map(({ task, attempt, summary }) => ({ ...summary, task, attempt }))
+    known = null
     frame.draw()
   }
-  const more = (key, count) => () => { opened.set(key, count + 5 * SHOWN); frame.draw() }
-
-  function failuresOf(report, key) {
-    const { failures = [], tests } = report
-    const count = opened.get(key) ?? SHOWN
-    return [
-      failures.slice(0, count).map(({ name, message, text }, at) => h('details', { key: `failure ${at}`, class: 'failure' },
-        h('summary', {}, h('bdi', {}, name), message && h('span', { class: 'reason' }, message)),
-        h('pre', {}, text || message || 'The report says no more.'))),
-      failures.length > count && h('p', {}, h('button', { on: { click: more(key, count) } }, `Show more of ${failures.length}`)),
-      failures.length <= count && tests?.failed > failures.length && h('p', { class: 'quiet' }, `${tests.failed - failures.length} more failed: the files of the report have them.`),
-    ]
+  function sortedFor({ tasks }) {
+    if (known?.tasks !== tasks) known = { tasks, ...sorted(items, tasks) }
+    return known
   }
-  function view(report) {
-    const { task, attempt, isLast, tests, flaky = [], slowest = [], coverage, notes = [] } = report
-    const key = `${task} ${attempt}`
-    const part = (title, list) => list.length > 0 && h('details', { key: title }, h('summary', {}, title), h('ul', {}, list.map((one) => h('li', {}, one))))
-    return h('section', { key, class: 'report', 'aria-label': `Tests of ${task}` },
-      h('h3', {}, h('bdi', {}, task), !isLast && h('span', { class: 'quiet' }, ` attempt ${attempt}, which was repeated`)),
-      h('p', { class: 'counts' },
-        tests?.failed > 0 && stateMark('failed', `${tests.failed} failed`),
-        tests?.is_incomplete && stateMark('lost', 'incomplete'),
-        tests && stateMark(tests.passed && !tests.is_incomplete ? 'succeeded' : 'skipped', `${tests.passed} passed`),
-        tests?.skipped > 0 && stateMark('skipped', `${tests.skipped} skipped`),
-        tests && h('span', { class: 'quiet' }, `in ${duration(tests.time_s * 1000)}`),
-        coverage && h('span', { title: `${coverage.covered} of ${coverage.lines}` }, `${coverage.percent} % of the lines covered${coverage.is_incomplete ? ' (incomplete)' : ''}`)),
-      failuresOf(report, key),
-      part(`${flaky.length} failed first and passed on a repeat`, flaky.map((name) => h('bdi', {}, name))),
-      part('The slowest', slowest.map(({ name, time_s: seconds }) => [h('span', { class: 'quiet' }, `${duration(seconds * 1000)} `), h('bdi', {}, name)])),
-      notes.map((note) => h('p', { class: 'reason' }, sentence(note))))
+  function some(name, list, view) {
+    const count = counts.get(name) ?? SHOWN
+    const more = () => { counts.set(name, count + 5 * SHOWN); frame.draw() }
+    return [list.slice(0, count).map(view),
+      list.length > count && h('p', { key: `more ${name}` }, h('button', { on: { click: more } }, `Show more of ${list.length}`))]
+  }
+  const where = (isEarlier) => ({ task, attempt }) =>
+    link(hrefOf({ task, attempt }), [h('bdi', {}, task), isEarlier && `, attempt ${attempt}`], { key: `${task} ${attempt}` })
+
+  function view(run) {
+    const { last, earlier, failed, mended, flaky, slowest } = sortedFor(run)
+    const unnamed = last.reduce((sum, { tests, failures = [] }) => sum + Math.max(0, (tests?.failed ?? 0) - failures.length), 0)
+    const fold = (title, isThere, content) => isThere && h('details', { key: title, class: 'sheet' }, h('summary', {}, title), content)
+    return h('div', { key: 'tests', class: 'about' },
+      failed.length > 0 && h('section', { key: 'failed', class: 'sheet', 'aria-label': 'Tests that failed' },
+        h('h2', {}, `${failed.length} ${failed.length === 1 ? 'test' : 'tests'} failed`),
+        some('failed', failed, (test, at) => failureView(test, where(false), at === 0)),
+        unnamed > 0 && h('p', { class: 'quiet' }, `${unnamed} more failed: the files of the reports have them.`)),
+      last.length > 0 && h('section', { key: 'counts', class: 'sheet' }, h('h2', {}, 'By task'), some('last', last, (report) => reportView(report, where(false)))),
+      fold(`${flaky.length} failed first and passed on a repeat`, flaky.length > 0, some('flaky', flaky, ([name, found]) =>
+        h('p', { key: name, class: 'test' }, h('bdi', {}, name), labels(found)))),
+      fold('Earlier attempts', earlier.length > 0, [
+        some('earlier', earlier, (report) => reportView(report, where(true))),
+        mended.length > 0 && h('h3', {}, 'Failed only in an earlier attempt'),
+        some('mended', mended, (test) => failureView(test, where(true), false)),
+      ]),
+      fold('The slowest', slowest.length > 0, slowest.map(({ name, time_s: seconds, task }) =>
+        h('p', { key: name, class: 'test' }, h('span', { class: 'figure quiet' }, duration(seconds * 1000)), h('bdi', {}, name), last.length > 1 && labels([{ task }])))))
   }
   return {
     load,
-    view: () => items.length > 0 && h('section', { key: 'tests', class: 'sheet', 'aria-labelledby': 'tests' },
-      h('h2', { id: 'tests' }, 'Tests'), items.slice(0, shown).map(view),
-      items.length > shown && h('p', {}, h('button', { on: { click: () => { shown += 5 * SHOWN; frame.draw() } } }, `Show more of ${items.length} reports`))),
+    tab(run) {
+      const count = items.length && sortedFor(run).failed.length
+      return items.length > 0 && { name: 'tests', word: 'Tests', mark: count > 0 && badge(`${count} failed`, 'failed'), view }
+    },
   }
+}
+
+// The reports of last attempts and of earlier ones, and their tests as [name, what each report says of it].
+function sorted(reports, tasks) {
+  const newest = new Map(tasks.map(({ name, attempts }) => [name, attempts.at(-1)?.number ?? 0]))
+  const { last = [], earlier = [] } = Object.groupBy(reports, ({ task, attempt }) => (attempt < newest.get(task) ? 'earlier' : 'last'))
+  const byTest = (list, of) => Map.groupBy(list.flatMap((report) => of(report).map((test) => ({ ...test, task: report.task, attempt: report.attempt }))), ({ name }) => name)
+  const failuresIn = (list) => byTest(list, ({ failures = [] }) => failures)
+  const failed = failuresIn(last)
+  const longestFirst = (a, b) => b.time_s - a.time_s
+  const rank = ({ tests }) => (tests?.failed || tests?.is_incomplete ? 0 : 1)
+  return {
+    last: last.toSorted((a, b) => rank(a) - rank(b)),
+    earlier,
+    failed: [...failed],
+    mended: [...failuresIn(earlier)].filter(([name]) => !failed.has(name)),
+    flaky: [...byTest(last, ({ flaky = [] }) => flaky.map((name) => ({ name })))],
+    slowest: Array.from(byTest(last, ({ slowest = [] }) => slowest).values(), (found) => found.sort(longestFirst)[0]).sort(longestFirst).slice(0, SLOWEST),
+  }
+}
+
+function labels(found) {
+  const tasks = [...new Set(found.map(({ task }) => task))]
+  return h('span', { class: 'legs' }, tasks.slice(0, NAMED).map((task) => h('span', { key: task, class: 'label' }, task)),
+    tasks.length > NAMED && `and ${tasks.length - NAMED} more`)
+}
+
+// Where tasks say the same of a test, it stands once.
+function failureView([name, found], where, isOpen) {
+  const texts = [...Map.groupBy(found, ({ message, text }) => text || message || 'The report says no more.')]
+  return h('details', { key: `test ${name}`, class: 'failure', open: isOpen },
+    h('summary', {}, h('span', { class: 'test' }, h('bdi', {}, name), labels(found), found[0].message && h('span', { class: 'reason' }, found[0].message))),
+    texts.map(([text, alike]) => [
+      h('pre', { tabindex: 0 }, h('bdi', {}, text)),
+      h('p', { class: 'legs' }, h('span', { class: 'quiet' }, 'Output of'), [...new Map(alike.map((one) => [`${one.task} ${one.attempt}`, one])).values()].map(where)),
+    ]))
+}
+
+function reportView(report, where) {
+  const { task, attempt, tests, coverage, notes = [] } = report
+  return h('div', { key: `report ${task} ${attempt}`, class: 'report' },
+    h('p', {}, where(report)),
+    h('p', { class: 'counts' },
+      tests?.failed > 0 && stateMark('failed', `${tests.failed} failed`),
+      tests?.is_incomplete && stateMark('lost', 'incomplete'),
+      tests && stateMark(tests.passed && !tests.is_incomplete ? 'succeeded' : 'skipped', `${tests.passed} passed`),
+      tests?.skipped > 0 && stateMark('skipped', `${tests.skipped} skipped`),
+      tests && h('span', { class: 'quiet' }, `in ${duration(tests.time_s * 1000)}`),
+      coverage && h('span', { title: `${coverage.covered} of ${coverage.lines}` }, `${coverage.percent} % of the lines covered${coverage.is_incomplete ? ' (incomplete)' : ''}`)),
+    notes.map((note) => h('p', { class: 'reason' }, sentence(note))))
 }

@@ -19,7 +19,7 @@ export function spansOf(task, ends, begin, now) {
     add('running', attempt.state, started, Math.max(end, started + 1))
     free = end
   }
-  if (task.state === 'queued' || (task.state === 'running' && !task.attempts.length)) add('waiting', 'queued', free, now)
+  if (task.state === 'queued' || task.approval?.state === 'waiting' || (task.state === 'running' && !task.attempts.length)) add('waiting', 'queued', free, now)
   return spans
 }
 

@@ -2,46 +2,65 @@
 
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
+import { link } from '../router.js'
+import { plain } from '../said.js'
 import { colourOf, stateIcon, wordOf } from '../states.js'
 import { duration, moment } from '../time.js'
+import { listedOf } from './choice.js'
 import { endsOf, marksOf, spansOf } from './spans.js'
 
-const KINDS = [['waiting', 'waited'], ['starting', 'was made ready'], ['running', 'ran']]
+// How a bar can look, by its class. The legend names those that are drawn.
+const LOOKS = {
+  waiting: 'waited', starting: 'was made ready', 'is-running': 'is running', 'is-waiting': 'is held',
+  'is-succeeded': 'succeeded', 'is-failed': 'failed', 'is-skipped': 'was cancelled',
+}
 const MARKS = 5
 const MS_MIN = 100 // an axis has a length, however short the run
+const LISTED = 200 // tasks, until more are asked for
 
-const markOf = (at) => (at ? duration(at).replace(/ d 00:00$/, ' d') : '0')
+const lookOf = ({ kind, state }) => (kind === 'running' ? `is-${colourOf(state)}` : kind)
 
-// `tasks` are those of the run that are listed.
-export function timeline({ run, tasks, chosen, choose }) {
-  const now = moment(run.finished_at) ?? Date.now()
-  const begin = moment(run.created_at)
-  const length = Math.max(MS_MIN, now - begin)
-  const ends = endsOf(run.tasks)
-  const part = (ms) => `${(ms / length) * 100}%`
-  const bar = (from, to, props) => h('span', { ...props, style: { left: part(from - begin), width: part(to - from) } })
-  return h('div', { class: 'timeline' },
-    h('p', { class: 'legend quiet' }, KINDS.map(([kind, word]) => h('span', { key: kind }, h('span', { class: `span ${kind}` }), ` ${word} `))),
-    h('div', { class: 'axis', 'aria-hidden': 'true' }, marksOf(length, MARKS).filter((at) => at < 0.92 * length).map((at) => h('span', { key: at, style: { left: part(at) } }, markOf(at)))),
-    h('ol', {}, tasks.map((task) => {
-      const spans = spansOf(task, ends, begin, now)
-      const total = (kind) => spans.filter((span) => span.kind === kind).reduce((sum, { from, to }) => sum + to - from, 0)
-      const [waited, ran] = [total('waiting'), total('running')]
-      const words = [waited >= 1000 && `waited ${duration(waited)}`, ran && `ran ${duration(ran)}`].filter(Boolean).join(', ') || task.reason || task.waiting
-      return h('li', { key: task.name },
-        h('button', { class: 'plain', 'aria-current': task === chosen ? 'true' : null, 'aria-label': inText`${task.name}, ${wordOf(task.state)}, ${words}`, on: { click: () => choose(task.name) } },
-          h('span', { class: 'who' }, stateIcon(task.state), h('bdi', {}, task.name)),
-          h('span', { class: 'track' },
-            spans.map(({ kind, state, from, to }, at) => bar(from, to, { key: at, class: ['span', kind, kind === 'running' && `is-${colourOf(state)}`], title: `${kind}: ${duration(to - from)}` })),
-            task === chosen && stepBars(task, bar, now)),
-          h('span', { class: 'quiet words' }, words)))
-    })))
+// Gives `view(run)`. `hrefOf({task})` is the address of a task.
+export function timelineOf(frame, hrefOf) {
+  let listed = LISTED
+  return (run) => {
+    const now = moment(run.finished_at) ?? Date.now()
+    const begin = moment(run.created_at)
+    const length = Math.max(MS_MIN, now - begin)
+    const ends = endsOf(run.tasks)
+    const split = new Set(run.tasks.map(({ leg_of: matrix }) => matrix))
+    const tasks = run.tasks.filter(({ name }) => !split.has(name)) // its legs stand for a matrix
+    const rows = listedOf(tasks, null, listed).map((task) => ({ task, spans: spansOf(task, ends, begin, now) }))
+    const drawn = new Set(rows.flatMap(({ spans }) => spans.map(lookOf)))
+    const part = (ms) => `${(ms / length) * 100}%`
+    const bar = (from, to, props) => h('span', { ...props, style: { left: part(from - begin), width: part(to - from) } })
+    return h('div', { key: 'timeline', class: 'sheet timeline' },
+      h('p', { class: 'legend quiet' },
+        Object.entries(LOOKS).map(([look, word]) => drawn.has(look) && h('span', { key: look }, h('span', { class: ['span', look] }), word)),
+        rows.some(({ task }) => stepsOf(task).length) && h('span', { key: 'steps' }, h('span', { class: 'step' }), 'its steps')),
+      h('div', { class: 'axis', 'aria-hidden': 'true' },
+        marksOf(length, MARKS).filter((at) => at < 0.92 * length).map((at) => h('span', { key: at, style: { left: part(at) } }, at ? duration(at) : '0'))),
+      h('ol', {}, rows.map(({ task, spans }) => h('li', { key: task.name }, rowView(task, spans, { bar, now, href: hrefOf({ task: task.name }) })))),
+      tasks.length > rows.length && h('p', {}, `${rows.length} of ${tasks.length} tasks `,
+        h('button', { on: { click: () => { listed += 5 * LISTED; frame.draw() } } }, 'Show more')))
+  }
 }
 
-// Each step of the chosen task, below its own bar.
-function stepBars(task, bar, now) {
-  return task.attempts.flatMap((attempt) => attempt.steps.filter(({ started_at: at }) => at).map((step) =>
-    bar(moment(step.started_at), moment(step.finished_at) ?? now, {
-      key: `${attempt.number} ${step.id}`, class: ['step', `is-${colourOf(step.state)}`], title: inText`${step.name}: ${wordOf(step.state)}`,
-    })))
+function rowView(task, spans, { bar, now, href }) {
+  const total = (kind) => spans.filter((span) => span.kind === kind).reduce((sum, { from, to }) => sum + to - from, 0)
+  const [waited, ran] = [total('waiting'), total('running')]
+  const words = [waited >= 1000 && `waited ${duration(waited)}`, ran && `ran ${duration(ran)}`].filter(Boolean).join(', ')
+    || (task.kept_from ? 'kept from the run before' : plain(task.reason || task.waiting))
+  return link(href, [
+    h('span', { class: 'who' }, stateIcon(task.state), h('bdi', {}, task.name)),
+    h('span', { class: 'track' },
+      spans.map((span, at) => bar(span.from, span.to, { key: at, class: ['span', lookOf(span)], title: `${LOOKS[lookOf(span)]}: ${duration(span.to - span.from)}` })),
+      stepsOf(task).map((step, at) => bar(moment(step.started_at), moment(step.finished_at) ?? now, {
+        key: `step ${at}`, class: ['step', `is-${colourOf(step.state)}`], title: inText`${step.name}: ${wordOf(step.state)}`,
+      }))),
+    h('bdi', { class: 'quiet words' }, words),
+  ], { 'aria-label': inText`${task.name}, ${wordOf(task.state)}, ${words}` })
 }
+
+// The steps that are drawn below the bar of their task: one alone would only repeat it.
+const stepsOf = ({ attempts, kept_from: kept }) => (kept ? [] : attempts.flatMap(({ steps }) => (steps.length > 1 ? steps.filter(({ started_at: at }) => at) : [])))

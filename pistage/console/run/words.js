@@ -1,6 +1,8 @@
 // Why a task is in its state, in words: what it waits for, how its attempts ended, who cancelled it.
 
 import { apart, inText } from '../marks.js'
+import { plain } from '../said.js'
+import { isOver } from '../states.js'
 import { duration, moment } from '../time.js'
 import { bytes } from '../units.js'
 import { personOf } from './starter.js'
@@ -55,7 +57,7 @@ function waitingLines(waiting) {
 function retryLines({ number, reason, state, retried_at: retried, memory_bytes_then: memory }, task) {
   if (!retried) return []
   const more = memory ? `, with ${bytes(memory)} of memory` : ''
-  return [`Was tried again after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${reason || state}`}.`]
+  return [`Was tried again after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${plain(reason || state)}`}.`]
 }
 
 function cancelledLine({ cancelled, reason }) {
@@ -65,15 +67,18 @@ function cancelledLine({ cancelled, reason }) {
   return `${what} was cancelled${cancelled.by ? inText` by ${personOf(cancelled.by)}` : ''}${because}.`
 }
 
-export const sentence = (text) => `${apart(`${text.charAt(0).toUpperCase()}${text.slice(1)}`)}${/[.!?…]$/.test(text) ? '' : '.'}`
+export function sentence(given) {
+  const text = plain(given)
+  return `${apart(`${text.charAt(0).toUpperCase()}${text.slice(1)}`)}${/[.!?…]$/.test(text) ? '' : '.'}`
+}
 
 export const hasPrinted = (step) => step.stdout_bytes + step.stderr_bytes > 0
 
-// The attempt that counts, and the step to look at first: what failed, what runs, or the last one that printed or began.
-export function stepOfNote({ attempts }) {
-  const attempt = attempts.at(-1)
-  if (!attempt) return null
-  const is = (...states) => attempt.steps.find(({ state }) => states.includes(state))
-  const step = is('failed', 'lost') ?? is('running') ?? attempt.steps.findLast(hasPrinted) ?? attempt.steps.findLast(({ started_at: at }) => at)
-  return step ? { attempt, step } : null
+// Why a step has no lines, if more is known than that it has none yet. Other steps may have printed, or an earlier attempt.
+export function silenceOf(parts) {
+  const { task, attempt, step } = parts
+  if (!step || !isOver(step.state) || hasPrinted(step)) return null
+  if (!step.started_at) return 'This step did not run.'
+  if (!task.attempts.some(({ steps }) => steps.some(hasPrinted))) return 'It printed nothing.'
+  return inText`“${step.name}” printed nothing${task.attempts.length > 1 ? ` in attempt ${attempt.number}` : ''}.`
 }

@@ -84,10 +84,10 @@ def made_run(tasks: Iterable[dict[str, Any]], state: str = "succeeded", **fields
     } | fields
 
 
-async def show_run(page: Page, run: dict[str, Any]) -> None:
+async def show_run(page: Page, run: dict[str, Any], view: str = "", *, reports: Sequence[Any] = ()) -> None:
     """Open the page of a run that only this browser knows."""
-    answers = {"why": {"tasks": []}, "plan": {"plan": {"tasks": []}}, "notices": {"items": []}}
-    answers |= {"artifacts": {"items": [], "next": None}, "tests": {"items": []}}
+    answers = {"why": {"tasks": []}, "plan": {"plan": {"tasks": []}}, "source": {"with": {}}}
+    answers |= {"artifacts": {"items": [], "next": None}, "tests": {"items": list(reports)}}
     texts = {name: json.dumps(answer) for name, answer in answers.items()} | {"": json.dumps(run), "logs": ""}
 
     async def answer(route: Route) -> None:
@@ -95,7 +95,7 @@ async def show_run(page: Page, run: dict[str, Any]) -> None:
         await route.fulfill(body=texts[asked[1] if asked else ""], content_type="application/json")
 
     await page.route("**/api/v1/runs/made**", answer)
-    await page.goto("/runs/made")
+    await page.goto(f"/runs/made?view={view}" if view else "/runs/made")
 
 
 def tangled(count: int, width: int, seed: int) -> list[dict[str, Any]]:

@@ -11,10 +11,14 @@ pytestmark = [pytest.mark.browser]
 DEPLOY = """
 name: Deploy
 retry: 0
-approve:
-  message: Ship <b>it</b>?
-  inputs: {share: {type: integer, max: 100, required: true}}
-run: echo "shipped to $APPROVAL_SHARE"
+uses:
+  train: {agent: no=such, run: echo}
+  ship:
+    approve:
+      message: Ship <b>it</b>?
+      inputs: {share: {type: integer, max: 100, required: true}}
+    run: echo "shipped to $APPROVAL_SHARE"
+  tell: {needs: ship, run: echo}
 """
 
 
@@ -31,17 +35,17 @@ async def test_a_task_is_approved_with_inputs_and_another_rejected(cluster: Serv
     await expect(page.get_by_role("alert")).to_contain_text("an integer of at most 100")
     await dialog.get_by_label("share").fill("25")
     await dialog.get_by_role("button", name="Approve it").click()
-    await expect(page.locator("section.task")).to_contain_text("shipped to 25")
+    await expect(page.locator("section.task .log")).to_contain_text("shipped to 25")
     await expect(page.locator("section.task")).to_contain_text("looks <i>good</i>")
     await expect(cards).to_have_count(0)
 
-    await page.get_by_role("link", name="Approvals").click()
+    await page.goto("/approvals")
     await expect(cards).to_have_count(2)
     assert await barriers_of(page) == []
     await cards.filter(has_text="#2").get_by_role("button", name="Reject").click()
     await dialog.get_by_role("button", name="Reject it").click()
     await expect(cards).to_have_count(1)
-    assert (await cluster.client.fetch_run("Deploy#2"))["state"] == "cancelled"
+    assert (await cluster.client.fetch_run("Deploy#2"))["tasks"][1]["state"] == "cancelled"
 
     await cluster.client.add_user("ada")
     await page.reload()

@@ -51,7 +51,7 @@ async def test_logins_pages_and_reports_stay_below_the_path(cluster: Served, bro
         context.set_default_timeout(PATIENCE_MS)
         page = await context.new_page()
         await page.goto((await client.make_login_link(f"/runs/{run['id']}"))["url"])
-        await page.get_by_role("link", name="Log", exact=True).click()
+        await page.get_by_role("link", name="Full log").click()
         await page.reload()
         await expect(page.locator(".log .row").filter(has_text="made")).to_be_visible()
         assert page.url.startswith(f"{url}/runs/{run['id']}/log")

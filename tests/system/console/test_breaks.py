@@ -61,7 +61,7 @@ async def test_what_a_run_left_is_shown_once_the_master_answers(cluster: Served,
     run = await cluster.ended("name: Build\nrun: echo >file\nartifacts: {out: file}\n")
     await page.route("**/artifacts*", lambda route: route.abort("connectionreset"), times=4)  # all tries of one read
     await page.goto(f"/runs/{run['id']}")
-    await expect(page.get_by_role("heading", name="Artifacts")).to_be_visible()
+    await expect(page.get_by_role("link", name="Artifacts 1")).to_be_visible()
     await expect(page.get_by_role("alert")).to_be_empty()
 
 

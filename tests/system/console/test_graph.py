@@ -88,20 +88,22 @@ async def test_what_repeats_is_one_box_and_a_chain_is_another(page: Page) -> Non
     alike += [made_task("sales", [f"store_{table}" for table in tables]), made_task("mail", ["sales"])]
     chain = [made_task(f"step{at}", [f"step{at - 1}"] if at else []) for at in range(500)]
     few = [made_task("build:a"), made_task("build:b"), made_task("test", ["build:a", "build:b"])]
-    folded = await _made_of(page, _FOLD, [matrix, alike, chain, few])
+    legs = [made_task(f"test:{at}", leg_of="test") for at in range(2)]
+    small = [made_task("test"), *legs, made_task("pack", ["test"])]
+    folded = await _made_of(page, _FOLD, [matrix, alike, chain, few, small])
     names = [[(box["name"], len(box["tasks"])) for box in made["boxes"]] for made in folded]
     assert names[0] == [("fetch", 1), ("load", 500), ("report", 1)]
     assert names[1] == [("fetch", 1), ("extract_…", 5), ("store_…", 5), ("sales", 1), ("mail", 1)]
     assert names[2] == [("step0 … step499", 500)]
     assert names[3] == [("build:a", 1), ("build:b", 1), ("test", 1)]
+    assert (names[4], folded[4]["edges"]) == ([("test", 2), ("pack", 1)], [[0, 1]])
 
 
 async def test_a_fold_counts_its_tasks_and_opens_with_the_failed_ones_first(page: Page) -> None:
     states = {17: "failed", 250: "failed", 400: "lost"} | dict.fromkeys(range(490, 500), "running")
     legs = [made_task(f"load:<b>{at}</b>", ["fetch"], states.get(at, "succeeded")) for at in range(500)]
-    await show_run(
-        page, made_run([made_task("fetch"), *legs, made_task("report", ["load:<b>1</b>"], "pending")], "running")
-    )
+    tasks = [made_task("fetch"), *legs, made_task("report", ["load:<b>1</b>"], "pending")]
+    await show_run(page, made_run(tasks, "running"), "graph")
     fold = page.get_by_role("button", name="load 487/500, 3 failed, 10 running")
     await expect(fold).to_have_attribute("aria-expanded", "false")
     shown = page.locator(".cell")
@@ -125,12 +127,12 @@ async def test_two_hundred_tasks_are_readable_on_a_laptop(page: Page) -> None:
     for joint in (":", "_"):
         tasks = warehouse(joint=joint)
         assert len(tasks) == 200
-        await show_run(page, made_run(tasks))
+        await show_run(page, made_run(tasks), "graph")
         await _is_readable(page)
         assert joint == "_" or await page.locator(".cell bdi, .head bdi").evaluate_all(cut) == []
         for name in ("prepare", "tell"):  # the first and the last one: all of it is seen at once
             await expect(page.locator(".cell").filter(has_text=name)).to_be_in_viewport(ratio=0.99)
-    await show_run(page, made_run(tangled(200, 10, seed=3)))
+    await show_run(page, made_run(tangled(200, 10, seed=3)), "graph")
     await _is_readable(page)
     assert await page.locator(".cell bdi").evaluate_all(cut) == []
 
@@ -184,7 +186,7 @@ async def test_arrow_keys_follow_the_lines(page: Page) -> None:
 
 
 async def test_the_graph_grows_and_shrinks_and_a_click_from_afar_comes_near(page: Page) -> None:
-    await show_run(page, made_run(tangled(200, 10, seed=3)))
+    await show_run(page, made_run(tangled(200, 10, seed=3)), "graph")
     cells = page.locator(".cell")
     await expect(cells.nth(20)).to_be_attached()
     await page.get_by_role("button", name="All", exact=True).click()

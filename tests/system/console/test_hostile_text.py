@@ -66,7 +66,7 @@ async def set_up(cluster: Served, name: str, text: str, *, printed: int = 0) -> 
     await client.submit({"definition": json.dumps({**definition, "name": f"{name[:-2]}2{name[-1]}", "after": name})})
     (agent,) = (await client.fetch_agents())["items"]
     quoted = quote(name, safe="")
-    of_run = [f"/runs/{run['id']}{rest}" for rest in ("", "?view=timeline", "?view=steps", "/log")]
+    of_run = [f"/runs/{run['id']}{rest}" for rest in ("", "?view=timeline", "?view=graph", "?view=details", "/log")]
     return [
         "/runs",
         f"/runs?name={quoted}",
@@ -212,7 +212,8 @@ async def test_what_a_commit_says_is_text(browser: Browser, tmp_path: Path) -> N
         await a_run_of(api, a_push(SHORT, **texts), HELLO_YAML)
         fork = await a_run_of(api, a_push("", event=GitEvent.PULL_REQUEST, pull_request=about, **texts), HELLO_YAML)
         settling = Settling(page)
-        for path in ("/runs", f"/runs/{fork}", "/repositories", "/repositories/shop%2Fprices"):
+        of_run = (f"/runs/{fork}", f"/runs/{fork}?view=details")
+        for path in ("/runs", *of_run, "/repositories", "/repositories/shop%2Fprices"):
             await settling.open(path)
             await expect(page.locator("main")).to_contain_text("<img src=x onerror=")
             await expect(page.locator("a[href^=javascript]")).to_have_count(0)

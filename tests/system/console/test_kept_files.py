@@ -39,15 +39,17 @@ uses:
 async def test_a_run_shows_its_artifacts_and_what_its_tests_said(cluster: Served, page: Page) -> None:
     run = await cluster.ended(TESTED)
     await page.goto(f"/runs/{run['id']}")
-    tests = page.get_by_role("region", name="Tests of unit")
+    await page.get_by_role("link", name="1 test failed").click()
+    tests = page.locator(".about")
     for text in ("1 failed", "2 passed", "1 skipped", "in 2.6s", "50 % of the lines covered"):
         await expect(tests).to_contain_text(text)
-    await tests.get_by_text("divides <b>").first.click()
+    await expect(tests.get_by_text("divides <b>").first).to_be_visible()
     await expect(tests.get_by_text("at line 7")).to_be_visible()
     await expect(tests.get_by_text("expected <i>2</i>")).to_be_visible()
     await tests.get_by_text("1 failed first and passed on a repeat").click()
-    await expect(tests.get_by_role("listitem").filter(has_text="fetches").first).to_be_visible()
+    await expect(tests.get_by_text("fetches").first).to_be_visible()
 
+    await page.get_by_role("link", name="Artifacts 2").click()
     site = page.get_by_role("row").filter(has_text="site")
     await expect(site).to_contain_text("for ever")
     async with page.expect_popup() as opened:
@@ -66,8 +68,8 @@ async def test_a_run_shows_its_artifacts_and_what_its_tests_said(cluster: Served
 
 async def test_a_report_that_breaks_off_does_not_look_like_success(cluster: Served, page: Page) -> None:
     text = """{name: Cut, reports: {junit: a.xml}, run: "echo '<testsuite><testcase/><testca' >a.xml"}"""
-    await page.goto(f"/runs/{(await cluster.ended(text))['id']}")
-    tests = page.get_by_role("region", name="Tests of main")
+    await page.goto(f"/runs/{(await cluster.ended(text))['id']}?view=tests")
+    tests = page.locator(".report")
     for said in ("incomplete", "1 passed", "breaks off in line 1"):
         await expect(tests).to_contain_text(said)
     await expect(tests.locator(".is-succeeded")).to_have_count(0)

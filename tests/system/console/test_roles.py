@@ -32,9 +32,20 @@ PAGES = {
     "/runs": ("visitor", "Failing#1", "Start a run=runner"),
     "/runs/{failed}": (
         "visitor",
+        "oops",
+        "Retry what failed=runner, Retry all=runner, Start again with changes=editor, Pin=editor,"
+        " Retry from here=runner, About=visitor, Full log=visitor",
+    ),
+    "/runs/{failed}?view=artifacts": (
+        "visitor",
         "as long as its output",
         "Retry what failed=runner, Retry all=runner, Start again with changes=editor, Pin=editor,"
-        " Log at the error=visitor, Retry from here=runner, Download=visitor, Remove=editor",
+        " Download=visitor, Remove=editor",
+    ),
+    "/runs/{failed}?view=details": (
+        "visitor",
+        "Output and notices",
+        "Retry what failed=runner, Retry all=runner, Start again with changes=editor, Pin=editor",
     ),
     "/runs/{waiting}": (
         "visitor",

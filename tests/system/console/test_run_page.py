@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Any
 
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import Locator, Page, expect
 
 from tests.support.console.barriers import barriers_of
-from tests.support.console.made_runs import made_run, made_task, show_run
+from tests.support.console.made_runs import made_run, made_task, show_run, tangled
 from tests.support.console.pages import Served
 
 pytestmark = [pytest.mark.browser]
@@ -28,21 +29,62 @@ uses:
 WAITS = "name: Train\nagent: {gpu: 'true'}\nrun: echo trained\n"
 
 
-async def test_a_failed_run_opens_at_its_failure_with_the_last_lines_in_view(cluster: Served, page: Page) -> None:
+def side(page: Page) -> Locator:
+    return page.get_by_role("navigation", name="Tasks and steps")
+
+
+async def open_view(page: Page, name: str) -> None:
+    tab = page.get_by_role("navigation", name="Views of the run").get_by_role("link", name=name)
+    await tab.click()
+    await expect(tab).to_have_attribute("aria-current", "page")
+
+
+async def test_one_click_leads_from_the_list_to_the_failing_line_without_scrolling(cluster: Served, page: Page) -> None:
+    script = "\n".join([*(f"echo part {at}" for at in range(9)), "seq 50000; echo 'boom: <i>3</i>'; exit 3"])
+    skipped = {"when": False, "steps": [{"run": "true"}]}  # they cost no process
+    uses: dict[str, Any] = {f"docs_{at}": skipped for at in range(150)}
+    uses["build"] = [{"run": "true"}]
+    uses["unit"] = {"needs": ["build"], "steps": [{"run": "true"}, {"name": "tests", "run": script}, {"run": "true"}]}
+    await cluster.ended(json.dumps({"name": "Wide", "retry": 0, "uses": uses}))
+    await page.goto("/runs")
+    await page.get_by_role("link", name="Wide#1").first.click()
+    await expect(page.locator(".log .row").filter(has_text="boom: <i>3</i>")).to_be_in_viewport(ratio=0.9)
+    await expect(page.get_by_role("region", name="Command")).to_have_text("echo part 0\necho part 1\necho part 2")
+    await expect(page.locator(".graph")).to_be_visible()
+    for seen in (side(page).locator("[aria-current]"), page.locator(".log .row").last):
+        await expect(seen).to_be_in_viewport(ratio=0.9)
+    await expect(side(page).locator("[aria-current]")).to_have_text(re.compile(r"tests.*failed.*\ds"))
+    assert await page.evaluate("[scrollY, document.documentElement.scrollHeight]") == [0, 800]
+    box = await page.locator(".log").bounding_box()
+    assert box and box["width"] > 900 and box["height"] > 200
+    await page.get_by_role("button", name="All 10 lines").click()
+    await expect(page.get_by_role("region", name="Command")).to_contain_text("echo 'boom: <i>3</i>'")
+
+
+async def test_the_log_of_a_run_is_searched_and_linked_in_place_and_opens_in_full(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE)
-    await page.goto(f"/runs/{run['id']}")
+    await page.goto(f"/runs/{run['id']}?view=steps")  # as earlier releases called it
     task = page.get_by_role("region", name="unit", exact=True)
     await expect(task).to_contain_text("the command ended with exit code")
-    last = task.locator(".log .row").filter(has_text="boom: <i>expected</i> 3")
-    await expect(last).to_be_in_viewport()
     await expect(page.locator(".cell[aria-current]")).to_have_attribute("aria-label", "unit, failed")
     await expect(page).to_have_title("Release#1 failed · Pistage")
+    await expect(task.locator(".row").filter(has_text="boom: <i>expected</i> 3")).to_be_attached()
+    await page.keyboard.press("Home")
+    await task.get_by_role("link", name="Line 3", exact=True).click()
+    await expect(page).to_have_url(f"/runs/{run['id']}?task=unit&step=1&attempt=1#L3")
+    await expect(task.locator(".row.is-marked")).to_have_count(1)
+    await page.keyboard.press("/")
+    await page.keyboard.type("150")
+    await page.keyboard.press("Enter")
+    await expect(task.locator("mark")).to_be_in_viewport()
     icon = page.locator("link[rel=icon]")
     failed = await icon.get_attribute("href")
-    await task.get_by_role("link", name="Log at the error").click()
+    await task.get_by_role("link", name="Full log").click()
     await expect(page).to_have_title("Release#1 failed, output · Pistage")
     await expect(icon).to_have_attribute("href", failed or "")
-    await expect(page).to_have_url(re.compile(rf"/runs/{run['id']}/log\?task=unit&step=1&attempt=1#end"))
+    await expect(page).to_have_url(f"/runs/{run['id']}/log?task=unit&step=1&attempt=1#end")
+    await expect(page.get_by_role("region", name="Command")).to_contain_text("test -e /nowhere")
+    await expect(side(page).locator("[aria-current]")).to_have_text(re.compile(r"run the tests.*\ds"))
 
 
 async def test_only_what_failed_is_retried_and_the_page_goes_to_the_new_run(cluster: Served, page: Page) -> None:
@@ -99,16 +141,18 @@ async def test_a_waiting_task_says_why_it_waits(cluster: Served, page: Page) -> 
     await expect(task).to_contain_text("It was cancelled by a user")
 
 
-async def test_parameters_say_where_they_came_from_and_stay_text(cluster: Served, page: Page) -> None:
-    run = await cluster.ended(RELEASE, note="&amp; \u202eback")
+async def test_parameters_are_those_that_were_given_and_the_plan_has_the_others(cluster: Served, page: Page) -> None:
+    run = await cluster.ended(RELEASE.replace("echo publish", "'echo {{ .note | q }}'"), note="<b>&amp;</b>")
     await page.goto(f"/runs/{run['id']}")
+    await open_view(page, "Details")
+    await expect(page.get_by_role("region", name="Parameters").locator("dl")).to_have_text("note<b>&amp;</b>")
+    await page.get_by_text("Plan", exact=True).click()
+    await page.locator("details details summary").filter(has_text="unit after").click()
+    await expect(page.locator(".planned pre")).to_contain_text("<i>expected</i>")
     row = page.get_by_role("row").filter(has_text="target")
     await expect(row).to_contain_text("<b>staging</b>")
     await expect(row).to_contain_text("with of the definition")
     assert await page.locator("main b, main i").count() == 0
-    await page.get_by_text("Plan", exact=True).click()
-    await page.locator("details details summary").filter(has_text="unit after").click()
-    await expect(page.locator(".planned pre")).to_contain_text("<i>expected</i>")
 
 
 async def test_a_clean_up_that_takes_too_long_is_ended(cluster: Served, page: Page) -> None:
@@ -127,7 +171,7 @@ async def test_a_clean_up_that_takes_too_long_is_ended(cluster: Served, page: Pa
 
 async def test_a_pin_keeps_the_output_until_it_is_taken_away(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Kept\nrun: echo kept\n")
-    await page.goto(f"/runs/{run['id']}")
+    await page.goto(f"/runs/{run['id']}?view=details")
     pin = page.get_by_role("button", name="Pin")
     await pin.click()
     await expect(pin).to_have_attribute("aria-pressed", "true")
@@ -137,19 +181,29 @@ async def test_a_pin_keeps_the_output_until_it_is_taken_away(cluster: Served, pa
     await expect(pin).to_have_attribute("aria-pressed", "false")
 
 
-async def test_timeline_and_steps_show_the_same_tasks(page: Page) -> None:
+async def test_the_legend_of_the_timeline_names_the_colours_that_are_drawn(page: Page) -> None:
     build = made_task("build", outputs={"tag": "<b>1.2</b>"})
     tasks = [build, made_task("unit", ["build"], "failed"), made_task("publish", ["unit"], "skipped")]
-    await show_run(page, made_run(tasks, "failed"))
-    for view in ("Timeline", "Steps"):
-        await page.get_by_role("button", name=view, exact=True).click()
-        await expect(page).to_have_url(re.compile(f"view={view.lower()}"))
-        items = page.locator(".tasks ol > li")
-        await expect(items).to_have_count(3)
-        for item, task in zip(await items.all(), tasks, strict=True):
-            await expect(item).to_contain_text(task["name"])
-    await page.get_by_role("button", name="build", exact=True).first.click()
-    await expect(page.get_by_role("region", name="build", exact=True)).to_contain_text("<b>1.2</b>")
+    await show_run(page, made_run(tasks, "failed"), "timeline")
+    await expect(page.locator(".timeline .who")).to_have_text(["build", "unit", "publish"])
+    await expect(page.locator(".legend > span")).to_have_text(["succeeded", "failed"])
+    colours = "(spans) => spans.map((span) => getComputedStyle(span).backgroundColor)"
+    named, drawn = [await page.locator(f"{part} .span").evaluate_all(colours) for part in (".legend", ".track")]
+    assert named == drawn
+    await page.get_by_role("link", name="build, succeeded").click()
+    await page.get_by_role("button", name="About this task").click()
+    await expect(page.get_by_role("dialog")).to_contain_text("tag: <b>1.2</b>")
+    await page.get_by_role("dialog").get_by_role("link", name="unit").click()
+    await expect(page.get_by_role("region", name="unit", exact=True)).to_be_visible()
+
+
+async def test_the_graph_stands_on_top_only_where_it_is_read_at_a_glance(page: Page) -> None:
+    alone, pair = [made_task("a"), made_task("b")], [made_task("a"), made_task("b", ["a"])]
+    for tasks, on_top, tabs in ((alone, 0, 0), (pair, 1, 1), (tangled(200, 10, seed=3), 0, 1)):
+        await show_run(page, made_run(tasks))
+        await expect(side(page)).to_be_visible()
+        await expect(page.locator(".graph")).to_have_count(on_top)
+        await expect(page.get_by_role("link", name="Graph", exact=True)).to_have_count(tabs)
 
 
 async def test_a_run_that_does_not_exist_is_missed_once(cluster: Served, page: Page) -> None:
@@ -163,24 +217,73 @@ async def test_a_failed_matrix_opens_at_the_leg_that_failed(page: Page) -> None:
     matrix = made_task("test", ["list"], "failed", attempts=[])
     await show_run(page, made_run([made_task("list"), matrix, made_task("report", ["test"]), *legs], "failed"))
     await expect(page.get_by_role("heading", name="test:2")).to_be_visible()
-    await expect(page.get_by_text("test: failed; after test:0, test:1, test:2, test:3")).to_be_attached()
-    await page.get_by_role("region", name="test:2").get_by_role("button", name="test", exact=True).click()
-    await expect(page.get_by_role("heading", name="test", exact=True)).to_be_visible()
-    await expect(page.get_by_text("Legs")).to_be_visible()
-    await page.get_by_role("button", name="Steps", exact=True).click()
-    names = page.locator(".step-list .head button")
+    await expect(page.get_by_role("list", name="Tasks of the graph").get_by_role("listitem")).to_have_text(
+        ["list: succeeded", "test: 3/4, 1 failed; after list", "report: succeeded; after test"]
+    )
+    names = side(page).locator(".entry > a > bdi")
     await expect(names).to_have_text(["list", "test", "test:0", "test:1", "test:2", "test:3", "report"])
+    await names.nth(1).click()
+    await expect(page.get_by_role("heading", name="test", exact=True)).to_be_visible()
+    await page.locator(".graph").get_by_role("button", name="test 3/4").click()
+    await expect(page.get_by_role("heading", name="test:2")).to_be_visible()
+
+
+def _twice_failed(name: str) -> dict[str, Any]:
+    task = made_task(name, state="failed", leg_of="test")
+    return task | {"attempts": [task["attempts"][0] | {"number": number} for number in (1, 2)]}
+
+
+def _report(task: str, attempt: int, *failed: str) -> dict[str, Any]:
+    failures = [{"name": name, "message": "267 is not 268", "text": f"in {name}"} for name in failed]
+    tests = {"passed": 4, "failed": len(failed), "skipped": 0, "time_s": 1.5}
+    return {"task": task, "attempt": attempt, "summary": {"tests": tests, "failures": failures}}
+
+
+async def test_a_test_that_failed_in_two_legs_and_two_attempts_stands_once(page: Page) -> None:
+    legs = ("test:slim", "test:alpine")
+    reports = [one for leg in legs for one in (_report(leg, 1, "tax", "shaky"), _report(leg, 2, "tax"))]
+    tasks = [made_task("test", state="failed", attempts=[]), *map(_twice_failed, legs)]
+    await show_run(page, made_run(tasks, "failed"), reports=reports)
+    await open_view(page, "Tests 1 failed")
+    failed = page.get_by_role("region", name="Tests that failed")
+    await expect(failed.locator("summary .label")).to_have_text(list(legs))
+    await expect(page.locator("main pre:visible")).to_have_text(["in tax"])
+    await expect(page.get_by_text("shaky", exact=True)).to_be_hidden()
+    await page.get_by_text("Earlier attempts").click()
+    await expect(page.get_by_text("shaky", exact=True)).to_be_visible()
+    assert await barriers_of(page) == []
+    await page.get_by_role("link", name="test:alpine, attempt 1").click()
+    await expect(page.get_by_role("region", name="test:alpine", exact=True)).to_contain_text("Attempt 1 of 2")
+
+
+async def test_a_run_says_by_badges_whom_it_trusts_and_a_step_what_it_used(page: Page) -> None:
+    task = made_task(
+        "unit", state="failed", reason="the secret 'k' is not for it (`pistage secret set k` changes that)"
+    )
+    usage = {"cpu_s": 75, "memory_bytes": 40 << 20, "cpus_reserved": 2, "memory_reserved_bytes": 4 << 30}
+    task["attempts"][0]["steps"][0]["usage"] = usage | {"hint": "it used far less than it reserves"}
+    debugged = {"by": ["ann"], "at": task["started_at"], "run": "Made/7", "task": "unit"}
+    await show_run(page, made_run([task], "failed", is_untrusted=True, debugged=debugged))
+    await expect(page.locator(".run-head .badge")).to_have_text(["untrusted", "debugged"])
+    await expect(page.locator(".why")).to_have_text("The secret 'k' is not for it.")
+    await expect(page.locator(".usage p")).to_have_text(
+        [
+            "Image alpine:3",
+            "Processor time 1m 15s, with 2 CPUs reserved",
+            "Peak memory 40 MiB of 4.0 GiB reserved",
+            "It used far less than it reserves.",
+        ]
+    )
 
 
 async def test_nothing_is_wider_than_a_small_screen(page: Page) -> None:
     name = "x" * 190
-    tasks = [made_task(name, reason="y" * 5000), made_task("unit", [name], "failed")]
+    tasks = [made_task(name, state="failed", reason="y" * 5000), made_task("unit", [name], "skipped")]
     await page.set_viewport_size({"width": 360, "height": 740})
-    await show_run(page, made_run(tasks, "failed", name=name, reason="z" * 5000))
-    for view in ("Timeline", "Steps", "Graph"):
-        await page.get_by_role("button", name=view, exact=True).click()
-        await expect(page.get_by_role("button", name=view, exact=True)).to_have_attribute("aria-pressed", "true")
-        assert await page.evaluate("document.documentElement.scrollWidth") <= 360
+    await show_run(page, made_run(tasks, "failed", name=name, reason="z" * 5000), reports=[_report(name, 1, name)])
+    for view in ("Graph", "Timeline", "Tests", "Details", "Output"):
+        await open_view(page, view)
+        assert await page.evaluate("document.documentElement.scrollWidth") <= 360, view
 
 
 async def test_no_view_of_a_run_has_what_keeps_somebody_out(page: Page) -> None:
@@ -188,10 +291,8 @@ async def test_no_view_of_a_run_has_what_keeps_somebody_out(page: Page) -> None:
     states = ["running", "queued", "pending", "cancelled", "skipped", "lost"]
     run = made_run([made_task("fetch"), *legs, *(made_task(f"{state} one", ["load:1"], state) for state in states)])
     await show_run(page, run)
-    for view in ("Timeline", "Steps", "Graph"):
-        button = page.get_by_role("button", name=view, exact=True)
-        await button.click()
-        await expect(button).to_have_attribute("aria-pressed", "true")
+    for view in ("Graph", "Timeline", "Details", "Output"):
+        await open_view(page, view)
         assert await barriers_of(page) == []
 
 
@@ -247,4 +348,4 @@ async def test_a_task_is_said_to_have_printed_nothing_only_if_no_step_did(cluste
             f"name: A\nretry: 0\nuses: {{a: [{{run: '{first}'}}, {{name: last, run: '{last}'}}]}}"
         )
         await page.goto(f"/runs/{run['id']}?task=a")
-        await expect(page.locator(".task > .log, .task > p.quiet")).to_contain_text(shown)
+        await expect(page.locator(".task .log")).to_contain_text(shown)

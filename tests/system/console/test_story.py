@@ -60,9 +60,7 @@ async def test_a_newcomer_starts_the_demo_finds_a_failure_and_retries_only_that(
 
     await expect(page.get_by_role("heading", name="Demo#3")).to_contain_text("failed")
     await expect(graph).to_contain_text("test: failed")
-    await page.get_by_role("link", name="Log at the error").click()
-    await expect(page.locator(".log-page .row").filter(has_text="assert 1 == 2")).to_be_in_viewport()
-    await page.go_back()
+    await expect(page.locator(".log .row").filter(has_text="assert 1 == 2")).to_be_in_viewport()
 
     await page.get_by_role("button", name="Retry what failed").click()
     await expect(page.get_by_role("heading", name="Demo#4")).to_contain_text("succeeded")
@@ -88,7 +86,7 @@ async def test_keys_alone_start_a_run_find_its_failure_and_retry_it(
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", name="Shaky#1")).to_contain_text("failed")
     await page.keyboard.press("f")
-    await expect(page.get_by_label("test", exact=True)).to_contain_text("assert 1 == 2")
+    await expect(page.get_by_label("test", exact=True).locator(".log")).to_contain_text("assert 1 == 2")
     await page.keyboard.press("r")
     await expect(page.get_by_role("button", name="What failed", exact=True)).to_be_focused()
     await page.keyboard.press("Enter")

@@ -1,0 +1,111 @@
+// @ts-check
+// A part of a run's output with all that belongs to it: its step and command, the search, the tools and the lines.
+
+import { addressOf } from '../api.js'
+import { h } from '../dom.js'
+import { goWith } from '../router.js'
+import { silenceOf } from '../run/words.js'
+import { settings } from '../settings.js'
+import { hashOf, rangeIn } from './range.js'
+import { searchBar } from './search_bar.js'
+import { outputOf } from './source.js'
+import { commandsOf, headingOf, partsOf, usageOf } from './step.js'
+import { openLog } from './view.js'
+
+/**
+ * @typedef {import('../run/types.js').Run} Run
+ * @typedef {import('../run/types.js').Selection} Selection
+ * @typedef {object} Host What the page tells the pane.
+ * @property {string} id Of the run, as the address has it.
+ * @property {() => Run?} run
+ * @property {() => import('../run/types.js').Place} place
+ * @property {() => Selection} selection
+ * @property {() => boolean} isEnd Whether the lines that are about to be shown begin at their end.
+ * @property {boolean} takesFocus
+ */
+
+/** The page calls `moved` after each change of its address. @param {import('../run/types.js').Frame} frame @param {Host} host */
+export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus }) {
+  /** @type {any} */
+  let log = null
+  let opened = '' // the selection of `log`
+  const commandOf = commandsOf(frame)
+  const key = () => JSON.stringify(selection())
+  const search = searchBar(frame, {
+    run: id, selection, log: () => log, place,
+    show: (/** @type {number} */ line) => goWith(selection(), { hash: hashOf({ first: line, last: line }) }),
+  })
+
+  /** @param {HTMLElement} element */
+  function mount(element) {
+    const [shown, { path, hash }] = [selection(), place()]
+    let range = rangeIn(hash)
+    const mine = openLog(element, {
+      run: id, selection: shown, path, frame, range, isEnd: hash === 'end' || isEnd(),
+      hasOrigins: () => !shown.task || Boolean(run()?.tasks.some(({ leg_of: matrix }) => matrix === shown.task)),
+      silence: () => !shown.stream && silenceOf(partsOf(run(), shown)),
+      onChange() { // scrolling changes nothing around the lines
+        if (range !== log?.state.range) frame.draw()
+        range = log?.state.range
+      },
+    })
+    ;[log, opened] = [mine, key()]
+    search.begin()
+    if (takesFocus && document.activeElement === document.body) mine.focus()
+    if (range) frame.draw()
+    return () => {
+      mine.close()
+      if (log === mine) log = null
+    }
+  }
+
+  return {
+    get log() { return log },
+    close: search.close,
+    keys: () => log && {
+      n: { does: 'next hit', run: () => search.walk(1) },
+      N: { does: 'previous hit', run: () => search.walk(-1) },
+      ...(document.activeElement?.matches('.lines') && { Enter: { does: 'next hit', run: () => search.walk(1) } }),
+      // Where the page itself scrolls, these keys are its own.
+      ...(document.documentElement.scrollHeight <= innerHeight
+        && Object.fromEntries(Object.entries(log.keys).map(([name, does]) => [name, { does: 'move', run: does }]))),
+    },
+    moved() {
+      if (!log || key() !== opened) return // other lines are opened with the next drawing
+      if (place().hash === 'end') log.toEnd()
+      else log.show(rangeIn(place().hash))
+      search.begin()
+    },
+    view() {
+      const [known, shown] = [run(), selection()]
+      const parts = partsOf(known, shown)
+      return h('div', { key: 'output', class: 'output' },
+        h('div', { key: 'tools', class: 'log-tools' }, known && headingOf(known, parts), search.view(), tools(id, known, shown)),
+        known && commandOf(known, parts),
+        h('div', { key: 'lines', class: 'log-place' },
+          h('div', { key: key(), class: 'log', mount }),
+          log?.state.range && key() === opened && rangeView(log)),
+        usageOf(parts.step))
+    },
+  }
+}
+
+/** @param {string} id @param {Run?} run @param {Selection} shown */
+function tools(id, run, shown) {
+  const hasTimes = settings.get('log.times') === 'yes'
+  const file = `${[run?.name ?? 'run', run?.number, ...Object.values(shown)].join('-').replace(/[^\p{L}\p{N}._-]+/gu, '_')}.log`
+  return [
+    h('div', { role: 'group', 'aria-label': 'Stream' }, [null, 'stdout', 'stderr'].map((stream) => h('button', {
+      'aria-pressed': (shown.stream ?? null) === stream, on: { click: () => goWith({ stream }, { hash: '' }) },
+    }, stream ?? 'both'))),
+    h('button', { 'aria-pressed': hasTimes, on: { click: () => settings.set('log.times', hasTimes ? 'no' : 'yes') } }, 'Times'),
+    h('a', { class: 'button', download: file, href: addressOf(outputOf(id), { ...shown, download: 1 }) }, 'Download'),
+  ]
+}
+
+/** @param {{state: {range: {first: number, last: number}}, copyLines: (first: number, last: number) => void}} log */
+function rangeView({ state: { range: { first, last } }, copyLines }) {
+  return h('p', { key: 'range', class: 'log-range' }, first === last ? `Line ${first + 1}` : `Lines ${first + 1}–${last + 1}`,
+    h('button', { on: { click: () => copyLines(first, last) } }, 'Copy'),
+    h('button', { class: 'plain', 'aria-label': 'Unmark', on: { click: () => goWith({}, { hash: '' }) } }, '×'))
+}

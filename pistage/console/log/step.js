@@ -1,0 +1,88 @@
+// @ts-check
+// What stands around the lines of a step: its name, its command, and what it used.
+
+import { may } from '../access.js'
+import { get } from '../api.js'
+import { h } from '../dom.js'
+import { stepsOf } from '../run/plan.js'
+import { sentence } from '../run/words.js'
+import { stateIcon, wordOf } from '../states.js'
+import { duration, taken } from '../time.js'
+import { bytes } from '../units.js'
+
+/**
+ * @typedef {import('../run/types.js').Run} Run
+ * @typedef {import('../run/types.js').Step} Step
+ * @typedef {{task?: import('../run/types.js').Task, attempt?: import('../run/types.js').Attempt, step?: Step}} Parts
+ */
+
+const LINES = 3 // of a command, until all of it is asked for
+const CHARS = 240
+
+/** What a selection names. Without an attempt, the last one stands for all. @param {Run?} run @param {import('../run/types.js').Selection} selection @returns {Parts} */
+export function partsOf(run, selection) {
+  const task = run?.tasks.find(({ name }) => name === selection.task)
+  const attempt = selection.attempt ? task?.attempts.find(({ number }) => String(number) === selection.attempt) : task?.attempts.at(-1)
+  return { task, attempt, step: attempt?.steps.find(({ id }) => id === selection.step) }
+}
+
+/** @param {{id: string, name: string}} step */
+export const titleOf = (step) => step.name || `step ${step.id}`
+
+/** @param {Run} run @param {Parts} parts */
+export function headingOf(run, { task, step }) {
+  const { state, started_at: from, finished_at: to } = step ?? task ?? run
+  const title = step ? titleOf(step) : task ? 'All steps' : 'Everything'
+  return h('p', { class: 'step-name' }, stateIcon(state), h('bdi', { title }, title),
+    h('span', { class: 'unseen' }, wordOf(state)), h('span', { class: 'figure quiet' }, taken(from, to)))
+}
+
+/** Shows commands. They are in the plan, which is read task by task, and not by visitors. @param {import('../run/types.js').Frame} frame */
+export function commandsOf(frame) {
+  /** @type {Map<string, Map<string, string>>} By task, then by step. */
+  const known = new Map()
+  let isWhole = false
+  /** @param {Run} run @param {string} name */
+  async function load(run, name) {
+    known.set(name, new Map())
+    try {
+      const { plan } = await get(`/runs/${run.id}/plan`, { task: name })
+      const task = plan.tasks.find((/** @type {{name: string}} */ one) => one.name === name)
+      if (task) known.set(name, new Map(stepsOf(task).map(({ id, does }) => [id, does.trimEnd()])))
+      frame.draw()
+    } catch (error) {
+      if (/** @type {{code?: string}} */ (error).code === 'unreachable') known.delete(name)
+      frame.miss(error)
+    }
+  }
+  /** @param {Run} run @param {Parts} parts */
+  return (run, { task, step }) => {
+    if (!task || !step || !may('viewer')) return null
+    const name = task.leg_of ?? task.name
+    if (!known.has(name)) load(run, name)
+    const text = known.get(name)?.get(step.id)
+    if (!text) return null
+    const lines = text.split('\n')
+    const start = lines.slice(0, LINES).join('\n').slice(0, CHARS)
+    const toggle = () => { isWhole = !isWhole; frame.draw() }
+    return h('div', { key: 'command', class: 'command' },
+      h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Command' }, h('bdi', {}, isWhole ? text : start)),
+      start !== text && h('button', { class: 'plain', 'aria-expanded': isWhole, on: { click: toggle } },
+        isWhole ? 'Less' : lines.length > LINES ? `All ${lines.length} lines` : 'All of it'))
+  }
+}
+
+/** Its image, its cache, and what it used beside what it reserved. @param {Step | undefined} step */
+export function usageOf(step) {
+  const { cpu_s: seconds, memory_bytes: peak, cpus_reserved: cpus, memory_reserved_bytes: memory, hint } = step?.usage ?? {}
+  const known = [
+    ['Image', step?.image],
+    ['Processor time', seconds != null && `${duration(seconds * 1000)}${cpus ? `, with ${cpus} ${cpus === 1 ? 'CPU' : 'CPUs'} reserved` : ''}`],
+    ['Peak memory', peak != null && `${bytes(peak)}${memory ? ` of ${bytes(memory)} reserved` : ''}`],
+  ].filter(([, value]) => value)
+  if (!known.length && !step?.note) return null
+  return h('div', { key: 'usage', class: 'usage' },
+    known.map(([name, value]) => h('p', { key: name }, h('span', { class: 'quiet' }, name, ' '), h('bdi', {}, value))),
+    step?.note && h('p', { key: 'note', class: 'quiet' }, h('bdi', {}, sentence(step.note))),
+    hint && h('p', { key: 'hint', class: 'is-waiting' }, h('bdi', {}, sentence(hint))))
+}

@@ -1,0 +1,46 @@
+// @ts-check
+// The head of a run's page: what it is and how it stands, its commit, who started it, and the views of it.
+
+import { h } from '../dom.js'
+import { untrusted } from '../pieces.js'
+import { address, link } from '../router.js'
+import { isOver, stateMark } from '../states.js'
+import { taken, time } from '../time.js'
+import { failures } from './choice.js'
+import { commitOf } from './commit.js'
+import { debuggedBadge } from './holds.js'
+import { nameOf } from './name.js'
+import { startedBy } from './starter.js'
+import { sentence } from './words.js'
+
+/**
+ * @typedef {import('./types.js').Run & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
+ *   is_untrusted: boolean, retry_of: string?, debugged?: import('./types.js').Debugged?}} Run
+ * @typedef {{name: string, word: string, mark?: unknown}} View
+ */
+
+/** @param {Run} run */
+export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
+
+/** @param {Run} run @param {boolean} isGone @param {unknown} buttons */
+export function headOf(run, isGone, buttons) {
+  const by = h('bdi', {}, startedBy(/** @type {any} */ (run)))
+  const isSaidByTask = run.reason.startsWith('task ') && failures(run.tasks).length > 0
+  return h('header', { key: 'head', class: 'run-head' },
+    h('div', { class: 'title' },
+      h('h1', {}, nameOf(run), ' ', stateMark(run.state, run.is_cancelling ? 'being cancelled' : undefined)),
+      badgesOf(run),
+      h('p', { class: 'run-subject', title: run.git?.subject }, run.git && h('bdi', {}, run.git.subject)),
+      buttons),
+    h('div', { class: 'run-facts' },
+      run.git && commitOf(run.git),
+      h('p', {}, 'Started by ', run.retry_of ? link(address(['runs', run.retry_of]), by) : by, ' at ', time(run.created_at),
+        run.started_at && `, ${isOver(run.state) ? 'took' : 'running for'} ${taken(run.started_at, run.finished_at)}`,
+        run.queue !== 'default' && [', in the queue ', h('bdi', {}, run.queue)])),
+    isGone && h('p', { class: 'callout' }, 'This run has been removed.'),
+    run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason))))
+}
+
+/** @param {View[]} views @param {string} current @param {(name: string) => string} hrefOf */
+export const tabsOf = (views, current, hrefOf) => h('nav', { key: 'views', class: 'neighbouring run-views', 'aria-label': 'Views of the run' },
+  views.map(({ name, word, mark }) => link(hrefOf(name), [word, mark && [' ', mark]], { key: name, 'aria-current': name === current ? 'page' : null })))

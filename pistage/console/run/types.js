@@ -1,0 +1,28 @@
+// @ts-check
+// The answers about a run, as far as its pages read them. What an older master does not send is optional.
+
+/**
+ * @typedef {{cpu_s: number, memory_bytes: number?, cpus_reserved: number?, memory_reserved_bytes: number?, hint: string}} Usage
+ * @typedef {{state: string, reason: string, started_at: string?, finished_at: string?}} Timed
+ * @typedef {Timed & {id: string, name: string, image: string, note?: string?, usage?: Usage?}} Step
+ * @typedef {object} Hold
+ * @property {number} number
+ * @property {string} step
+ * @property {string} step_name
+ * @property {string} until
+ * @property {string} reason
+ * @property {string?} outcome
+ * @property {string?} by
+ * @typedef {Timed & {number: number, steps: Step[], holds?: Hold[]}} Attempt
+ * @typedef {Timed & {name: string, leg_of?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[]}} Task
+ * @typedef {{by: string[], run: string, task: string}} Debugged
+ * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[]}} Run
+ * @typedef {{task?: string, step?: string, attempt?: string, stream?: string, kept?: string}} Selection A part of the output.
+ * @typedef {{path: string[], query: URLSearchParams, hash: string}} Place
+ * @typedef {object} Frame What every page gets.
+ * @property {() => void} draw
+ * @property {(text: string) => void} say
+ * @property {(error: unknown) => void} miss
+ */
+
+export {}

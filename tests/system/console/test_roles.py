@@ -34,7 +34,7 @@ PAGES = {
         "visitor",
         "oops",
         "Retry what failed=runner, Retry all=runner, Start again with changes=editor, Pin=editor,"
-        " Retry from here=runner, About=visitor, Full log=visitor",
+        " Retry and hold=editor, Retry from here=runner, About=visitor, Full log=visitor",
     ),
     "/runs/{failed}?view=artifacts": (
         "visitor",

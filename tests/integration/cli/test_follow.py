@@ -151,6 +151,20 @@ def test_it_is_said_once_how_to_stop_retries_that_nobody_asked_for(capsys: pytes
         assert capsys.readouterr().err.count(f"note: {RETRIES}") == 1
 
 
+def test_both_screens_say_what_to_type_for_as_long_as_a_step_is_held(capsys: pytest.CaptureFixture[str]) -> None:
+    held = event("step_held", 5, task="build", step="1", number=1, hold_s=1800, reason="code \x1b[2J2")
+    resumed = event("hold_ended", 6, task="build", step="1", outcome="resumed", by="ada")
+    with PlainScreen(RunProgress(RUN, PLAN)) as screen:
+        screen.on_event(held)
+        screen.on_event(resumed)
+    said = capsys.readouterr().err
+    assert said.endswith("step build/compile: resumed by ada\n")
+    for text in (said, drawn([*HISTORY, held]), drawn([*HISTORY, held], height=14)):
+        assert "step build/compile: held for 30m00s: code" in text and "\x1b[2J" not in text
+        assert "pistage debug 'demo#1/build'" in text and "pistage resume 'demo#1/build'" in text
+    assert "held" not in drawn([*HISTORY, held, resumed])
+
+
 def test_off_a_terminal_the_verdict_comes_after_the_last_words(capsys: pytest.CaptureFixture[str]) -> None:
     with PlainScreen(RunProgress(RUN, PLAN)) as screen:
         screen.on_chunk(Chunk(number=0, task="lint", attempt=1, step="1", stream="stdout", at="", data=b"last words"))

@@ -287,7 +287,7 @@ def _task_lines(task: Task, title: str) -> Iterator[str]:
     needs = f" (after {', '.join(task['needs'])})" if task.get("needs") else ""
     waiting = waits(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
     waiting = waiting or (awaited(steps) if (steps := task.get("background_steps")) else "")
-    state = "held" if task.get("holds") else task["state"]
+    state, waiting = ("held", "") if task.get("holds") else (task["state"], waiting)
     yield _line(f"  {task['name']}{needs}", state, "", waiting or task.get("reason") or "")
     yield from (f"    {line}" for line in approval_lines(task.get("approval")))
     for attempt in attempts:

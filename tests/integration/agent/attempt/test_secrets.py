@@ -1,5 +1,6 @@
 """Steps get the secrets that they name, an attempt fails without them, and what they print cannot show them."""
 
+import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import replace
@@ -11,12 +12,12 @@ import pytest
 from pistage.agent.attempt.secrets import FetchSecrets
 from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.cli.process.diagnostics import SafeFormatter
-from pistage.core.model import State
+from pistage.core.model import HoldOutcome, State
 from pistage.core.plans.late_values import Output
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step, StepSecret, Task
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
-from pistage.wire import Assign
+from pistage.wire import Assign, EndHold
 from tests.support.agent.attempt.scripted import Attempt, Process
 from tests.support.agent.fake_master import script, task
 
@@ -64,6 +65,21 @@ async def given(_: Assign) -> Mapping[str, str]:
 
 async def refused(_: Assign) -> Mapping[str, str]:
     raise PistageError(Code.NOT_FOUND, "there is no secret 'one'")
+
+
+async def test_files_are_removed_while_a_step_is_held_and_given_again_when_it_is_resumed(tmp_path: Path) -> None:
+    attempt = Using(tmp_path, task(using("use"), hold_s=600), given)
+    attempt.machine.codes["use"] = 1
+    await attempt.begin()
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+        group.create_task(attempt.taken_up().run())
+        while not attempt.runner.is_held:  # noqa: ASYNC110 - it has no event for that
+            await asyncio.sleep(0)
+        assert attempt.forgotten == ["1"]
+        attempt.machine.codes.clear()
+        attempt.runner.holds.take(EndHold(attempt_id=attempt.assign.attempt_id, number=1, outcome=HoldOutcome.RESUMED))
+    assert [command.secret_files for command in attempt.commands] == [{"B": "open sesame"}] * 2
+    assert attempt.forgotten == ["1", "1-retry1"]
 
 
 async def test_a_step_gets_variables_and_files_and_others_do_not(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login
 from pistage.core import limits
-from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished, StepHeld
+from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, StepHeld
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
 from pistage.wire import now_ms
@@ -132,11 +132,11 @@ class Runner:
         self._brake.request(stop, cleanup_s=cleanup_s)
 
     def repeat_holds(self) -> None:
-        """Report the steps that are held once more."""
-        numbers = {held.number for held in self.holds.open}
-        for event in self._entry.events if numbers else ():  # these are masked
-            if isinstance(event, StepHeld) and event.number in numbers:
-                self._publish(event)
+        """Report its holds and their ends once more."""
+        if self._assign.task.hold_s and not self.is_abandoned:
+            for event in self._entry.events:
+                if isinstance(event, StepHeld | HoldEnded):
+                    self._publish(event)
 
     def evict(self, reason: str) -> None:
         """Stop it as lost, without cleanup: it is retried on another agent."""

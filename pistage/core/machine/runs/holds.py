@@ -65,9 +65,6 @@ def begin(tx: Transaction, event: c.StepHeld, *, run_id: str, task: str) -> None
     row = (*key, task, event.step, event.at, event.until, result.failure, result.exit_code, name, reason)
     if not tx.db.execute(_BEGIN, row).rowcount:
         return
-    for hold in _holds(tx, _OF_ATTEMPT, event.attempt_id):
-        if hold.step == event.step and hold.number < event.number:  # a state that was restored may lack its end
-            _end(tx, hold, HoldOutcome.RESUMED, event.at)
     about = {"number": event.number, "hold_s": (event.until - event.at) // 1000, "exit_code": result.exit_code}
     tx.record(run_id, "step_held", task=task, attempt=event.attempt_id, step=event.step, reason=reason, **about)
     for (agent_id,) in tx.db.execute(_DRAINING, (event.attempt_id,)).fetchall():

@@ -66,10 +66,13 @@ async def test_an_agent_whose_steps_end_with_it_lets_held_ones_fail_when_it_leav
     assert [event.outcome for event in master.events if isinstance(event, HoldEnded)] == [HoldOutcome.DRAINED]
 
 
-async def test_masters_that_went_back_hear_of_a_hold_again(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_masters_that_went_back_hear_of_holds_again(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     assign = await master.assign(task(script("exit 3"), hold_s=600))
-    held = await master.held(assign)
-    master.events.remove(held)
+    await master.end_hold(await master.held(assign))
+    await master.held(assign, 2)
+    told = master.events[2:]
+    del master.events[2:]
     await master.hang_up()
-    assert await master.held(assign) == held
+    await master.held(assign, 2)
+    assert master.events[2:] == told

@@ -13,7 +13,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.machine.outcome import SendHoldOutcome, Transaction
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
-from pistage.core.model import HoldOutcome
+from pistage.core.model import HoldOutcome, State
 from pistage.errors import Code, PistageError
 
 _HOLDS: Final = """
@@ -38,6 +38,7 @@ _TASK: Final = f"""
 SELECT run.name, run.number, task.state, {CANCEL_REASON} FROM run JOIN task ON task.run_id = run.id
 WHERE run.id = ? AND task.name = ?
 """
+_FIRST_HELD: Final = "SELECT task FROM hold WHERE run_id = ? AND outcome IS NULL ORDER BY attempt_id, number LIMIT 1"
 _IS_REPEAT: Final = "SELECT 1 FROM hold WHERE run_id = ? AND request_key = ?"
 
 
@@ -99,12 +100,12 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
         return {"is_new": False}
     name, number, state, cancel_reason = row
     title = f"{name}#{number}"
-    held = [] if cancel_reason is not None else _holds(tx, _OF_TASK, command.run_id, command.task)
+    held = _holds(tx, _OF_TASK, command.run_id, command.task)
     if not held:
-        state = "being cancelled" if cancel_reason is not None and state == "running" else state
-        again = f"pistage retry --failed --hold 30m {shlex.quote(title)} holds a step that fails"
-        hint = again if state in {"failed", "lost"} else f"see pistage why {shlex.quote(title)}"
-        raise PistageError(Code.CONFLICT, f"{title}/{command.task} is not held: it is {state}", hint=hint)
+        hint = _hint(tx, command.run_id, title, state)
+        raise PistageError(Code.CONFLICT, f"{title}/{command.task} is not held", hint=hint)
+    if cancel_reason is not None:
+        raise PistageError(Code.CONFLICT, f"{title}/{command.task} is not held: it is being cancelled")
     chosen = [hold for hold in held if command.step in {None, hold.step}]
     if not chosen:
         message = f"step {command.step} of {title}/{command.task} is not held"
@@ -113,6 +114,15 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
     for hold in chosen:
         _order(tx, hold, outcome, by=command.owner, request_key=command.request_key or None)
     return {"is_new": True}
+
+
+def _hint(tx: Transaction, run_id: str, title: str, state: str) -> str:
+    """What to do about a task that is not held. It may be a matrix, whose legs are."""
+    if (other := tx.db.execute(_FIRST_HELD, (run_id,)).fetchone()) is not None:
+        return f"name one that is: pistage resume {shlex.quote(f'{title}/{other[0]}')}"
+    if state in {State.FAILED, State.LOST}:
+        return f"pistage retry --failed --hold 30m {shlex.quote(title)} holds a step that fails"
+    return f"see pistage why {shlex.quote(title)}"
 
 
 def _holds(tx: Transaction, sql: str, *values: str) -> list[_Hold]:

@@ -126,6 +126,14 @@ async def test_a_retry_holds_only_if_it_says_so_and_then_needs_a_new_agent(api: 
         assert (assign.run_number, assign.task.hold_s) == (3, 0)
 
 
+async def test_legs_are_held_and_not_their_matrix(api: Api) -> None:
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent, LEGS)
+        status, refusal = await resume(api, assign.run_id)
+        assert (status, refusal["hint"]) == (409, "name one that is: pistage resume 'Legs#1/main:1'")
+        assert (await resume(api, assign.run_id, task="main:1"))[0] == 202
+
+
 async def test_only_editors_hold_and_for_a_limited_time(api: Api) -> None:
     bob = await a_user(api, "bob", default="runner")
     await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)

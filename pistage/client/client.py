@@ -10,15 +10,15 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast
 
 from pistage.client import transport
-from pistage.client.accounts import AccountCalls
-from pistage.client.approvals import ApprovalCalls
-from pistage.client.audit import AuditCalls
 from pistage.client.calls import API, fresh_key, quoted
-from pistage.client.logins import LoginCalls
-from pistage.client.projects import ProjectCalls
 from pistage.client.shells.calls import ShellCalls
+from pistage.client.subjects.accounts import AccountCalls
+from pistage.client.subjects.approvals import ApprovalCalls
+from pistage.client.subjects.audit import AuditCalls
+from pistage.client.subjects.logins import LoginCalls
+from pistage.client.subjects.projects import ProjectCalls
+from pistage.client.subjects.triggers import TriggerCalls
 from pistage.client.transport import Request
-from pistage.client.triggers import TriggerCalls
 from pistage.core import limits
 
 if TYPE_CHECKING:

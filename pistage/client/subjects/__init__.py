@@ -1,0 +1,1 @@
+"""The methods of the client, a class for each subject."""

@@ -57,6 +57,7 @@ VERBS: Final[dict[str, Verb]] = {
     "ps": Verb("runs.control", "List runs, newest first.", _LOOK),
     "show": Verb("runs.control", "Show a run: its tasks, attempts and steps.", _LOOK),
     "logs": Verb("runs.logs", "Print the output of a run, a task or a step.", _LOOK),
+    "stats": Verb("runs.stats", "Show how pipelines fare: success, durations, flaky tests.", _LOOK),
     "artifact": Verb("runs.artifacts", "List, download and remove files that tasks left.", _LOOK),
     "cache": Verb("runs.caches", "List and remove the caches of pipelines.", _LOOK),
     "why": Verb("runs.why", "Explain what a run's tasks wait for, agent by agent.", _LOOK),

@@ -17,6 +17,7 @@ from pistage.client.subjects.approvals import ApprovalCalls
 from pistage.client.subjects.audit import AuditCalls
 from pistage.client.subjects.logins import LoginCalls
 from pistage.client.subjects.projects import ProjectCalls
+from pistage.client.subjects.statistics import StatisticsCalls
 from pistage.client.subjects.triggers import TriggerCalls
 from pistage.client.transport import Request
 from pistage.core import limits
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from pistage.client.values import Chunk, Event, Gap, Line, Pattern, Selection, Triggers
 
 
-class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls, LoginCalls, ShellCalls):
+class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls, LoginCalls, ShellCalls, StatisticsCalls):
     """A client for the masters; see `Calls` for its arguments and errors."""
 
     # --- runs ----------------------------------------------------------------------------------------------

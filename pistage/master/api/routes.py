@@ -57,6 +57,7 @@ from pistage.master.api.runs.retention import RetentionHandlers
 from pistage.master.api.runs.routes import RunHandlers
 from pistage.master.api.runs.shells import ShellHandlers
 from pistage.master.api.runs.sources import SourceHandlers
+from pistage.master.api.runs.statistics import StatisticsHandlers
 from pistage.master.api.runs.why import WhyHandlers
 from pistage.master.api.triggers.afters import AfterHandlers
 from pistage.master.api.triggers.notices import NoticeHandlers
@@ -85,6 +86,7 @@ class OpenApiHandlers:
 ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Runs": (RunHandlers, WhyHandlers, HoldHandlers, SourceHandlers),
     "Shells": (ShellHandlers,),
+    "Statistics": (StatisticsHandlers,),
     "Approvals": (ApprovalHandlers,),
     "Artifacts and caches": (ArtifactHandlers, ShownFileHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
     "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),

@@ -122,7 +122,7 @@ async def submitted(api: Api) -> dict[str, Any]:
 async def answers(api: Api, *run_ids: str) -> list[str]:
     """Which answers of the API hold a secret: those of every route that can be read, for all that was set."""
     names = {"runs": run_ids, "secrets": [*VALUES, "elsewhere"], "webhooks": ["push"], "actions": ["Pull"]}
-    names |= {"schedules": ["yearly"]}
+    names |= {"schedules": ["yearly"], "statistics": ["Use"]}
     _, described = await api.call("GET", "/openapi.json")
     paths = {"/metrics"}
     for route in (route for route, methods in described["paths"].items() if "get" in methods):

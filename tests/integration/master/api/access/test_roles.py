@@ -38,6 +38,7 @@ ROUTES = {
     """,
     "visitor": """
         GET runs, GET pipelines, GET runs/{id}, GET runs/{id}/events, GET runs/{id}/logs, GET logs, GET events
+        GET statistics, GET statistics/{name}
         GET runs/{id}/tests, GET runs/{id}/artifacts, GET runs/{id}/artifacts/{task}/{artifact}
         GET runs/{id}/artifacts/{task}/{artifact}/{path}
     """,

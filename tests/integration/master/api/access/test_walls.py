@@ -37,7 +37,7 @@ THINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "retention": ("Hello", {"json": {"runs_max": 5}}),
 }
 NAMES = {kind: name for kind, (name, _) in THINGS.items()} | {"caches": "Hello", "afters": "Again", "members": "bea"}
-NAMES |= {"repositories": "Hello"}
+NAMES |= {"repositories": "Hello", "statistics": "Hello"}
 #: Without these a request would be refused before anything is looked up.
 NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/priority": {"json": {"priority": 1}},

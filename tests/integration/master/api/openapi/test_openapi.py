@@ -279,6 +279,8 @@ async def run_and_read(api: CheckedApi, run_id: str) -> None:
     await ask(api, "GET", "/api/v1/logs?grep=hello")
     await ask(api, "GET", "/api/v1/runs?state=failed,lost&started_by=api&name_part=a&owner=a&queue=a&since=0&until=1")
     await ask(api, "GET", "/api/v1/pipelines?name=Hello&last=3")
+    await ask(api, "GET", "/api/v1/statistics?name_part=ell&last=3")
+    await ask(api, "GET", "/api/v1/statistics/Hello")
     await ask(api, "POST", f"{run}/pin")
     await ask(api, "POST", f"{run}/unpin")
     again = await ask(api, "POST", f"{run}/retry", json={"from": "main"})

@@ -1,0 +1,74 @@
+"""Answers about how the last runs of pipelines went. A figure is None where there is too little to make it of."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+from pistage.api_types.runs import TimedRun
+
+
+class Figures(TypedDict, total=False):
+    """How a pipeline or a task fares."""
+
+    name: str
+    success_rate: float | None  # 0 to 1, of what succeeded, failed or was lost
+    usual_s: float | None  # the median duration of successes; of failures if there are only these
+    change: float | None  # by what share the newer half of the successes takes longer than the older half
+
+
+class PipelineStatistics(Figures, total=False):
+    """A pipeline by its last runs, the newest first."""
+
+    branch: str | None  # whose runs these are; None for all runs of that name
+    runs: list[TimedRun]
+    usual_wait_s: float | None  # the median time from the making of a run to its start
+    next_at: str | None  # of its schedules
+
+
+class TaskInRun(TypedDict, total=False):
+    """How a task ended in the run with this id, and how long all its attempts took."""
+
+    id: str
+    state: str
+    took_s: float | None
+
+
+class TaskTrend(Figures, total=False):
+    """A task in the last runs, the newest first."""
+
+    runs: list[TaskInRun]
+
+
+class SlowStep(TypedDict, total=False):
+    """A step with its median duration and processor time, and its highest peak of memory."""
+
+    task: str
+    name: str
+    usual_s: float
+    cpu_s: float | None
+    memory_bytes: int | None
+
+
+class NumberedRun(TypedDict, total=False):
+    """A run of the pipeline."""
+
+    id: str
+    number: int
+
+
+class FlakyTest(TypedDict, total=False):
+    """A test that failed and then passed on the same code, in so many runs."""
+
+    name: str
+    runs: int
+    last_run: NumberedRun
+
+
+class PipelineDetails(PipelineStatistics, total=False):
+    """The same with its tasks and its steps, the slowest first. `more_tasks` is how many tasks were left out."""
+
+    tasks: list[TaskTrend]
+    more_tasks: int
+    slowest_steps: list[SlowStep]
+    flaky_tests: list[FlakyTest]
+    applied_index: int

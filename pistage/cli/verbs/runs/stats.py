@@ -1,0 +1,100 @@
+"""The verb `stats`: how the last runs of pipelines went."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments import moments, options
+from pistage.cli.connection import connect
+from pistage.cli.process import signals
+from pistage.cli.screen import stdio, terminal
+from pistage.client import all_items
+
+if TYPE_CHECKING:
+    from pistage.api_types.statistics import PipelineDetails
+    from pistage.config import ClientConfig, Config
+
+_MARKS: Final = {"succeeded": "+", "failed": "x", "lost": "x", "cancelled": "-"}
+_MARKS_MAX: Final = 10
+
+
+@click.command(
+    "stats",
+    help="""List the pipelines with their rate of success, usual duration and wait, and next time. With PIPELINE, add
+    the trend of each of its tasks, its slowest steps and its flaky tests.
+
+    The figures are of the last runs; for a repository, of those on its default branch. RUNS has the newest on the
+    right: + succeeded, x failed, - cancelled, . has not ended. TREND is how much longer the newer half took.
+    """,
+)
+@click.argument("pipeline", required=False, shell_complete=completion.complete_pipeline)
+@click.option("--branch", metavar="NAME", help="Count the runs of PIPELINE on this branch.")
+@click.option("--last", type=click.IntRange(1, 100), default=30, show_default=True, help="How many runs count.")
+@stdio.format_option()
+@options.client_options
+def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str, config: Config[ClientConfig]) -> None:
+    if not pipeline and branch is not None:
+        raise click.UsageError("--branch needs a PIPELINE")
+
+    async def fetch() -> Any:
+        async with connect(config) as connection:
+            if pipeline:
+                return await connection.client.fetch_statistics(pipeline, branch=branch, last=last)
+            return await all_items(partial(connection.client.fetch_pipelines, last=last))
+
+    found = signals.run(fetch())
+    if not pipeline or fmt == "name":
+        stdio.print_items([found] if pipeline else found, _PIPELINE, fmt=fmt, name="name")
+    elif fmt == "table":
+        _print_details(found)
+    else:
+        stdio.print_value(found, fmt=fmt)
+
+
+def _print_details(pipeline: PipelineDetails) -> None:
+    stdio.print_items([pipeline], _PIPELINE, fmt="table")
+    for items, columns in (
+        (pipeline["tasks"], _TASK),
+        (pipeline["slowest_steps"], _STEP),
+        (pipeline["flaky_tests"], _TEST),
+    ):
+        if items:
+            terminal.echo("")
+            stdio.print_items(items, columns, fmt="table")
+    if more := pipeline["more_tasks"]:
+        stdio.say(f"{more:,} shorter tasks are left out")
+
+
+def _cell(key: str, written: stdio.Cell) -> stdio.Cell:
+    return lambda item: "-" if item[key] is None else written(item[key])
+
+
+_FIGURES: Final[dict[str, stdio.Cell]] = {
+    "RUNS": lambda one: "".join(_MARKS.get(run["state"], ".") for run in reversed(one["runs"][:_MARKS_MAX])),
+    "SUCCESS": _cell("success_rate", "{:.0%}".format),
+    "USUALLY": _cell("usual_s", stdio.duration),
+    "TREND": _cell("change", "{:+.0%}".format),
+}
+_PIPELINE: Final[dict[str, stdio.Cell]] = {
+    "PIPELINE": _cell("name", str),
+    "BRANCH": _cell("branch", str),
+    **_FIGURES,
+    "WAIT": _cell("usual_wait_s", stdio.duration),
+    "NEXT": _cell("next_at", moments.second_of),
+}
+_TASK: Final[dict[str, stdio.Cell]] = {"TASK": _cell("name", str), **_FIGURES}
+_STEP: Final[dict[str, stdio.Cell]] = {
+    "USUALLY": _cell("usual_s", stdio.duration),
+    "CPU": _cell("cpu_s", stdio.duration),
+    "MEMORY": _cell("memory_bytes", stdio.size),
+    "SLOWEST STEP": lambda step: f"{step['task']}: {step['name']}",
+}
+_TEST: Final[dict[str, stdio.Cell]] = {
+    "RUNS": _cell("runs", str),
+    "LAST": lambda test: f"#{test['last_run']['number']}",
+    "FLAKY TEST": _cell("name", str),
+}

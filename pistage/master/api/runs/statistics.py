@@ -1,0 +1,112 @@
+"""Routes of statistics: how the last runs of pipelines went."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from sqlite3 import Row
+from typing import Any
+
+from aiohttp import web
+
+from pistage import wire
+from pistage.api_types.statistics import PipelineDetails, PipelineStatistics
+from pistage.core import limits
+from pistage.errors import Code, PistageError
+from pistage.master.api.callers import Callers
+from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.views import statistics as views
+from pistage.master.group.replica import Replica
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import statistics_queries as queries
+from pistage.master.web import http
+from pistage.master.web.permissions import Permission
+
+_LAST, _LAST_MAX = 30, 100
+
+
+@dataclass
+class StatisticsHandlers:
+    """Handlers under /api/v1/statistics."""
+
+    replica: Replica
+    callers: Callers
+
+    @Route(
+        "GET",
+        "/api/v1/statistics",
+        Permission.VISITOR,
+        By.READ,
+        query="name_part last limit cursor",
+        answers={200: PageOf(PipelineStatistics)},
+    )
+    @summary("""List pipelines by name, with their ?last= runs (30; of a repository those of its default branch), their
+    rate of success, usual duration and wait, and next time; &name_part= &limit= &cursor=.""")
+    async def list(self, request: web.Request) -> web.Response:
+        project, after = self.callers.project_of(request), request.query.get("cursor", "")
+        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        last, part = _last_in(request), request.query.get("name_part", "")
+        async with self.replica.reader.snapshot() as snapshot:
+            names = await queries.pipelines(snapshot, project, after, limit + 1, name_part=part)
+            schedules = await self._schedules(request, snapshot, names[:limit])
+            found = []
+            for name in names[:limit]:
+                branch = await queries.default_branch(snapshot, project, name)
+                found.append((name, branch, await queries.last_runs(snapshot, project, name, branch, last)))
+            applied_index = await snapshot.applied_index()
+
+        def items() -> Sequence[dict[str, Any]]:
+            next_of = views.next_by_pipeline(schedules, wire.now_ms())
+            return [views.pipeline_view(name, branch, runs, next_of.get(name)) for name, branch, runs in found]
+
+        cursor = names[limit - 1] if len(names) > limit else None
+        return http.answer({"items": await asyncio.to_thread(items), "next": cursor, "applied_index": applied_index})
+
+    @Route(
+        "GET",
+        "/api/v1/statistics/{name}",
+        Permission.VISITOR,
+        By.READ,
+        query="branch last",
+        answers={200: PipelineDetails},
+    )
+    @summary("""Show the same for one pipeline, or for its runs on a ?branch=, with the trend of each task, the slowest
+    steps and the flaky tests; &last=.""")
+    async def show(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        async with self.replica.reader.snapshot() as snapshot:
+            branch = request.query.get("branch") or await queries.default_branch(snapshot, project, name)
+            runs = await queries.last_runs(snapshot, project, name, branch, _last_in(request))
+            if not runs:
+                where = "" if branch is None else f" on the branch {branch[:100]!r}"
+                hint = "pistage stats lists the pipelines"
+                raise PistageError(Code.NOT_FOUND, f"no pipeline {name[:100]!r} has runs{where}", hint=hint)
+            run_ids = [run["id"] for run in runs]
+            schedules = await self._schedules(request, snapshot, [name])
+            tasks, specs = await queries.tasks_of(snapshot, run_ids), await queries.specs_of(snapshot, run_ids)
+            steps = await queries.steps_of(snapshot, [task["attempt_id"] for task in specs])
+            reports = await queries.reports_of(snapshot, run_ids)
+            applied_index = await snapshot.applied_index()
+
+        def details() -> dict[str, Any]:
+            next_at = views.next_by_pipeline(schedules, wire.now_ms()).get(name)
+            return {
+                **views.pipeline_view(name, branch, runs, next_at),
+                **views.task_trends(tasks),
+                "slowest_steps": views.slowest_steps(specs, steps),
+                "flaky_tests": views.flaky_tests(runs, reports),
+                "applied_index": applied_index,
+            }
+
+        return http.answer(await asyncio.to_thread(details))
+
+    async def _schedules(self, request: web.Request, snapshot: Snapshot, names: Sequence[str]) -> Sequence[Row]:
+        """Those of these pipelines. Visitors of a public project see its runs alone."""
+        if self.callers.is_visitor(request):
+            return ()
+        return await queries.schedules_of(snapshot, self.callers.project_of(request), names)
+
+
+def _last_in(request: web.Request) -> int:
+    return http.number_in(request, "last", _LAST, least=1, most=_LAST_MAX)

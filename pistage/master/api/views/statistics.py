@@ -1,0 +1,128 @@
+"""The statistics of pipelines in JSON, made of rows of the state."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Any
+
+from pistage.core import codec, trends
+from pistage.core.cron import Schedule
+from pistage.core.plans.plan import Task
+from pistage.core.trends import ReportOfRun, Timing
+from pistage.master.api.views.triggers import next_times
+from pistage.master.state.timestamps import rfc3339
+
+_TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
+
+
+def pipeline_view(name: str, branch: str | None, runs: Sequence[Row], next_at: str | None) -> dict[str, Any]:
+    """A pipeline by its last runs, the newest first."""
+    timings = [_timing(run) for run in runs]
+    waits = [max(0, run["started_at"] - run["created_at"]) for run in runs if run["started_at"] is not None]
+    return {
+        "name": name,
+        "branch": branch,
+        "runs": [
+            {key: run[key] for key in ("id", "number", "state")}
+            | {key: rfc3339(run[key]) for key in ("created_at", "started_at", "finished_at")}
+            for run in runs
+        ],
+        **_figures(timings),
+        "usual_wait_s": trends.median_s(waits),
+        "next_at": next_at,
+    }
+
+
+def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
+    """The first time at which a schedule of each pipeline is due."""
+    found: dict[str, str] = {}
+    for row in schedules:
+        schedule = codec.from_json_or_none(Schedule, row["spec"])
+        for at in filter(None, next_times(schedule, max(row["decided_until"], now - 1), 1) if schedule else ()):
+            found[row["pipeline"]] = min(at, found.get(row["pipeline"], at))
+    return found
+
+
+def task_trends(tasks: Sequence[Row]) -> dict[str, Any]:
+    """`tasks` with their durations in each run, the slowest first, and the number of `more_tasks`."""
+    by_name: dict[str, list[Row]] = defaultdict(list)
+    for task in tasks:
+        by_name[task["name"]].append(task)
+    timings = {name: [_timing(row) for row in rows] for name, rows in by_name.items()}
+    slowest = sorted(by_name, key=lambda name: -(trends.usual_s(timings[name]) or 0))
+    shown = [
+        {"name": name, **_figures(timings[name])}
+        | {
+            "runs": [
+                {"id": row["run_id"], "state": one.state, "took_s": one.took_ms and one.took_ms / 1000}
+                for row, one in zip(by_name[name], timings[name], strict=True)
+            ]
+        }
+        for name in slowest[:_TASKS_SHOWN]
+    ]
+    return {"tasks": shown, "more_tasks": len(slowest) - len(shown)}
+
+
+def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[dict[str, Any]]:
+    """The steps that usually take longest. A step is known by its task and its name, since its id may change."""
+    names = {spec: _step_names(spec) for spec in {task["spec"] for task in tasks}}
+    task_of = {task["attempt_id"]: task for task in tasks}
+    by_name: dict[tuple[str, str, int], list[Row]] = defaultdict(list)
+    for step in steps:
+        task = task_of[step["attempt_id"]]
+        if (name := names[task["spec"]].get(step["id"])) is not None:
+            by_name[task["name"], *name].append(step)
+    found = [
+        {
+            "task": task,
+            "name": name,
+            "usual_s": usual_s,
+            "cpu_s": trends.median_s([row["cpu_ms"] for row in rows if row["cpu_ms"] is not None]),
+            "memory_bytes": max((row["memory_bytes"] for row in rows if row["cpu_ms"] is not None), default=None),
+        }
+        for (task, name, _), rows in by_name.items()
+        if (usual_s := trends.usual_s([_timing(row) for row in rows])) is not None
+    ]
+    return sorted(found, key=lambda step: -step["usual_s"])[:_STEPS_SHOWN]
+
+
+def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[dict[str, Any]]:
+    """The tests that were flaky in most of the runs, each with the last of these."""
+    subject_of: dict[str, str] = {}
+    for run in reversed(runs):
+        subject_of[run["id"]] = run["git_commit"] or subject_of.get(run["retry_of"], run["retry_of"] or run["id"])
+    found = trends.flaky_tests(
+        ReportOfRun(run_id=run_id, subject=subject_of[run_id], task=task, summary=json.loads(summary))
+        for run_id, task, _, summary in sorted(reports, key=lambda row: (row["run_id"], row["attempt"]))
+    )
+    number_of = {run["id"]: run["number"] for run in runs}
+    worst = sorted(found.items(), key=lambda one: (len(one[1]), one[1][-1]), reverse=True)[:_TESTS_SHOWN]
+    return [
+        {"name": name, "runs": len(run_ids), "last_run": {"id": run_ids[-1], "number": number_of[run_ids[-1]]}}
+        for name, run_ids in worst
+    ]
+
+
+def _figures(timings: Sequence[Timing]) -> dict[str, float | None]:
+    return {
+        "success_rate": trends.success_rate(timings),
+        "usual_s": trends.usual_s(timings),
+        "change": trends.change(timings),
+    }
+
+
+def _timing(row: Row) -> Timing:
+    return Timing.between(row["state"], row["started_at"], row["finished_at"])
+
+
+def _step_names(spec: str) -> dict[str, tuple[str, int]]:
+    """By id, the name of each step, and how many before it have that name."""
+    task: Task | None = codec.from_json_or_none(Task, spec)
+    names, counts = {}, defaultdict[str, int](int)
+    for step in task.steps() if task is not None else ():
+        names[step.id] = (step.name, counts[step.name])
+        counts[step.name] += 1
+    return names

@@ -1,0 +1,112 @@
+"""Queries for the statistics of pipelines. Each reads a bounded number of rows, however many runs there are."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.machine.runs.legs import SPEC
+from pistage.core.plans.git import BRANCHES
+from pistage.master.state.database import Snapshot
+
+#: Of a pipeline with so many, fewer runs are looked at: the newest.
+_TASKS_MAX, _SPECS_MAX, _REPORTS_MAX = 10_000, 200, 300
+_STEPS_MAX: Final = 10_000
+
+
+async def pipelines(snapshot: Snapshot, project: str, after: str, count: int, *, name_part: str) -> list[str]:
+    """A page of the names of pipelines that have runs."""
+    return [name for (name,) in await snapshot.rows(_PIPELINES, (project, after, name_part, count))]
+
+
+async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | None:
+    """The default branch of the repository whose pipeline this is, if the pipeline has run there."""
+    beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
+    branch: str | None = None
+    if beginnings:
+        branch = await snapshot.value(_DEFAULT_BRANCH, (project, json.dumps(beginnings), name, BRANCHES))
+    return branch
+
+
+async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | None, count: int) -> list[Row]:
+    """The last runs of a pipeline, or those on a branch, the newest first."""
+    if branch is None:
+        return await snapshot.rows(_LAST_RUNS, (project, name, count))
+    return await snapshot.rows(_LAST_RUNS_OF_REF, (project, name, count, BRANCHES + branch))
+
+
+async def schedules_of(snapshot: Snapshot, project: str, names: Sequence[str]) -> list[Row]:
+    """The schedules of these pipelines that are not paused: `pipeline`, `spec`, `decided_until`."""
+    return await snapshot.rows(_SCHEDULES, (project, json.dumps(names), BRANCHES))
+
+
+async def tasks_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
+    """The tasks that have run in these runs themselves, in the order of the runs."""
+    return await snapshot.rows(_TASKS, (json.dumps(run_ids), _TASKS_MAX))
+
+
+async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
+    """`name`, `spec` and `attempt_id` of the first of those tasks."""
+    return await snapshot.rows(_SPECS, (json.dumps(run_ids), _SPECS_MAX))
+
+
+async def steps_of(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
+    """The steps of these attempts that have run."""
+    return await snapshot.rows(_STEPS, (json.dumps(attempt_ids), _STEPS_MAX))
+
+
+async def reports_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
+    """The summaries of test reports in these runs, in the order of the runs: `run_id`, `task`, `attempt`, `summary`."""
+    return await snapshot.rows(_REPORTS, (json.dumps(run_ids), _REPORTS_MAX))
+
+
+_PIPELINES: Final = """
+SELECT name FROM pipeline WHERE project = ?1 AND name > ?2 AND instr(lower(name), lower(?3)) > 0
+AND EXISTS (SELECT 1 FROM run WHERE run.project = ?1 AND run.name = pipeline.name) ORDER BY name LIMIT ?4
+"""
+_DEFAULT_BRANCH: Final = """
+SELECT default_branch FROM repository WHERE project = ?1 AND name IN (SELECT value FROM json_each(?2))
+AND EXISTS (
+  SELECT 1 FROM run INDEXED BY run_by_name_and_ref
+  WHERE run.project = ?1 AND run.name = ?3 AND run.git_ref = ?4 || default_branch AND run.repository_id IS NOT NULL)
+ORDER BY length(name) DESC LIMIT 1
+"""
+_RUN: Final = "id, number, state, created_at, started_at, finished_at, retry_of, git_commit"
+_LAST_RUNS: Final = f"""
+SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 ORDER BY id DESC LIMIT ?3
+"""
+_LAST_RUNS_OF_REF: Final = f"""
+SELECT {_RUN} FROM run INDEXED BY run_by_name_and_ref
+WHERE project = ?1 AND name = ?2 AND git_ref = ?4 AND repository_id IS NOT NULL ORDER BY id DESC LIMIT ?3
+"""
+# Only a plan knows the name of what a schedule runs. So that is taken from its last run, or from that of its file.
+_SCHEDULES: Final = """
+SELECT pipeline, spec, decided_until FROM (
+  SELECT spec, decided_until, COALESCE(
+    (SELECT run.name FROM repository JOIN run INDEXED BY run_by_file
+     ON run.project = ?1 AND run.repository = repository.name AND run.git_ref = ?3 || repository.default_branch
+     WHERE repository.id = schedule.repository_id AND run.git_file = schedule.file ORDER BY run.id DESC LIMIT 1),
+    (SELECT run.name FROM run WHERE run.schedule_id = schedule.id ORDER BY run.nominal DESC LIMIT 1),
+    action, definition) AS pipeline
+  FROM schedule WHERE project = ?1 AND is_enabled = 1)
+WHERE pipeline IN (SELECT value FROM json_each(?2))
+"""
+# CROSS JOIN keeps the order of the list, so that LIMIT ends the reading.
+_RAN: Final = """
+FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value
+WHERE task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL LIMIT ?
+"""
+_TASKS: Final = f"SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at {_RAN}"
+_SPECS: Final = f"SELECT task.name, task.attempt_id, {SPEC} AS spec {_RAN}"
+_STEPS: Final = """
+SELECT attempt_id, step.id, state, started_at, finished_at, cpu_ms, memory_bytes
+FROM json_each(?) AS asked CROSS JOIN step ON step.attempt_id = asked.value WHERE started_at IS NOT NULL LIMIT ?
+"""
+_REPORTS: Final = """
+SELECT report.run_id, task.name AS task, attempt.number AS attempt, report.summary
+FROM json_each(?) AS asked CROSS JOIN test_report AS report ON report.run_id = asked.value
+CROSS JOIN task ON task.run_id = report.run_id AND task.position = report.position
+CROSS JOIN attempt ON attempt.id = report.attempt_id LIMIT ?
+"""

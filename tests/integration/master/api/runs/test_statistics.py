@@ -1,0 +1,154 @@
+"""The statistics of pipelines: which runs count, what is made of them, and what that costs."""
+
+import json
+import sqlite3
+from collections.abc import Sequence
+from typing import Any
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import machine
+from pistage.core.model import Result, State
+from pistage.core.plans.plan import FailureClass
+from pistage.core.usage import StepUsage
+from pistage.master.state.queries import statistics_queries as queries
+from tests.support.databases import open_database
+from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, an_agent
+from tests.support.master.repositories import NAME, a_pull_request, a_push, a_repository, a_run_of
+
+BUILD = "name: Build\nimage: busybox\nretry: 0\nresources: {memory: 4g}\nuses: {main: [{name: compile, run: make}]}\n"
+
+
+async def read(api: Api, path: str) -> Any:
+    status, said = await api.call("GET", f"/api/v1/statistics{path}")
+    assert status == 200, said
+    return said
+
+
+async def ended(api: Api, agent: FakeAgent, took_s: int, *, failing: Sequence[str] = ()) -> dict[str, Any]:
+    """The run of the next assignment, whose step took so long and had two tests."""
+    assign = await agent.receive(wire.Assign)
+    key, at = {"attempt_id": assign.attempt_id, "fence": assign.fence}, wire.now_ms()
+    result = Result(state=State.FAILED, failure=FailureClass.FAILURE) if failing else Result(state=State.SUCCEEDED)
+    counts = {"passed": 2 - len(failing), "failed": len(failing), "skipped": 0, "time_s": 1}
+    report = {"tests": counts, "failures": [{"name": name} for name in failing], "flaky": []}
+    usage = StepUsage(cpu_ms=took_s * 500, memory_bytes=took_s << 20)
+    await agent.report(
+        c.Accepted(**key, at=at),
+        c.StepStarted(**key, at=at - took_s * 1000, step="1"),
+        c.StepFinished(**key, at=at, step="1", result=result, usage=usage),
+        c.Finished(**key, at=at, result=result, reports=json.dumps(report)),
+    )
+    return await api.ended(assign.run_id)
+
+
+async def test_a_pipeline_shows_its_success_its_slowest_step_and_a_test_that_passed_in_a_retry(api: Api) -> None:
+    async with an_agent(api) as (agent, _):
+        for took_s in (10, 20, 60):
+            await api.submit(BUILD)
+            run = await ended(api, agent, took_s)
+        await api.submit(BUILD)
+        failed = await ended(api, agent, 1, failing=["test_clock"])
+        await api.call("POST", f"/api/v1/runs/{failed['id']}/retry")
+        again = await ended(api, agent, 20)
+        await api.submit(BUILD)
+        await ended(api, agent, 1, failing=["test_mended"])
+        await api.submit(BUILD)
+        await ended(api, agent, 30)
+    await api.call("POST", f"/api/v1/runs/{(await api.submit(BUILD))['id']}/cancel")
+    shown = await read(api, "/Build")
+    assert [run["number"] for run in shown["runs"]] == [8, 7, 6, 5, 4, 3, 2, 1]
+    assert shown["success_rate"] == shown["tasks"][0]["success_rate"] == 5 / 7
+    [step] = shown["slowest_steps"]
+    assert (step["name"], step["usual_s"], step["cpu_s"], step["memory_bytes"]) == ("compile", 20, 10, 60 << 20)
+    assert shown["flaky_tests"] == [{"name": "test_clock", "runs": 1, "last_run": {"id": again["id"], "number": 5}}]
+    assert (await read(api, "/Build?last=2"))["success_rate"] == 1
+    [listed] = (await read(api, ""))["items"]
+    assert listed == {key: shown[key] for key in listed}
+    assert run["tasks"][0]["attempts"][0]["steps"][0]["usage"] == {
+        "cpu_s": 30,
+        "memory_bytes": 60 << 20,
+        "cpus_reserved": None,
+        "memory_reserved_bytes": 4 << 30,
+        "hint": "it needed little of the 4.0 GiB that it reserves: lower resources.memory",
+    }
+
+
+async def test_a_pipeline_of_a_repository_counts_its_default_branch_if_it_has_run_there(api: Api) -> None:
+    await a_repository(api)
+    path = f"/{NAME}/Hello".replace("/", "%2F").replace("%2F", "/", 1)
+    fork = await a_run_of(api, a_pull_request(is_fork=True, branch="main"), HELLO_YAML)
+    assert [run["id"] for run in (await read(api, path))["runs"]] == [fork]
+    main, topic = [await a_run_of(api, a_push(branch), HELLO_YAML) for branch in ("main", "topic")]
+    await api.submit(HELLO_YAML.replace("Hello", f"{NAME}/Hello"))
+    [listed] = (await read(api, ""))["items"]
+    assert (listed["branch"], [run["id"] for run in listed["runs"]]) == ("main", [main])
+    assert [run["id"] for run in (await read(api, f"{path}?branch=topic"))["runs"]] == [topic]
+    status, refused = await api.call("GET", f"/api/v1/statistics{path}?branch=other")
+    assert (status, refused["detail"]) == (404, f"no pipeline '{NAME}/Hello' has runs on the branch 'other'")
+
+
+async def test_pipelines_come_in_pages_by_name_each_with_the_first_time_of_its_schedules(api: Api) -> None:
+    for name in ("b", "Hello", "a"):
+        await api.submit(HELLO_YAML.replace("Hello", name))
+    await api.submit(HELLO_YAML + "schedule: {cron: '0 0 29 2 *', timezone: UTC}\n")
+    await api.call("PUT", "/api/v1/actions/a", data=HELLO_YAML.replace("Hello", "a"))
+    for name, cron in (("leap", "0 0 29 2 *"), ("hourly", "7 * * * *")):
+        await api.call("PUT", f"/api/v1/schedules/{name}", json={"action": "a", "schedule": {"cron": cron}})
+    first = await read(api, "?limit=2")
+    hello, a, b = (*first["items"], *(await read(api, f"?cursor={first['next']}"))["items"])
+    assert (hello["next_at"][4:16], a["next_at"][13:16], b["next_at"]) == ("-02-29T00:00", ":07", None)
+    assert [one["name"] for one in (await read(api, "?name_part=ELL"))["items"]] == ["Hello"]
+
+
+class Counted:
+    """A state with so many runs of one pipeline, which counts the instructions of SQLite."""
+
+    def __init__(self, runs: int) -> None:
+        self.db, self.steps = open_database(), 0
+        self.db.row_factory = sqlite3.Row
+        machine.create_tables(self.db)
+        self.db.execute("INSERT INTO pipeline VALUES ('p', 'r/CI', 0)")
+        self._fill("repository", 1, id="'r'", project="'p'", name="'r'", default_branch="'main'")
+        self._fill("schedule", 1, project="'p'", is_enabled="1", repository_id="'r'", file="'f'")
+        one = "printf('%09d', n)"
+        git = {"repository_id": "'r'", "repository": "'r'", "git_file": "'f'"}
+        ref = "CASE WHEN n <= 50 THEN 'refs/heads/main' ELSE 'refs/pull/1' END"
+        self._fill("run", runs, id=one, project="'p'", name="'r/CI'", number="n", git_ref=ref, **git)
+        self._fill("task", runs, run_id=one, attempt_id=one, finished_at="1")
+        self._fill("attempt", runs, id=one, run_id=one)
+        self._fill("step", runs, attempt_id=one, started_at="1")
+        self._fill("test_report", runs, attempt_id=one, run_id=one)
+        self.db.set_progress_handler(self._count, 1)
+
+    def _fill(self, table: str, count: int, **given: str) -> None:
+        needed = self.db.execute(f"SELECT name FROM pragma_table_info('{table}') WHERE \"notnull\" OR pk").fetchall()
+        values = {name: "0" for (name,) in needed} | given
+        numbers = f"WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT {count})"
+        self.db.execute(
+            f"{numbers} INSERT INTO {table} ({', '.join(values)}) SELECT {', '.join(values.values())} FROM numbers"
+        )
+
+    def _count(self) -> None:
+        self.steps += 1
+
+    async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
+        found = self.db.execute(sql, parameters).fetchall()
+        assert found, sql
+        return found
+
+    async def value(self, sql: str, parameters: Sequence[object] = ()) -> Any:
+        return (await self.rows(sql, parameters))[0][0]
+
+
+async def test_the_queries_cost_the_same_with_a_hundred_times_the_runs() -> None:
+    costs = []
+    for state in (Counted(100), Counted(10_000)):
+        await queries.pipelines(state, "p", "", 50, name_part="")
+        await queries.schedules_of(state, "p", ["r/CI"])
+        for branch in (await queries.default_branch(state, "p", "r/CI"), None):
+            run_ids = [run["id"] for run in await queries.last_runs(state, "p", "r/CI", branch, 30)]
+            for load in (queries.tasks_of, queries.specs_of, queries.steps_of, queries.reports_of):
+                await load(state, run_ids)
+        costs.append(state.steps)
+    assert costs[1] <= 1.01 * costs[0]

@@ -23,6 +23,7 @@ export const ROLES = ['viewer', 'runner', 'editor', 'admin']
  * @type {Record<string, Need | ((query: URLSearchParams) => Need)>}
  */
 const NEEDS = {
+  pipelines: 'visitor',
   runs: 'visitor',
   start: (query) => (['run', 'schedule', 'example', 'new'].some((name) => query.has(name)) ? 'editor' : 'runner'),
   schedules: readOrEdit,
@@ -78,7 +79,7 @@ export function may(need, project = shown) {
 }
 
 /** What a page needs. @param {{path: string[], query?: URLSearchParams}} place @returns {Need} */
-export function needOf({ path: [name = 'runs'], query = new URLSearchParams() }) {
+export function needOf({ path: [name = 'pipelines'], query = new URLSearchParams() }) {
   const need = Object.hasOwn(NEEDS, name) ? NEEDS[name] : 'anybody'
   return typeof need === 'function' ? need(query) : need
 }

@@ -16,7 +16,8 @@ import { zonedClock } from './time.js'
 import { arrive, catchUp, check, session, toLogin, wake } from './session.js'
 
 const PAGES = {
-  '': () => import('./pages/runs.js'),
+  '': () => import('./pages/pipelines.js'),
+  pipelines: (path) => (path.length > 1 ? import('./pages/pipeline.js') : import('./pages/pipelines.js')),
   runs: (path) => (path.length > 2 ? import('./pages/log.js') : path.length > 1 ? import('./pages/run.js') : import('./pages/runs.js')),
   start: () => import('./pages/start.js'),
   repositories: (path) => (path.length > 1 ? import('./pages/repository.js') : import('./pages/repositories.js')),
@@ -105,7 +106,7 @@ function drawNow() {
 
 // The other pages come one by one while nobody waits, so the next one opens at once.
 async function loadOthers() {
-  const paths = [['runs', 'id'], ['runs', 'id', 'log'], ['repositories', 'name'], ...Object.keys(PAGES).map((name) => [name]), ['missing']]
+  const paths = [['runs', 'id'], ['runs', 'id', 'log'], ['pipelines', 'name'], ['repositories', 'name'], ...Object.keys(PAGES).map((name) => [name]), ['missing']]
   for (const path of paths) await load({ path }).catch(() => {}) // whoever opens one is told
 }
 
@@ -141,7 +142,7 @@ function connection() {
 async function load(place) {
   if (!may(needOf(place))) return import('./pages/closed.js')
   const name = place.path[0] ?? ''
-  const isFirst = ['', 'runs', 'login'].includes(place.path.join('/'))
+  const isFirst = ['', 'pipelines', 'runs', 'login'].includes(place.path.join('/'))
   const [loaded] = await Promise.all([Object.hasOwn(PAGES, name) ? PAGES[name](place.path) : import('./pages/missing.js'), isFirst || loadSheets()])
   return loaded
 }
@@ -160,7 +161,7 @@ let wasAllowed = null // the place that was entered last
 
 function enter(place) {
   // Links from when the list of runs stood at the top have its filters.
-  const hasFilters = !place.path.length && [...place.query.keys()].some((name) => name !== 'project')
+  const hasFilters = !place.path.length && [...place.query.keys()].some((name) => !['project', 'find'].includes(name))
   if (hasFilters) return go(address('runs', Object.fromEntries(place.query)), { replace: true })
   if (!arrive(place)) return
   wasAllowed = may(needOf(place))
@@ -202,6 +203,7 @@ onKey(() => page?.keys ?? {}, {
   '?': { does: 'show the keys', run: () => keyList(frame) },
   '/': { does: 'search', need: 'visitor', run: search },
   'Control+k': { does: 'go anywhere', run: () => openPalette(frame) },
+  'g p': { does: 'go to pipelines', need: 'visitor', run: () => go(address('')) },
   'g r': { does: 'go to runs', need: 'visitor', run: () => go(address('runs')) },
   'g s': { does: 'go to start a run', need: 'runner', run: () => go(address('start')) },
   'g a': { does: 'go to agents', need: 'operator', run: () => go(address('agents')) },

@@ -7,12 +7,13 @@ import { address, go, link, project } from './router.js'
 import { loginAddress, logOut, session } from './session.js'
 import { settings } from './settings.js'
 
-const HOME = 'runs' // the page that stands at the top, too
+const HOME = 'pipelines' // the page that stands at the top, too
 const OWN = 'own' // these stand in the menu of a user
 
 // Path, name and group of each page. A group is one tab, which leads to the first of its pages that this person may
 // open: `access.js` says for whom each is.
 const PLACES = [
+  ['pipelines', 'Pipelines', 'Pipelines'],
   ['runs', 'All runs', 'Runs'],
   ['approvals', 'Approvals', 'Runs'],
   ['search', 'Search', 'Runs'],

@@ -115,7 +115,7 @@ export function open(place, frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Runs'), !isNothing && link(address('start'), 'Start a run', { class: 'button main' })),
         !isNothing && filterBar(filters, hasCommits),
-        isNothing && nothing(),
+        isNothing && nothingHasRun(),
         chosen.size > 0 && may('runner') && h('p', { class: 'selection' }, `${chosen.size} chosen`,
           h('button', { disabled: !picked(false).length, on: { click: cancel } }, 'Cancel'),
           h('button', { disabled: !picked(true).length, on: { click: () => each('retried', 'retry', picked(true)) } }, 'Retry')),
@@ -139,7 +139,7 @@ export function focusNext(by, mark = 'a') {
   return next !== undefined
 }
 
-const nothing = () => empty('Nothing has run yet',
+export const nothingHasRun = () => empty('Nothing has run yet',
   h('p', {}, may('editor') ? 'Begin with an example, or with a definition of your own: a text that says which commands to run, and in what order.'
     : 'Runs appear here as they begin.'),
   link(address('start'), 'Start a first run', { class: 'button main' }))

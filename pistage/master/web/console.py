@@ -31,6 +31,8 @@ PAGES: Final = (
     "/login",
     "/password",
     "/device",
+    "/pipelines",
+    "/pipelines/{name}",
     "/runs",
     "/runs/{id}",
     "/runs/{id}/log",
@@ -61,9 +63,8 @@ _VERSION_CHARS: Final = 16
 _VERSION: Final = re.compile(rf"[0-9a-f]{{{_VERSION_CHARS}}}")  # also that of a page from before an upgrade
 #: Modules that a page imports long after it was opened, perhaps after an upgrade.
 _PAGE_MODULES: Final = "pages/"
-#: On these pages browsers fetch the first runs, and who is logged in, while the modules still come.
-_LISTS: Final = frozenset({"/", "/runs"})
-_FIRST_READS: Final = ("runs?limit=50", "session")
+#: On these pages browsers fetch their list, and who is logged in, while the modules still come.
+_LISTS: Final = {"/": "statistics?limit=50", "/runs": "runs?limit=50"}
 _PRELOAD: Final = "<{top}/api/v1/{path}>; rel=preload; as=fetch; crossorigin"
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
@@ -93,8 +94,8 @@ def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False)
     async def send_page(request: web.Request) -> web.Response:
         response = await _send_page(request)
         if request.path_qs in _LISTS and not is_outsider(request):
-            top = top_of(request)
-            response.headers["Link"] = ", ".join(_PRELOAD.format(top=top, path=path) for path in _FIRST_READS)
+            top, reads = top_of(request), (_LISTS[request.path_qs], "session")
+            response.headers["Link"] = ", ".join(_PRELOAD.format(top=top, path=path) for path in reads)
         return response
 
     return [("GET", FILES, _send_file), *(("GET", path, send_page) for path in PAGES)]

@@ -38,6 +38,7 @@ async def pages_of(cluster: Served) -> list[str]:
     )
     (agent,) = (await cluster.client.fetch_agents())["items"]
     names = {"/runs/{id}": run["id"], "/runs/{id}/log": run["id"], "/agents/{id}": agent["id"]}
+    names["/pipelines/{name}"] = "Failing"
     forms = ["/start?action=Build", "/start?new=1", "/actions/Build?edit=1", "/schedules/Build?edit=1"]
     return [*(re.sub(r"{\w+}", names.get(path, "Build"), path) for path in PAGES), *forms]
 

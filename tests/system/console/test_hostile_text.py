@@ -71,6 +71,8 @@ async def set_up(cluster: Served, name: str, text: str, *, printed: int = 0) -> 
         "/runs",
         f"/runs?name={quoted}",
         *of_run,
+        "/",
+        f"/pipelines/{quoted}",
         "/start",
         f"/start?action={quoted}",
         f"/start?run={run['id']}",

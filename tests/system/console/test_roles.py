@@ -29,6 +29,8 @@ uses:
 BUTTONS = "main :is(.title, .actions) :is(button, a.button)"
 #: Of each page: who may open it, a text that says that it has come, and its buttons with who is offered them.
 PAGES = {
+    "/pipelines/Failing": ("visitor", "Slowest steps", "Its runs=visitor"),
+    "/": ("visitor", "Last runs", "Start a run=runner"),
     "/runs": ("visitor", "Failing#1", "Start a run=runner"),
     "/runs/{failed}": (
         "visitor",
@@ -136,7 +138,8 @@ async def test_each_role_is_offered_what_it_may_do_and_is_refused_nothing(browse
     runs = {"failed": failed["id"], "waiting": waiting["id"]}
     async with a_page_of(browser, cluster, None) as page:
         await walk(page, "visitor", runs)
-        await expect(page.get_by_role("navigation", name="Pages").get_by_role("link")).to_have_text(["Runs"])
+        groups = page.get_by_role("navigation", name="Pages").get_by_role("link")
+        await expect(groups).to_have_text(["Pipelines", "Runs"])
         tabs = page.get_by_role("navigation", name="Runs").get_by_role("link")
         await expect(tabs).to_have_text(["All runs", "Search"])
         await page.get_by_role("link", name="Log in").click()

@@ -75,7 +75,7 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[dict[str, 
         task = task_of[step["attempt_id"]]
         if (name := names[task["spec"]].get(step["id"])) is not None:
             by_name[task["name"], *name].append(step)
-    found = [
+    found: list[dict[str, Any]] = [
         {
             "task": task,
             "name": name,

@@ -1,0 +1,95 @@
+// @ts-check
+// One pipeline: how long its runs and its tasks take, its slowest steps and its flaky tests.
+
+import { get } from '../api.js'
+import { h } from '../dom.js'
+import { empty } from '../pieces.js'
+import { bars } from '../pipelines/charts.js'
+import { lasting, NONE, secondsOf, successOf, trendOf } from '../pipelines/figures.js'
+import { address, link } from '../router.js'
+import { stateMark } from '../states.js'
+import { table } from '../table.js'
+import { since } from '../time.js'
+import { bytes } from '../units.js'
+import { watched } from '../watched.js'
+
+/**
+ * @typedef {import('../pipelines/figures.js').Figures & {runs: {id: string, state: string, took_s: number?}[]}} Task
+ * @typedef {{task: string, name: string, usual_s: number, cpu_s: number?, memory_bytes: number?}} Step
+ * @typedef {{name: string, runs: number, last_run: {id: string, number: number}}} Test
+ * @typedef {import('../pipelines/figures.js').Pipeline & {tasks: Task[], more_tasks: number, slowest_steps: Step[], flaky_tests: Test[]}} Details
+ */
+
+/** @param {{path: string[], query: URLSearchParams}} place @param {import('../listed.js').Frame} frame */
+export function open({ path: [, name], query }, frame) {
+  /** @param {AbortSignal} signal */
+  const load = (signal) => get(`/statistics/${encodeURIComponent(name)}`, { branch: query.get('branch') }, { signal })
+  /** @type {{value: Details?, isGone: boolean, close: () => void}} */
+  const known = watched(frame, load, ['run', 'schedule'])
+  return {
+    title: name,
+    close: known.close,
+    view: () => (known.isGone ? gone(name) : known.value ? details(known.value) : h('h1', {}, h('bdi', {}, name))),
+  }
+}
+
+/** @param {string} name */
+const gone = (name) => [h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name))),
+  empty('This pipeline has no runs', link(address(''), 'All pipelines', { class: 'button' }))]
+
+/** @param {Details} pipeline */
+function details(pipeline) {
+  const { name, branch, runs, tasks, slowest_steps: steps } = pipeline
+  const numbers = new Map(runs.map(({ id, number }) => [id, number]))
+  return [
+    h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name), ' ', branch && h('bdi', { class: 'label' }, branch)),
+      link(address('runs', { name, branch }), 'Its runs', { class: 'button' })),
+    figures(pipeline),
+    h('section', { class: 'sheet' }, h('h2', {}, runs.length === 1 ? 'Its only run' : `The last ${runs.length} runs`),
+      bars(runs.map((run) => ({ ...run, took_s: secondsOf(run) })), 'large')),
+    tasks.length > 0 && section('Tasks', table(['Task', 'Durations', 'Success', 'Usually', 'Trend'], tasks.map((task) => taskRow(task, numbers)), { class: 'trends' }),
+      pipeline.more_tasks > 0 && h('p', { class: 'quiet' }, `${pipeline.more_tasks} shorter tasks are left out.`)),
+    h('div', { class: 'halves' },
+      steps.length > 0 && section('Slowest steps', table(['Step', 'Usually', 'CPU', 'Memory'], steps.map(stepRow), { class: 'trends' })),
+      section('Flaky tests', pipeline.flaky_tests.length > 0
+        ? table(['Test', 'Runs', 'Last'], pipeline.flaky_tests.map(testRow), { class: 'trends' })
+        : h('p', { class: 'sheet quiet' }, 'No test in the reports of these runs has failed and then passed on the same code.'))),
+  ]
+}
+
+/** @param {string} title @param {unknown[]} content */
+const section = (title, ...content) => h('section', { key: title, class: 'part' }, h('h2', {}, title), content)
+
+/** @param {Details} pipeline */
+function figures(pipeline) {
+  const [last] = pipeline.runs
+  /** @param {string} name @param {unknown} value @param {unknown} [more] */
+  const one = (name, value, more) => h('div', { key: name, class: 'sheet' }, h('dt', {}, name), h('dd', {}, value, h('span', { class: 'reason' }, more)))
+  return h('dl', { class: 'figures' },
+    one('Last run', link(address(['runs', last.id]), stateMark(last.state), { class: 'last' }), [`#${last.number}, `, since(last.created_at)]),
+    one('Success', successOf(pipeline)),
+    one('Usually takes', lasting(pipeline.usual_s), trendOf(pipeline)),
+    one('Usually waits', lasting(pipeline.usual_wait_s)),
+    one('Next', since(pipeline.next_at) ?? NONE))
+}
+
+/** @param {Task} task @param {Map<string, number>} numbers */
+const taskRow = (task, numbers) => h('tr', { key: task.name },
+  h('td', { class: 'name' }, h('bdi', {}, task.name)),
+  h('td', { class: 'history' }, bars(task.runs.map((run) => ({ ...run, number: numbers.get(run.id) ?? 0 })))),
+  h('td', { class: 'figure', 'data-name': 'success' }, successOf(task)),
+  h('td', { class: 'figure', 'data-name': 'usually' }, lasting(task.usual_s)),
+  h('td', { class: 'figure' }, trendOf(task) ?? NONE))
+
+/** @param {Step} step */
+const stepRow = (step) => h('tr', {},
+  h('td', { class: 'name' }, h('div', { class: 'cut', title: step.name }, h('bdi', {}, step.name)), h('span', { class: 'reason cut' }, step.task)),
+  h('td', { class: 'figure', 'data-name': 'usually' }, lasting(step.usual_s)),
+  h('td', { class: 'figure', 'data-name': 'CPU' }, lasting(step.cpu_s)),
+  h('td', { class: 'figure', 'data-name': 'memory' }, bytes(step.memory_bytes) || NONE))
+
+/** @param {Test} test */
+const testRow = (test) => h('tr', { key: test.name },
+  h('td', { class: 'name' }, h('bdi', {}, test.name)),
+  h('td', { class: 'figure', 'data-name': 'runs' }, test.runs),
+  h('td', { class: 'figure', 'data-name': 'last' }, link(address(['runs', test.last_run.id]), `#${test.last_run.number}`)))

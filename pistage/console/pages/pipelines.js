@@ -1,0 +1,78 @@
+// @ts-check
+// The home page: all pipelines, each with how its last runs went.
+
+import { may } from '../access.js'
+import { get } from '../api.js'
+import { h } from '../dom.js'
+import { finder } from '../finder.js'
+import { empty } from '../pieces.js'
+import { marks } from '../pipelines/charts.js'
+import { lasting, NONE, secondsOf, successOf, trendOf } from '../pipelines/figures.js'
+import { address, here, link } from '../router.js'
+import { stateMark } from '../states.js'
+import { table } from '../table.js'
+import { since } from '../time.js'
+import { watched } from '../watched.js'
+import { focusNext, nothingHasRun } from './runs.js'
+
+/** @typedef {import('../pipelines/figures.js').Pipeline} Pipeline */
+
+const PAGE = 50
+const COUNT_MAX = 500 // of one answer; others are found by their names
+const COLUMNS = ['State', 'Pipeline', 'Last runs', 'Success', 'Usually', 'Wait', 'Next']
+
+/** @param {unknown} place @param {import('../listed.js').Frame} frame */
+export function open(place, frame) {
+  let count = PAGE
+  const sought = () => here().query.get('find')?.trim() || null
+  /** @param {AbortSignal} signal */
+  const load = async (signal) => ({ sought: sought(), ...await get('/statistics', { limit: count, name_part: sought() }, { signal }) })
+  /** @type {{value: {items: Pipeline[], next: string?, sought: string?}?, refresh: () => void, close: () => void}} */
+  const known = watched(frame, load, ['run', 'schedule'])
+  const find = finder('Find a pipeline')
+  const showMore = () => {
+    count = COUNT_MAX
+    known.refresh()
+  }
+  return {
+    title: 'Pipelines',
+    keys: {
+      j: { does: 'next pipeline', run: () => focusNext(1) },
+      k: { does: 'pipeline before', run: () => focusNext(-1) },
+      f: { does: 'next pipeline that fails', run: () => focusNext(1, '.state.is-failed') || frame.say('No pipeline in the list fails') },
+    },
+    move() {
+      known.refresh()
+      return true
+    },
+    close: known.close,
+    view() {
+      const { items = [], next = null } = known.value ?? {}
+      const isNothing = known.value !== null && items.length === 0 && !known.value.sought
+      return [
+        h('div', { class: 'title' }, h('h1', {}, 'Pipelines'),
+          !isNothing && h('div', { class: 'actions' }, find.view(), may('runner') && link(address('start'), 'Start a run', { class: 'button main' }))),
+        known.value && (isNothing ? nothingHasRun()
+          : items.length === 0 ? empty('No pipeline is called like that')
+            : table(COLUMNS, items.map(row), { class: 'pipelines' })),
+        next && h('p', { class: 'quiet' }, count < COUNT_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'There are more: find them by a part of their name.'),
+      ]
+    },
+  }
+}
+
+/** @param {Pipeline} pipeline */
+function row(pipeline) {
+  const { name, branch, runs } = pipeline
+  const [last] = runs
+  return h('tr', { key: name },
+    h('td', { class: 'how' }, link(address(['runs', last.id]), stateMark(last.state), { title: `Open #${last.number}` })),
+    h('td', { class: 'name' },
+      h('div', { class: 'parts-of-line' }, link(address(['pipelines', name]), h('bdi', {}, name), { title: name }), branch && h('bdi', { class: 'label' }, branch)),
+      h('span', { class: 'reason cut' }, `#${last.number}, `, since(last.created_at))),
+    h('td', { class: 'history' }, marks(runs.map((run) => ({ ...run, took_s: secondsOf(run) })))),
+    h('td', { class: 'figure', 'data-name': 'success' }, successOf(pipeline)),
+    h('td', { class: 'figure', 'data-name': 'usually' }, lasting(pipeline.usual_s), h('span', { class: 'reason' }, trendOf(pipeline))),
+    h('td', { class: 'figure', 'data-name': 'wait' }, lasting(pipeline.usual_wait_s)),
+    h('td', { class: 'figure', 'data-name': 'next' }, since(pipeline.next_at) ?? NONE))
+}

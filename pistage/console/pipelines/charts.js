@@ -1,0 +1,34 @@
+// @ts-check
+// Runs side by side, the newest on the right: as marks of their states, or as bars of their durations.
+
+import { h } from '../dom.js'
+import { address, go } from '../router.js'
+import { colourOf, wordOf } from '../states.js'
+import { lasting } from './figures.js'
+
+/** @typedef {{id: string, number: number, state: string, took_s?: number?}} Point */
+
+/** What a picture of these runs says. @param {Point[]} points */
+function inWords(points) {
+  const counts = Map.groupBy(points, ({ state }) => wordOf(state))
+  return `The last ${points.length}: ${Array.from(counts, ([word, some]) => `${some.length} ${word}`).join(', ')}`
+}
+
+/** A click opens the run. The list of runs has them for the keyboard. @param {Point} point @param {object} [style] */
+const mark = ({ id, number, state, took_s: took }, style) => h('span', {
+  key: id, class: ['mark', `is-${colourOf(state)}`], style,
+  title: `#${number} ${wordOf(state)}${typeof took === 'number' ? `, ${lasting(took)}` : ''}`,
+  on: { click: () => go(address(['runs', id])) },
+})
+
+/** @param {Point[]} newestFirst */
+export const marks = (newestFirst) => h('div', { class: 'marks', role: 'img', 'aria-label': inWords(newestFirst) },
+  newestFirst.toReversed().map((point) => mark(point)))
+
+/** The top of the scale is the longest of them. @param {Point[]} newestFirst @param {string} [size] */
+export function bars(newestFirst, size) {
+  const longest = Math.max(0, ...newestFirst.map(({ took_s: took }) => took ?? 0))
+  return h('div', { class: ['bars', size], role: 'img', 'aria-label': `${inWords(newestFirst)}; the longest took ${lasting(longest)}` },
+    h('div', { class: 'scale' }, h('span', {}, lasting(longest)), h('span', {}, '0')),
+    h('div', { class: 'marks' }, newestFirst.toReversed().map((point) => mark(point, { '--share': (point.took_s ?? 0) / (longest || 1) }))))
+}

@@ -1,0 +1,31 @@
+// @ts-check
+// The figures of a pipeline or a task, as people read them.
+
+import { h } from '../dom.js'
+import { duration, moment } from '../time.js'
+
+/**
+ * @typedef {{id: string, number: number, state: string, created_at: string, started_at: string?, finished_at: string?}} TimedRun
+ * @typedef {{name: string, success_rate: number?, usual_s: number?, change: number?}} Figures
+ * @typedef {Figures & {branch: string?, runs: TimedRun[], usual_wait_s: number?, next_at: string?}} Pipeline
+ */
+
+export const NONE = '–'
+const CHANGE_MIN = 0.1 // less is chance
+
+/** @param {Figures} figures */
+export const successOf = ({ success_rate: rate }) => (rate === null ? NONE : `${Math.round(rate * 100)}%`)
+
+/** @param {number?} seconds */
+export const lasting = (seconds) => (seconds === null ? NONE : duration(seconds * 1000))
+
+/** Whether the newer runs take longer than the older ones; nothing if that is not known. @param {Figures} figures */
+export function trendOf({ change }) {
+  if (change === null) return null
+  if (Math.abs(change) < CHANGE_MIN) return h('span', { class: 'quiet' }, 'steady')
+  return h('span', { class: change > 0 ? 'is-waiting' : 'is-succeeded', title: 'The newer half of the runs against the older half' },
+    `${Math.round(Math.abs(change) * 100)}% ${change > 0 ? 'longer' : 'shorter'}`)
+}
+
+/** The seconds that a run took; null unless it began and ended. @param {TimedRun} run */
+export const secondsOf = (run) => (run.started_at && run.finished_at ? (Number(moment(run.finished_at)) - Number(moment(run.started_at))) / 1000 : null)

@@ -24,7 +24,7 @@ export async function wake(frame) {
   if (isLogin && hash && !hash.startsWith('/')) return // a link, which logs in by itself
   try {
     await know()
-    if (isLogin && me()) go(base + (hash || '/runs'), { replace: true })
+    if (isLogin && me()) go(base + (hash || '/'), { replace: true })
   } catch (error) {
     frame.miss(error)
   }

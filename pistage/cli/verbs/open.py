@@ -51,7 +51,7 @@ async def _make_link(config: Config[ClientConfig], what: str | None) -> str:
             run, task = await references.find_task(connection.client, what)
             path = f"/runs/{run['id']}" + (f"?task={quoted(task)}" if task else "")
         if (project := config.settings.project) is not None:
-            path = f"{path or '/runs'}{'&' if '?' in path else '?'}project={quoted(project)}"
+            path = f"{path or '/'}{'&' if '?' in path else '?'}project={quoted(project)}"
         try:
             return (await connection.client.make_login_link(path))["url"]
         except PistageError as error:

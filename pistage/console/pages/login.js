@@ -19,7 +19,7 @@ const TOKEN_ALONE = { takes_passwords: false, takes_cluster_token: true, sso: nu
 function readHash() {
   const hash = location.hash.slice(1) // as it is: decoded, an address could be another one
   const slash = hash.indexOf('/')
-  return slash < 0 ? { code: hash, target: '/runs' } : { code: hash.slice(0, slash), target: hash.slice(slash) }
+  return slash < 0 ? { code: hash, target: '/' } : { code: hash.slice(0, slash), target: hash.slice(slash) }
 }
 
 /** @param {unknown} place @param {{draw: () => void}} frame */

@@ -28,7 +28,7 @@ export function open(place, frame) {
     if (typed.get('password') !== typed.get('again')) throw new Error('the two new passwords differ')
     await send('PUT', '/session/password', { password: typed.get('password'), current: typed.get('current') }, { project: null })
     frame.say('Your password is set')
-    go(location.hash.startsWith('#/') && location.hash !== '#/runs' ? base + location.hash.slice(1) : address('runs'), { replace: true })
+    go(location.hash.startsWith('#/') && location.hash !== '#/' ? base + location.hash.slice(1) : address(''), { replace: true })
   }
   /** @param {SubmitEvent} event */
   const submit = async (event) => {

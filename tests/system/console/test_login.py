@@ -79,7 +79,7 @@ async def test_all_tabs_are_logged_out_and_in_together(cluster: Served, browser:
         await expect(other).to_have_url(f"{cluster.url}/login#/agents")
         await page.get_by_label("The token of the cluster").fill(cluster.token)
         await page.keyboard.press("Enter")
-        await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
+        await expect(page.get_by_role("heading", name="Pipelines")).to_be_visible()
         await other.reload()
         await expect(other.get_by_role("heading", name="Agents")).to_be_visible()
 

@@ -115,7 +115,8 @@ def _figures(timings: Sequence[Timing]) -> dict[str, float | None]:
 
 
 def _timing(row: Row) -> Timing:
-    return Timing.between(row["state"], row["started_at"], row["finished_at"])
+    """What was held has waited for a person, so its duration says nothing."""
+    return Timing.between(row["state"], row["started_at"], None if row["was_held"] else row["finished_at"])
 
 
 def _step_names(spec: str) -> dict[str, tuple[str, int]]:

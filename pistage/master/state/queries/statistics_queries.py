@@ -73,7 +73,10 @@ AND EXISTS (
   WHERE run.project = ?1 AND run.name = ?3 AND run.git_ref = ?4 || default_branch AND run.repository_id IS NOT NULL)
 ORDER BY length(name) DESC LIMIT 1
 """
-_RUN: Final = "id, number, state, created_at, started_at, finished_at, retry_of, git_commit"
+_RUN: Final = """
+id, number, state, created_at, started_at, finished_at, retry_of, git_commit,
+EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held
+"""
 _LAST_RUNS: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 ORDER BY id DESC LIMIT ?3
 """
@@ -98,10 +101,15 @@ _RAN: Final = """
 FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value
 WHERE task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL LIMIT ?
 """
-_TASKS: Final = f"SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at {_RAN}"
+_TASKS: Final = f"""
+SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at,
+  EXISTS (SELECT 1 FROM hold WHERE hold.run_id = task.run_id AND hold.task = task.name) AS was_held {_RAN}
+"""
 _SPECS: Final = f"SELECT task.name, task.attempt_id, {SPEC} AS spec {_RAN}"
 _STEPS: Final = """
-SELECT attempt_id, step.id, state, started_at, finished_at, cpu_ms, memory_bytes
+SELECT attempt_id, step.id, state, started_at, finished_at, cpu_ms, memory_bytes, EXISTS (
+  SELECT 1 FROM attempt CROSS JOIN hold ON hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id
+  WHERE attempt.id = step.attempt_id AND hold.step = step.id) AS was_held
 FROM json_each(?) AS asked CROSS JOIN step ON step.attempt_id = asked.value WHERE started_at IS NOT NULL LIMIT ?
 """
 _REPORTS: Final = """

@@ -42,7 +42,7 @@ def opened(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         ([], ""),
         (["demo#1"], "/runs/01hq"),
         (["demo#1/a"], "/runs/01hq?task=a"),
-        (["--project", "data"], "/runs?project=data"),
+        (["--project", "data"], "/?project=data"),
         (["demo#1/a", "--project", "data"], "/runs/01hq?task=a&project=data"),
     ],
 )

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import random
+import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -83,9 +84,12 @@ async def test_a_step_that_fails_says_how(master: FakeMaster) -> None:
 
 async def test_a_known_time_and_memory_are_measured_within_a_tenth(master: FakeMaster) -> None:
     burn = "(ulimit -t 1; exec dd if=/dev/zero of=/dev/null bs=50M) &"
-    await master.run(task(script(f"{burn} {burn} {burn} wait; sleep 1")))
+    end = await master.run(task(script(f"{burn} {burn} {burn} wait; sleep 1; times")))
+    # The limit counts ticks, which is rough on a busy machine. So the shell says how much it was.
+    burnt_s = sum(map(float, re.findall(rb"0m([0-9.]+)s", master.stdout(end.attempt_id))))
     [usage] = [event.usage for event in master.events if event.kind == "step_finished"]
-    assert usage.cpu_ms == pytest.approx(3_000, rel=0.1)
+    assert burnt_s > 1
+    assert usage.cpu_ms / 1000 == pytest.approx(burnt_s, rel=0.1)
     assert usage.memory_bytes == pytest.approx(150 << 20, rel=0.1)
 
 

@@ -33,7 +33,9 @@ if TYPE_CHECKING:
     from pistage.client.values import Chunk, Event, Gap, Line, Pattern, Selection, Triggers
 
 
-class Client(TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls, LoginCalls, ShellCalls, StatisticsCalls):
+class Client(
+    TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls, LoginCalls, ShellCalls, StatisticsCalls
+):
     """A client for the masters; see `Calls` for its arguments and errors."""
 
     # --- runs ----------------------------------------------------------------------------------------------

@@ -40,7 +40,7 @@ const PAGES = {
   device: () => import('./pages/device.js'),
 }
 
-const SHEETS = ['log.css', 'graph.css', 'run.css', 'start.css'] // the first pages do without them
+const SHEETS = ['log.css', 'graph.css', 'run.css', 'start.css', 'pipelines.css'] // the list of runs and the login do without them
 const CLOCK_MS = 30_000 // pages say how long ago things were
 const PATIENCE_MS = 100 // what the first page shows mostly comes within this time: nothing else is drawn before it
 
@@ -142,7 +142,7 @@ function connection() {
 async function load(place) {
   if (!may(needOf(place))) return import('./pages/closed.js')
   const name = place.path[0] ?? ''
-  const isFirst = ['', 'pipelines', 'runs', 'login'].includes(place.path.join('/'))
+  const isFirst = ['runs', 'login'].includes(place.path.join('/'))
   const [loaded] = await Promise.all([Object.hasOwn(PAGES, name) ? PAGES[name](place.path) : import('./pages/missing.js'), isFirst || loadSheets()])
   return loaded
 }

@@ -97,7 +97,7 @@ async def test_files_are_sent_unchanged_compressed_and_once(stranger: aiohttp.Cl
             assert response.status in {401, 404}
 
 
-async def test_the_page_names_all_that_the_lists_of_runs_and_pipelines_need_and_that_is_small(
+async def test_the_page_names_all_that_the_list_of_runs_needs_and_that_is_small(
     stranger: aiohttp.ClientSession,
 ) -> None:
     async with stranger.get("/runs") as response:
@@ -105,7 +105,7 @@ async def test_the_page_names_all_that_the_lists_of_runs_and_pipelines_need_and_
         sent = [await response.read()]
     named = files_of(sent[0])
     modules = {CONSOLE / path.split("/", 3)[3] for path in named if path.endswith(".js")}
-    assert modules == imported_by(CONSOLE / "main.js") | imported_by(CONSOLE / "pages/pipelines.js") | {
+    assert modules == imported_by(CONSOLE / "main.js") | imported_by(CONSOLE / "pages/runs.js") | {
         CONSOLE / "reloads.js"
     }
     for path in named:

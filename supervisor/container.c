@@ -82,12 +82,13 @@ static void move_home(const char *id) {
 /* Root becomes USER[:GROUP] of this image, as engines make it; returns why not, or NULL. */
 const char *become_user(const char *name) {
     char digits[12], known[64];
-    unsigned user, group, groups[GROUPS_MAX];
+    unsigned user, group, groups[1 + GROUPS_MAX];
     if (!has_found(name, &user, &group)) return "its image has no such user or group";
     const char *id = digits_of(user, digits), *listed = field_of("/etc/passwd", 2, id, 0);
     JOIN(known, listed ? listed : "");
     move_home(id);
-    int error = change_user(user, group, groups, *known && !find(name, ":") ? groups_of(known, groups) : 0);
+    groups[0] = group;          /* so that no setgid program sheds it */
+    int error = change_user(user, group, groups, 1 + (*known && !find(name, ":") ? groups_of(known, groups + 1) : 0));
     return error ? error_text(-error) : NULL;
 }
 

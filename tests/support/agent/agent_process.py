@@ -20,7 +20,7 @@ class AgentProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        flags = [word for key, value in self._settings.items() for word in _flag(key, value)]
+        flags = flags_of(self._settings)
         clean = {name: value for name, value in os.environ.items() if not name.startswith("PISTAGE_")}
         self._process = program.start(
             ["serve", "--role", "agent", *flags], clean | {"PISTAGE_TOKEN": TOKEN}, prefix=self._prefix
@@ -47,6 +47,10 @@ def agent_process(settings: dict[str, object], prefix: Sequence[str] = ()) -> It
         yield process
     finally:
         process.stop()
+
+
+def flags_of(settings: dict[str, object]) -> list[str]:
+    return [word for key, value in settings.items() for word in _flag(key, value)]
 
 
 def _flag(key: str, value: object) -> list[str]:

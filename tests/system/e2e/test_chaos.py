@@ -10,6 +10,7 @@ import aiohttp
 import pytest
 
 from tests.support import nightly
+from tests.support.agent.runtimes.oci import leaving_nothing, oci_flags
 from tests.support.e2e.processes import Processes, a_cluster, ended, has_agent, output_of, until
 from tests.support.e2e.progress import attempts_of, nothing_left
 from tests.support.e2e.watching import Engine
@@ -54,7 +55,7 @@ async def submit_all(api: Api) -> list[str]:
     return made
 
 
-async def kill_at_random(owned: Processes, api: Api, chance: random.Random) -> None:
+async def kill_at_random(owned: Processes, api: Api, chance: random.Random, flags: tuple[str, ...]) -> None:
     for _ in range(KILLS):
         await asyncio.sleep(chance.uniform(0.5, 3))
         victims = chance.choice([["master"], ["agent"], ["master", "agent"]])
@@ -64,7 +65,7 @@ async def kill_at_random(owned: Processes, api: Api, chance: random.Random) -> N
         if "master" in victims:
             owned.start_master()
         if "agent" in victims:
-            owned.start_agent(*SLOTS)
+            owned.start_agent(*flags)
         await until(lambda: has_agent(api))  # to kill a process that still imports would show nothing
 
 
@@ -72,10 +73,12 @@ def states_of(run: dict[str, Any]) -> list[str]:
     return [attempt["state"] for attempt in attempts_of(run)]
 
 
+@pytest.mark.parametrize("runtime", ["docker", *nightly.only("oci")])
 @pytest.mark.parametrize("seed", [1])
-async def test_nothing_is_lost_doubled_or_left_behind(tmp_path: Path, engine: Engine, seed: int) -> None:
-    async with a_cluster(tmp_path, agent_flags=SLOTS) as (owned, api):
-        made, _ = await asyncio.gather(submit_all(api), kill_at_random(owned, api, random.Random(seed)))
+async def test_nothing_is_lost_doubled_or_left_behind(tmp_path: Path, engine: Engine, seed: int, runtime: str) -> None:
+    flags = (*SLOTS, *(oci_flags() if runtime == "oci" else ()))
+    async with a_cluster(tmp_path, agent_flags=flags) as (owned, api), leaving_nothing(tmp_path / "agent"):
+        made, _ = await asyncio.gather(submit_all(api), kill_at_random(owned, api, random.Random(seed), flags))
         assert len(set(made)) == RUNS
         for run_id in made:
             done = await ended(api, run_id)

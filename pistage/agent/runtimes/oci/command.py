@@ -29,6 +29,7 @@ _FILES: Final = {STDOUT: "out", STDERR: "err"}
 _KILLED: Final = 137
 _SIGNAL_S: Final = 5.0
 _AGAIN_S: Final = 0.2
+_TAIL_BYTES: Final = 4_096
 _FULL_BYTES: Final = 16 * limits.MIB
 
 
@@ -53,7 +54,11 @@ class OciCommand:
     ) -> None:
         """Start it after the orders `before`, unless that has been done."""
         about = start_words(words, env, key=self._key, nonce=self._nonce, workdir=workdir, stdin=stdin)
-        self._link = await self._linked(*before, order(SupervisorOrder.RUN, *about))
+        try:
+            self._link = await self._linked(*before, order(SupervisorOrder.RUN, *about))
+        except LinkBrokenError:
+            if not self.has_spool:  # else it has begun, and `ended` finds out what became of it
+                raise
 
     async def _linked(self, *orders: bytes) -> SocketLink:
         link = SocketLink(self._container.bundle)
@@ -161,6 +166,8 @@ class _Spool:
         """Give the next piece to `sink`; False if there is none now."""
         if self.scanner.exit is not None or (file := self._opened()) is None:
             return False
+        if sink.is_discarding:  # only the trailer matters
+            self._read = max(self._read, os.fstat(file).st_size - _TAIL_BYTES)
         piece = os.pread(file, limits.FRAME_BYTES_MAX, self._read)
         self._read += len(piece)
         if text := self.scanner.feed(piece):

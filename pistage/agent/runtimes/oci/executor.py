@@ -28,7 +28,7 @@ from pistage.agent.runtimes.oci.files import OciTree
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.link import SocketLink
 from pistage.agent.runtimes.oci.machine import OciMachine
-from pistage.agent.runtimes.oci.mounts import mounts_of
+from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
 from pistage.agent.runtimes.oci.specification import ContainerWish
@@ -121,7 +121,7 @@ class OciExecutor:
         if not self._containers.is_used(context.id):
             user = (await self._image(context)).configuration.user
             owner = owner_of(step.user or user for step in self._steps_of(context))
-            own = (*own_volumes(self._assign, context), WORKSPACE)
+            own = (*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context), WORKSPACE)
             await container.carry_out(*directory_orders(self._assign.task, context, owner, own))
         return container
 

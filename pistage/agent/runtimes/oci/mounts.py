@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from pistage.agent.runtimes.common import binds
@@ -37,6 +37,19 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context) -> Iterator
         except OSError as error:
             raise no_room(error) from None
         yield mounts
+
+
+def empty_volumes(machine: OciMachine, assign: Assign, context: Context) -> list[str]:
+    """Where a context has writable volumes that are empty. Their first user gets them, also external ones."""
+    names = volume_names(assign)
+    mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)
+    return [mount.target for mount in mounts if _is_empty(machine.volumes / names[mount.source])]
+
+
+def _is_empty(directory: Path) -> bool:
+    with suppress(OSError), os.scandir(directory) as entries:
+        return next(entries, None) is None
+    return False
 
 
 def _volume(machine: OciMachine, assign: Assign, mount: Mount) -> DirectoryMount:

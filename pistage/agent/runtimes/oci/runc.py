@@ -56,7 +56,7 @@ class Runc:
         return os.posix_spawn(
             find_tool(argv[0]) or argv[0],
             argv,
-            tool_environment(),
+            tool_environment() | {"GOMAXPROCS": "1"},  # more threads of runc only cost time
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, listener, _LISTENER),
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),

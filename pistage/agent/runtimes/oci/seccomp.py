@@ -15,7 +15,7 @@ _ALLOWED: Final = {
     "descriptors": "close close_range dup dup2 dup3 fcntl fcntl64 flock ioctl pipe pipe2 eventfd eventfd2 memfd_create",
     "contents": """read readv pread64 preadv preadv2 write writev pwrite64 pwritev pwritev2 lseek _llseek sendfile
         sendfile64 splice tee vmsplice copy_file_range truncate truncate64 ftruncate ftruncate64 fallocate readahead
-        fadvise64 fadvise64_64 sync syncfs fsync fdatasync sync_file_range""",
+        fadvise64 fadvise64_64 sync syncfs fsync fdatasync sync_file_range cachestat""",
     "asynchronous contents": "io_setup io_destroy io_submit io_cancel io_getevents io_pgetevents io_pgetevents_time64",
     "names": """open openat openat2 creat mkdir mkdirat rmdir mknod mknodat link linkat symlink symlinkat readlink
         readlinkat unlink unlinkat rename renameat renameat2 getdents getdents64 getcwd chdir fchdir chroot""",
@@ -27,7 +27,7 @@ _ALLOWED: Final = {
         epoll_ctl epoll_wait epoll_pwait epoll_pwait2 inotify_init inotify_init1 inotify_add_watch inotify_rm_watch
         futex futex_time64 futex_waitv get_robust_list set_robust_list""",
     "memory": """brk mmap mmap2 munmap mremap mprotect madvise msync mincore mlock mlock2 mlockall munlock munlockall
-        membarrier remap_file_pages pkey_alloc pkey_free pkey_mprotect""",
+        membarrier remap_file_pages pkey_alloc pkey_free pkey_mprotect memfd_secret process_mrelease""",
     "processes": """fork vfork execve execveat exit exit_group wait4 waitid waitpid getpid getppid gettid getpgid
         getpgrp setpgid getsid setsid set_tid_address get_thread_area set_thread_area rseq prctl pidfd_open ptrace
         process_vm_readv process_vm_writev""",

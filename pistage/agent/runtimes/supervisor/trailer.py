@@ -9,6 +9,9 @@ from pistage.agent.runtimes.common.contract import Exit
 from pistage.core.usage import StepUsage
 
 _USAGE: Final = re.compile(rb"([0-9]{1,10}),([0-9]{1,10})")
+#: What follows the mark. A step that has found out the nonce may print anything there, and that is only output.
+_TOLD: Final = re.compile(rb"([0-9]{1,3}(?::[0-9a-z:,]{0,60})?)\n")
+_TOLD_BYTES_MAX: Final = 64
 
 
 def exit_in(line: bytes) -> Exit:
@@ -48,18 +51,15 @@ class TrailerScanner:
         if self.code is not None:
             return b""
         text = self._held + chunk
-        at = text.find(self._mark)
-        if at < 0:
-            keep = self._may_begin(text)
-            self._held = text[keep:]
-            return text[:keep]
-        line, newline, _ = text[at + len(self._mark) :].partition(b"\n")
-        if newline:
-            self.exit = exit_in(line)
-            self._held = b""
-        else:
-            self._held = text[at:]
-        return text[:at]
+        at = -1
+        while (at := text.find(self._mark, at + 1)) >= 0:
+            if found := _TOLD.match(text, at + len(self._mark)):
+                self.exit, self._held = exit_in(found[1]), b""
+                return text[:at]
+        at = text.rfind(self._mark, max(0, len(text) - len(self._mark) - _TOLD_BYTES_MAX))
+        keep = at if at >= 0 else self._may_begin(text)
+        self._held = text[keep:]
+        return text[:keep]
 
     def _may_begin(self, text: bytes) -> int:
         """The position where a trailer may begin that extends beyond the end of `text`."""

@@ -3,16 +3,16 @@
 import os
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.oci.tools import find_programs
+from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_programs
 from pistage.agent.service import AgentService
 from tests.support import nightly
-from tests.support.agent.agent_process import AgentProcess, agent_process
+from tests.support.agent.agent_process import AgentProcess, agent_process, flags_of
 from tests.support.agent.fake_master import FakeMaster
 from tests.support.agent.fixtures import StartAgent
 from tests.support.oci_images import engine_images
@@ -31,6 +31,11 @@ def oci_settings(*images: str) -> dict[str, Any]:
     return {"runtime": "oci", "oci_outbound": False, **engine_images(*images)}
 
 
+def oci_flags(*images: str) -> tuple[str, ...]:
+    """The same as options of `pistage serve`."""
+    return tuple(flags_of(oci_settings(*images)))
+
+
 def containers_in(data_dir: Path) -> list[Path]:
     """The directories of attempts, and what runc knows of containers."""
     return [*data_dir.glob("oci/attempts/*"), *data_dir.glob("oci/runc-*/*")]
@@ -41,12 +46,25 @@ async def no_containers_left(data_dir: Path) -> None:
 
 
 @asynccontextmanager
+async def leaving_nothing(data_dir: Path) -> AsyncIterator[None]:
+    """After the block the agent must remove all its containers. Those that stay are killed: they outlive any agent."""
+    try:
+        yield
+        await no_containers_left(data_dir)
+    finally:
+        for state in containers_in(data_dir):
+            if state.parent.name != "attempts":
+                with suppress(ToolError):
+                    await call_tool([find_programs()[0], "--root", str(state.parent), "kill", state.name, "KILL"])
+
+
+@asynccontextmanager
 async def an_oci_agent(
     start_agent: StartAgent, tmp_path: Path, *images: str, **settings: object
 ) -> AsyncIterator[AgentService]:
     """An agent in this process, with its files in `tmp_path`/agent."""
-    yield await start_agent(**oci_settings(*images) | settings)
-    await no_containers_left(tmp_path / "agent")
+    async with leaving_nothing(tmp_path / "agent"):
+        yield await start_agent(**oci_settings(*images) | settings)
 
 
 @asynccontextmanager
@@ -62,5 +80,5 @@ async def an_oci_process(
     with agent_process(settings, prefix) as process:
         process.start()
         await master.until(lambda: bool(master.sockets))
-        yield process
-        await no_containers_left(home / "agent")
+        async with leaving_nothing(home / "agent"):
+            yield process

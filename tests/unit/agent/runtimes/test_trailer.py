@@ -12,7 +12,7 @@ MARK = b"\x01" + NONCE.encode() + b":"
 def test_output_passes_unchanged_however_it_is_cut(seed: int) -> None:
     rng = random.Random(seed)
     # Text that is full of the beginnings of marks.
-    pieces = [MARK[: rng.randint(1, len(MARK) - 1)], b"\x01", b"line\n", rng.randbytes(rng.randint(0, 30))]
+    pieces = [MARK[: rng.randint(1, len(MARK) - 1)], b"\x01", MARK + b"x", b"line\n", rng.randbytes(rng.randint(0, 30))]
     text = b"".join(rng.choice(pieces) for _ in range(rng.randint(0, 40)))
     whole = text + MARK + b"%d\n" % rng.randint(0, 255) + b"noise of a process left behind"
     scanner = TrailerScanner(NONCE)
@@ -27,6 +27,10 @@ def test_output_passes_unchanged_however_it_is_cut(seed: int) -> None:
 
 def test_ordinary_output_is_not_held_back() -> None:
     assert TrailerScanner(NONCE).feed(b"a prompt without a newline: ") == b"a prompt without a newline: "
+
+
+def test_a_mark_without_an_end_is_not_held_back_for_ever() -> None:
+    assert TrailerScanner(NONCE).feed(MARK + b"1" * 100) == MARK + b"1" * 100
 
 
 def test_the_trailer_of_another_command_is_output() -> None:

@@ -15,10 +15,10 @@ import pytest
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.kubernetes.files import file_orders
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.agent.runtimes.process.namespaces import SYSTEM
 from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.orders import file_orders
 from tests.support.paths import ROOT
 
 HERE = Path(supervisor.__file__).parent

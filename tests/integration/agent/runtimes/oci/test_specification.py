@@ -1,0 +1,149 @@
+"""No wish gives a container more than an empty one has, but for the mounts and limits that it names."""
+
+import json
+from pathlib import Path, PurePosixPath
+from random import Random
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes import supervisor
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.oci.cgroups import ContainerGroups
+from pistage.agent.runtimes.oci.seccomp import seccomp_profile
+from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish, DirectoryMount, specification_of
+from pistage.core import demand, limits
+from pistage.core.model import AgentInfo, Capacity, Trait
+from pistage.core.plans.plan import FailureClass, Resources
+from tests.support.agent.fake_master import script, task
+from tests.support.agent.runtimes.contexts import with_contexts
+
+GROUPS = ContainerGroups(top=Path("/none"), parent=PurePosixPath("/pistage"), is_unified=True, limits_swap=True)
+ROOT = ContainerHost(architecture="amd64", groups=GROUPS, gids=2**32 - 1)
+USER = ContainerHost(architecture="amd64", groups=None, gids=1)
+PARTS = ("", ".", "..", "proc", "sys", "dev", ".pistage", "supervisor", "workspace", '"}', "\n", "a,rw", "é")
+MIB = limits.MIB
+
+
+def written(wish: ContainerWish, host: ContainerHost = ROOT) -> dict[str, Any]:
+    return json.loads(json.dumps(specification_of(wish, host, name="a-c1", hostname="host")))
+
+
+def a_wish(rng: Random) -> ContainerWish:
+    def text() -> str:
+        return rng.choice(("/", "/", "//", "")) + "/".join(rng.choices(PARTS, k=rng.randint(0, 3)))
+
+    mounts = [
+        DirectoryMount(source=Path("/own"), target=text(), is_read_only=rng.random() < 0.5, descriptor=descriptor)
+        for descriptor in rng.choices((None, 7), k=rng.randint(0, 2))
+    ]
+    sizes = Resources(cpus_milli=rng.choice((None, 1, 10**9)), memory_bytes=rng.choice((None, None, MIB)))
+    return ContainerWish(env={text(): text() for _ in range(2)}, mounts=mounts, resources=sizes)
+
+
+def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
+    given = 0
+    for seed in range(1_000):
+        rng = Random(seed)
+        wish, host = a_wish(rng), rng.choice((ROOT, ROOT, USER))
+        plain = written(ContainerWish(), host)
+        try:
+            made = written(wish, host)
+        except ExecutionError as refusal:
+            assert refusal.failure is FailureClass.REFUSED, seed
+            continue
+        made["mounts"], wished = made["mounts"][: len(plain["mounts"])], made["mounts"][len(plain["mounts"]) :]
+        for mount in wished:
+            assert mount["type"] == "bind" and set(mount["options"]) <= {"rbind", "rprivate", "ro"}, seed
+            assert mount["source"] in {"/own", "binds/0", "binds/1"}, seed
+            target = PurePosixPath(mount["destination"])
+            assert target.root == "/" and ".." not in target.parts, seed
+            assert target.parts[1] not in {"proc", ".pistage"}, seed
+        made["process"]["env"] = plain["process"]["env"]
+        for limit in ("cpu", "memory"):
+            made["linux"].get("resources", {}).pop(limit, None)
+        assert made == plain, seed
+        given += bool(wished)
+    assert given > 100
+
+
+@pytest.mark.parametrize("architecture", supervisor.programs())
+def test_each_architecture_has_a_profile_that_keeps_the_kernel_closed(architecture: str) -> None:
+    profile = seccomp_profile(architecture)
+    free = [name for rule in profile["syscalls"] if set(rule) == {"names", "action"} for name in rule["names"]]
+    closed = """mount umount2 move_mount fsopen open_tree pivot_root unshare setns clone clone3 socket personality bpf
+        keyctl add_key request_key init_module finit_module kexec_load reboot swapon open_by_handle_at perf_event_open
+        userfaultfd io_uring_setup clock_settime settimeofday sethostname acct pidfd_getfd iopl ioperm syslog"""
+    assert profile["defaultAction"] == "SCMP_ACT_ERRNO"
+    assert not set(free) & set(closed.split())
+    assert len(free) == len(set(free))
+
+
+def test_limits_are_those_of_an_engine() -> None:
+    made = written(ContainerWish(resources=Resources(cpus_milli=500, memory_bytes=64 * MIB)))["linux"]
+    assert made["cgroupsPath"] == "/pistage/a-c1"
+    assert made["resources"] == {
+        "devices": [{"allow": False, "access": "rwm"}],
+        "pids": {"limit": limits.PIDS_MAX},
+        "cpu": {"period": 100_000, "quota": 50_000},
+        "memory": {"limit": 64 * MIB, "swap": 64 * MIB},
+    }
+
+
+@pytest.mark.parametrize(
+    ("sizes", "host", "word"), [(Resources(gpus=1), ROOT, "no GPUs"), (Resources(memory_bytes=MIB), USER, "no limits")]
+)
+def test_what_the_machine_cannot_give_is_refused(sizes: Resources, host: ContainerHost, word: str) -> None:
+    with pytest.raises(ExecutionError, match=word):
+        written(ContainerWish(resources=sizes), host)
+
+
+def test_the_masters_say_why_such_an_agent_gets_no_such_task() -> None:
+    room, refuses = Capacity(cpus_milli=1_000, memory_bytes=MIB), (Trait.LIMITS, Trait.OTHER_USERS)
+    agent = AgentInfo(id="a", name="a", incarnation="", version="", runtimes=("oci",), capacity=room, refuses=refuses)
+    tasks = [
+        task(script("true", user="root")),
+        task(script("true", user="1000")),
+        with_contexts(task(script("true")), resources=Resources(memory_bytes=MIB)),
+    ]
+    assert [list(demand.mismatches(demand.demand_with(one, ()), agent)) for one in tasks] == [
+        [],
+        [demand.REFUSALS[Trait.OTHER_USERS]],
+        [demand.REFUSALS[Trait.LIMITS]],
+    ]
+
+
+def a_machine(root: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    return root
+
+
+@pytest.mark.parametrize(
+    ("controllers", "processes", "parent"),
+    [("cpu memory pids", "", "/user/service/pistage"), ("memory pids", "", None), ("cpu memory pids", "7\n", None)],
+)
+def test_an_ordinary_user_has_groups_below_one_that_is_delegated(
+    tmp_path: Path, controllers: str, processes: str, parent: str | None
+) -> None:
+    service = "sys/fs/cgroup/user/service"
+    files = {
+        "proc/self/cgroup": "0::/user/service/agent\n",
+        "sys/fs/cgroup/cgroup.controllers": "cpu memory pids",
+        f"{service}/cgroup.controllers": controllers,
+        f"{service}/cgroup.procs": processes,
+        f"{service}/cgroup.subtree_control": "",
+    }
+    found = ContainerGroups.find(is_rootless=True, root=a_machine(tmp_path, files))
+    assert (found and str(found.parent)) == parent
+
+
+@pytest.mark.parametrize("file", ["pistage/c/memory.events", "memory/pistage/c/memory.oom_control"])
+def test_kills_for_memory_are_read_in_both_versions(tmp_path: Path, file: str) -> None:
+    unified = {"sys/fs/cgroup/cgroup.controllers": ""} if file.endswith("events") else {}
+    for count in (0, 2):
+        root = a_machine(tmp_path, unified | {f"sys/fs/cgroup/{file}": f"oom_kill_disable 1\noom_kill {count}\n"})
+        groups = ContainerGroups.find(is_rootless=False, root=root)
+        assert groups is not None
+        assert (groups.has_killed("c"), groups.has_killed("other")) == (bool(count), False)

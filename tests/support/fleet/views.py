@@ -13,6 +13,7 @@ from pistage.core.machine.runs.legs import SPEC
 from pistage.core.plans.plan import Task
 from pistage.core.scheduler import Decision, Explainer, Explanation, View
 from pistage.core.scheduler import decide as really_decide
+from pistage.core.scheduler.projects import ProjectLoad
 from pistage.master.state.queries import scheduler_queries
 from tests.support.fleet.checker import is_fit
 from tests.support.sim.violation import Violation
@@ -157,9 +158,10 @@ def _agents(view: View) -> dict[str, Any]:
 
 
 def _projects(view: View) -> dict[str, Any]:
+    """A view makes the record of a project when it first needs one, which a running run alone does not."""
     return {
         name: (project.used, project.stored_bytes, view.gates.projects.get(name))
-        for name, project in view.fleet.projects.items()
+        for name, project in (dict.fromkeys(view.gates.projects, ProjectLoad()) | view.fleet.projects).items()
         if project.used.slots or project.stored_bytes or name in view.gates.projects
     }
 

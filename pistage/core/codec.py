@@ -28,6 +28,11 @@ def to_plain(kind: Any, value: Any) -> Any:
     return _adapter(kind).serializer.to_python(value, mode="python")
 
 
+def to_plain_without(kind: Any, value: Any, field: str) -> Any:
+    """The same, without one field."""
+    return _adapter(kind).serializer.to_python(value, mode="python", exclude={field})
+
+
 def from_plain(kind: Any, plain: Any) -> Any:
     """The instance of `kind` that `plain` describes; PistageError `invalid` names the first field that is wrong."""
     try:

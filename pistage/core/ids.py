@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"
+_PAIRS = [first + second for first in _ALPHABET for second in _ALPHABET]
 _PATTERN = re.compile(r"[0-7][0-9a-hjkmnp-tv-z]{25}")
 
 
@@ -28,7 +29,7 @@ def to_bytes(text: str) -> bytes:
 def from_bytes(raw: bytes) -> str:
     """The id with these 16 bytes."""
     number = int.from_bytes(raw, "big")
-    return "".join(_ALPHABET[(number >> shift) & 31] for shift in range(125, -1, -5))
+    return "".join([_PAIRS[(number >> shift) & 1023] for shift in range(120, -1, -10)])
 
 
 def time_of(text: str) -> int:

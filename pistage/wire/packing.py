@@ -22,6 +22,8 @@ _COMMANDS: Final[Mapping[str, type[Any]]] = {
 }
 _AUDITED: Final = "audited"  # no command has a field of this name
 _plans: Recent[Plan] = Recent(limits.RECENT_PLANS_BYTES_MAX)  # by their msgpack
+_packed: Recent[tuple[Plan, bytes]] = Recent(limits.RECENT_PLANS_BYTES_MAX)  # by the identity of the plan
+_PLAN, _NIL = b"\xa4plan", b"\xc0"  # in msgpack
 
 
 def new_id() -> str:
@@ -35,10 +37,12 @@ def pack_command(command: Command, audited: AuditEntry | None = None) -> bytes:
     PistageError `invalid` for values that msgpack cannot hold.
     """
     try:
-        plain = codec.to_plain(type(command), command)
+        plan = command.plan if isinstance(command, SubmitRun) else None
+        kind = type(command)
+        plain = codec.to_plain(kind, command) if plan is None else codec.to_plain_without(kind, command, "plan")
         if audited is not None:
             plain[_AUDITED] = codec.to_plain(AuditEntry, audited)
-        return pack_value(plain)
+        return pack_value(plain) if plan is None else _with_packed_plan(plain, plan)
     except (OverflowError, ValueError) as error:  # a number of more than 64 bits, or too deep nesting
         raise PistageError(Code.INVALID, f"it has a value that cannot be kept: {str(error)[:200]}") from None
 
@@ -50,21 +54,35 @@ def unpack_command(payload: bytes) -> Command:
 
 def unpack_entry(payload: bytes) -> tuple[Command, AuditEntry | None]:
     """The same, and its row of the audit trail if it has one."""
-    plain = unpack_value(payload)
+    plain = _with_known_plan(payload) if payload.startswith(_PLAN, 1) else unpack_value(payload)
     kind = plain.get("kind") if isinstance(plain, dict) else None
     known = _COMMANDS.get(kind) if isinstance(kind, str) else None
-    command: Command = _submission(plain) if known is SubmitRun else codec.from_plain(known or Command, plain)
+    command: Command = codec.from_plain(known or Command, plain)
     return command, codec.from_plain(AuditEntry, plain[_AUDITED]) if _AUDITED in plain else None
 
 
-def _submission(plain: dict[str, Any]) -> SubmitRun:
-    """Submissions of one plan get the same object for it, which is checked once."""
-    packed = pack_value(plain.get("plan"))
-    plan = _plans.get(packed)
-    command: SubmitRun = codec.from_plain(SubmitRun, plain if plan is None else plain | {"plan": plan})
-    if plan is None:
-        _plans.keep(packed, command.plan, len(packed))
-    return command
+def _with_packed_plan(plain: dict[str, Any], plan: Plan) -> bytes:
+    """`pack_value` of a submission, with its plan as the first key. Each plan is packed once."""
+    if (kept := _packed.get(id(plan))) is None:
+        kept = plan, pack_value(codec.to_plain(Plan, plan))
+        _packed.keep(id(plan), kept, len(kept[1]))
+    return pack_value({"plan": None} | plain).replace(_PLAN + _NIL, _PLAN + kept[1], 1)
+
+
+def _with_known_plan(payload: bytes) -> Any:
+    """`unpack_value` of what `_with_packed_plan` made. The same bytes give the same `Plan`, which is checked once."""
+    start, reader = 1 + len(_PLAN), msgpack.Unpacker(max_buffer_size=len(payload))
+    try:
+        reader.feed(payload[start:])
+        reader.skip()
+    except (ValueError, msgpack.UnpackException) as error:
+        raise PistageError(Code.INVALID, f"not msgpack: {error}") from None
+    end = start + reader.tell()
+    packed, plain = payload[start:end], unpack_value(payload[:start] + _NIL + payload[end:])
+    if (plan := _plans.get(packed)) is None:
+        plan = codec.from_plain(Plan, unpack_value(packed))
+        _plans.keep(packed, plan, len(packed))
+    return plain | {"plan": plan} if isinstance(plain, dict) else plain
 
 
 def pack_value(value: Any) -> bytes:

@@ -62,7 +62,7 @@ def address_of(request: web.Request) -> str:
             return named
     # Each proxy appends its own client. What stands before the first that is not trusted may be forged.
     hops = [hop.strip() for hop in ",".join(request.headers.getall(hdrs.X_FORWARDED_FOR, ())).split(",")]
-    while hops and _is_address(hops[-1]) and trust.is_proxy(address):
+    while hops and hops[-1] and _is_address(hops[-1]) and trust.is_proxy(address):
         address = hops.pop()
     return address
 

@@ -1,11 +1,16 @@
 """Packing: what is put together with fewer copies is what msgpack would have made, and what it cannot make is told."""
 
+from dataclasses import replace
+from random import Random
+
 import pytest
 
-from pistage.core.commands import PutAfter
+from pistage.core import codec
+from pistage.core.commands import AuditEntry, PutAfter, SubmitRun
 from pistage.core.trigger_settings import AfterRule
 from pistage.errors import PistageError
-from pistage.wire.packing import pack_command, pack_value, pack_with_bytes, unpack_value
+from pistage.wire.packing import pack_command, pack_value, pack_with_bytes, unpack_entry, unpack_value
+from tests.support.core.plans import a_plan, a_task
 
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 65_536, 300_000])
@@ -26,3 +31,26 @@ def test_a_command_that_no_entry_can_hold_is_refused(value: object) -> None:
     command = PutAfter(at=1, id="a", project="p", owner="o", definition="d", source="", rule=rule)
     with pytest.raises(PistageError, match="a value that cannot be kept"):
         pack_command(command)
+
+
+def test_a_submission_is_the_same_value_wherever_its_plan_stands() -> None:
+    """Earlier releases pack it among the other keys, and read it as any map."""
+    rng = Random(1)
+    for n in range(100):
+        texts = ["".join(rng.choices(["plan", "\xa4plan\xc0", "x" * 300, "\0"], k=rng.randrange(4))) for _ in range(2)]
+        plan = a_plan(a_task(script=texts[0]))
+        command = SubmitRun(at=n, run_id=str(n), project="p", owner=texts[1], plan=plan, source=texts[1])
+        audited = rng.choice([None, AuditEntry(user=texts[1], action="runs.create")])
+        plain = codec.to_plain(SubmitRun, command)
+        assert unpack_value(pack_command(command)) == unpack_value(pack_value(plain))
+        assert unpack_entry(pack_value(plain)) == (command, None)
+        payload = pack_command(command, audited)
+        assert unpack_entry(payload) == (command, audited)
+        with pytest.raises(PistageError):
+            unpack_entry(payload[: rng.randrange(len(payload))])
+
+
+def test_submissions_of_one_plan_share_it_when_they_are_read() -> None:
+    first = SubmitRun(run_id="r1", project="p", owner="o", plan=a_plan(a_task(script="shared")), source="")
+    payloads = [pack_command(one) for one in (first, replace(first, run_id="r2"))]
+    assert unpack_entry(payloads[0])[0].plan is unpack_entry(payloads[1])[0].plan

@@ -54,9 +54,10 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
 def settle(tx: Transaction, run_id: str) -> None:
     """Update pending tasks and the run itself after a change of its tasks."""
     # All tasks are read only if one is pending: the end of one of 2,000 independent tasks must not cost 2,000 rows.
-    if State.PENDING in _states_in(tx, run_id):
+    if State.PENDING in (states := _states_in(tx, run_id)):
         _settle_tasks(tx, run_id)
-    _settle_run(tx, run_id, _states_in(tx, run_id))
+        states = _states_in(tx, run_id)
+    _settle_run(tx, run_id, states)
 
 
 def _states_in(tx: Transaction, run_id: str) -> set[State]:

@@ -164,14 +164,16 @@ def _print_row(name: str, rates: list[float], loads: list[Load], cpu: list[float
 
 
 def _print_ratios(measured: dict[_Row, list[_Measured]]) -> None:
-    def of(group: str, writers: int, value: Callable[[Load], float]) -> float:
-        rows = [row for row in measured if row.group.name == group and row.label.startswith(f"{writers} writer")]
+    def of(group: str, writers: int, value: Callable[[Load], float], more: str = "") -> float:
+        rows = [row for row in measured if row.group.name == group and row.label.startswith(f"{writers} writer{more}")]
         return statistics.median(value(one.load) for one in measured[rows[0]])
 
     slower = of("Pistage", 1, lambda load: load.ms(50)) / of("etcd", 1, lambda load: load.ms(50))
     share = of("Pistage", 256, lambda load: load.per_s) / of("etcd", 256, lambda load: load.per_s)
     print(f"  p50 of one writer {slower:.2f} of etcd's (target ≤ 2)")
     print(f"  writes/s of 256 writers {share:.2f} of etcd's (target ≥ 0.5)")
+    share = of("Pistage", 256, lambda load: load.per_s, "s, one run") / of("etcd", 256, lambda load: load.per_s)
+    print(f"  runs/s of 256 writers {share:.3f} of etcd's writes (target ≥ 0.1)")
 
 
 # --- a leader that dies ------------------------------------------------------------------------------------------

@@ -153,7 +153,7 @@ def test_a_master_with_a_full_disk_counts_as_failed(
 def test_status_and_doctor_say_what_it_means_to_have_no_tls(
     pistage: Pistage, master: Group, is_open: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def no_runtimes() -> AsyncIterator[doctor.Check]:
+    async def no_runtimes(*_: object) -> AsyncIterator[doctor.Check]:
         yield doctor.Check(name="engine", verdict="note", text="not looked for")
 
     monkeypatch.setattr(doctor, "_runtimes", no_runtimes)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.agent.runtimes.oci import ON_OCI, oci_settings
 from tests.support.cli.fake_master import FakeMaster
 
 ENGINE = os.environ.get("DOCKER_HOST", "")
@@ -41,9 +42,15 @@ def pistage(system: str, home: Path, command: str, text: str = "name: a\nrun: b"
     return subprocess.run(argv, env=environ, input=text, capture_output=True, text=True, timeout=240, check=False)
 
 
-@pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine)])
-def test_a_python_without_optional_functions_runs_steps_and_hands_on_their_files(runtime: str, tmp_path: Path) -> None:
-    done = pistage(AS_CONDA_BUILDS, tmp_path, f"run --runtime {runtime} -", HANDS_ON_A_FILE)
+@pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine), ON_OCI])
+def test_a_python_without_optional_functions_runs_steps_and_hands_on_their_files(
+    runtime: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    system = AS_CONDA_BUILDS
+    if runtime == "oci":
+        monkeypatch.setenv("DOCKER_HOST", ENGINE)  # its images come from there
+        system += f"os.environ['PISTAGE_IMAGE_ARCHIVES'] = {','.join(oci_settings()['image_archives'])!r}"
+    done = pistage(system, tmp_path, f"run --runtime {runtime} -", HANDS_ON_A_FILE)
     assert done.returncode == 0 and "100000" in done.stdout, done.stderr
 
 

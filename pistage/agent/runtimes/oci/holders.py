@@ -7,6 +7,7 @@ import os
 import select
 import signal
 import subprocess
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,13 +44,14 @@ class Holder:
 
     @classmethod
     def find(cls, file: Path) -> Holder | None:
-        """The holder that was started with this file, if it still runs."""
+        """The holder that was started with this file, if it still runs. A copy of the directory has none."""
         try:
-            pid, birth = file.read_text(encoding="ascii").split()
+            pid, birth, place = file.read_text(encoding="ascii").split()
+            is_here = place == _place_of(file)
             holder = cls(file=file, pid=int(pid), birth=birth)
         except (OSError, ValueError):
             return None
-        return holder if holder.is_alive else None
+        return holder if is_here and holder.is_alive else None
 
     @classmethod
     def start(cls, file: Path, argv: Sequence[str]) -> Holder:
@@ -65,7 +67,7 @@ class Holder:
                 assert it.stderr is not None
                 pid = int(_read(it.stdout.fileno(), 10, _START_TIMEOUT_S) or 0)
                 holder = cls(file=file, pid=pid, birth=_birth_of(pid))
-                file.write_text(f"{pid} {holder.birth}\n", encoding="ascii")
+                file.write_text(f"{pid} {holder.birth} {_place_of(file)}\n", encoding="ascii")
                 if _read(it.stdout.fileno(), 1, _START_TIMEOUT_S):
                     return holder
                 holder.stop()
@@ -81,13 +83,16 @@ class Holder:
         """End it with its children, and block until it has ended."""
         with contextlib.suppress(ProcessLookupError):
             if self.is_alive:
-                ended = os.pidfd_open(self.pid)
-                try:
-                    os.killpg(self.pid, signal.SIGKILL)
-                    _is_readable(ended, _END_TIMEOUT_S)
-                finally:
-                    os.close(ended)
+                os.killpg(self.pid, signal.SIGKILL)
+        deadline = time.monotonic() + _END_TIMEOUT_S
+        while self.is_alive and time.monotonic() < deadline:  # it is no child, and not every Python has pidfd_open
+            time.sleep(0.002)
         self.file.unlink(missing_ok=True)
+
+
+def _place_of(file: Path) -> str:
+    directory = file.parent.stat()
+    return f"{directory.st_dev}/{directory.st_ino}"
 
 
 def _birth_of(pid: int) -> str:
@@ -100,10 +105,6 @@ def _birth_of(pid: int) -> str:
 
 
 def _read(pipe: int, size: int, timeout_s: float) -> bytes:
-    return os.read(pipe, size) if _is_readable(pipe, timeout_s) else b""
-
-
-def _is_readable(descriptor: int, timeout_s: float) -> bool:
     poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
-    return bool(poll.poll(timeout_s * 1000))
+    poll.register(pipe, select.POLLIN)
+    return os.read(pipe, size) if poll.poll(timeout_s * 1000) else b""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -72,13 +73,15 @@ async def test_root_needs_no_process_and_no_prefix(home: Path) -> None:
     assert (root.prefix, root.lacks, root.seen(home), home.exists()) == ((), (), home, False)
 
 
-def test_a_holder_is_found_until_it_ends_and_another_process_with_its_id_is_not(home: Path) -> None:
+def test_a_holder_is_found_until_it_ends_but_not_by_a_copy_nor_as_another_process(home: Path) -> None:
     file = home / "user.pid"
     holder = Holder.start(file, holding(file))
     assert Holder.find(file) == holder
+    assert Holder.find(shutil.copytree(home, home.with_name("copy")) / file.name) is None
+    _, rest = file.read_text().split(" ", 1)
     holder.stop()
     assert not holder.is_alive
-    file.write_text(f"{os.getpid()} {holder.birth}\n")
+    file.write_text(f"{os.getpid()} {rest}")
     assert Holder.find(file) is None
 
 

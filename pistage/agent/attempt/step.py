@@ -342,7 +342,7 @@ class StepRunner:
         )
 
     def _shell_command(self, step_id: str, key: str) -> tuple[Context, StepCommand] | None:
-        if step_id not in self._started or step_id not in self._outputs:
+        if step_id not in self._started or step_id in self._finished or step_id in self._ended:
             return None
         step = next(step for step in self._assign.task.steps() if step.id == step_id)
         return self._assign.task.context_of(step), self._command_of(step, key)

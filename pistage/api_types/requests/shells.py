@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import re
+from typing import Annotated, Final
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from pistage.api_types.requests.common import Body
 from pistage.core import limits
 
+_NO_TEXT: Final = re.compile(r"[\0\ud800-\udfff]")
+
 
 def _checked(words: list[str]) -> list[str]:
-    if any("\0" in word for word in words):
-        raise ValueError("a word of a command has no zero byte")
+    if any(_NO_TEXT.search(word) for word in words):
+        raise ValueError("the words of a command are UTF-8 without a zero byte: send other bytes as its input")
     if sum(len(word.encode()) + 1 for word in words) > limits.SHELL_COMMAND_BYTES_MAX:
         raise ValueError(f"a command has at most {limits.SHELL_COMMAND_BYTES_MAX:,} bytes: send more as its input")
     return words

@@ -43,6 +43,8 @@ class ShellAttachment:
             raise KeyboardInterrupt from None
 
     async def _run(self, client: Client, run_id: str, task: str, command: Sequence[str], step: str | None) -> int:
+        if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:  # the request blocks the loop, which cannot cancel it
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         name = os.environ.get("TERM", "")
         name = name if re.fullmatch(r"[A-Za-z0-9._+-]{1,64}", name) else "xterm"
         size = _size() if self._has_terminal else None

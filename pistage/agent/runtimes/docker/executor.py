@@ -134,8 +134,8 @@ class DockerExecutor:
         with translated_errors():
             if command.program is not None:  # for its variables
                 command = await self._programs.prepared(context, command, command.program)
-            if context.id in self._shared:
-                return await self._shared[context.id].shell(command)
+            if self._has_keeper(context) or await self._needs_keeper(context, command):
+                return await self._shared_container(context).shell(command)
             name = f"{self._prefix}-{context.id}"
             async with self._supervisor_lock:
                 if name not in self._supervised:

@@ -41,7 +41,7 @@ from pistage.master.web.permissions import Permission
 from pistage.wire.shells import AGENT_SHELLS_PATH, MESSAGE_BYTES_MAX, ShellAnswer, ShellFrame, ShellOrder, error_frame
 
 _EXPECTED: Final = '{"task": name, "step": id or name, "command": [words], "terminal": {"rows", "columns", "name"}}'
-_LAST_WORD_S: Final = 10.0  # for a client to read why its shell was ended
+_REFUSAL_S: Final = 10.0  # for a client to read it. Other last words may wait behind output, for a pager
 _NAMED_MAX: Final = 10
 
 
@@ -138,7 +138,8 @@ class ShellHandlers:
             async with running(_raise_once(withdrawn)):
                 await person.finish(await self._carry(request, person), limits.SHELL_IDLE_S)
         except PistageError as error:
-            await person.finish(error_frame(error), _LAST_WORD_S)
+            is_refused = error.code in {Code.FORBIDDEN, Code.NOT_FOUND, Code.INVALID}
+            await person.finish(error_frame(error), _REFUSAL_S if is_refused else limits.SHELL_IDLE_S)
         await person.close()
         return socket
 

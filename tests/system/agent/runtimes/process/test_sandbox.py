@@ -14,7 +14,7 @@ from pistage.agent.service import AgentService
 from pistage.core.model import State
 from pistage.core.plans.plan import FailureClass, Mount, Resources, Service, Step, Volume
 from pistage.errors import PistageError
-from pistage.wire import Cancel, Release, new_id
+from pistage.wire import Cancel, Release, ShellTerminal, new_id
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.contexts import with_contexts
@@ -238,3 +238,11 @@ async def test_a_missing_sandbox_is_explained(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     with pytest.raises(PistageError, match="bwrap is not installed; unshare is not installed"):
         await find_wrapper(tmp_path)
+
+
+@pytest.mark.usefixtures("agent")
+async def test_a_shell_has_a_terminal_and_no_more_files_than_its_step(master: FakeMaster) -> None:
+    assign = await master.assign(task(script("sleep 1000")))
+    text = "stty size </dev/tty; test -w /usr || test -e /home || echo closed"
+    async with master.shell(assign, "sh", "-c", text, terminal=ShellTerminal(rows=3, columns=9, name="dumb")) as shell:
+        assert await shell.communicate() == (b"3 9\r\nclosed\r\n", b"")

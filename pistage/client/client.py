@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pistage.client import transport
 from pistage.client.calls import API, fresh_key, quoted
-from pistage.client.shells.calls import ShellCalls
 from pistage.client.subjects.accounts import AccountCalls
 from pistage.client.subjects.approvals import ApprovalCalls
 from pistage.client.subjects.audit import AuditCalls
 from pistage.client.subjects.logins import LoginCalls
 from pistage.client.subjects.projects import ProjectCalls
+from pistage.client.subjects.shells import ShellCalls
 from pistage.client.subjects.statistics import StatisticsCalls
 from pistage.client.subjects.triggers import TriggerCalls
 from pistage.client.transport import Request

@@ -1,1 +1,1 @@
-"""Shells beside steps: the request for one, its socket, and what a program does with it."""
+"""Shells beside steps: their sockets, and what a program does with one that is open."""

@@ -8,8 +8,11 @@ import pytest
 from pistage.client import Client
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.tls.certificates import read_authorities
 from tests.support.agent.shells import read_until
-from tests.support.master.fakes import TOKEN, Api
+from tests.support.fake_proxy import a_proxy
+from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.people import a_cookie, a_user
 from tests.support.master.shells import WAITS, at_work
 from tests.support.master.three_masters import three_masters
@@ -77,6 +80,23 @@ async def test_a_shell_is_opened_once_by_who_asked_and_by_no_page_of_others(api:
                 return (await socket.receive_bytes())[:1]
 
         assert [await first_letter(who.headers) for who in (bob, ada, ada)] == [b"E", b"B", b"E"]
+
+
+async def test_a_shell_goes_through_a_proxy_which_sees_no_token_with_tls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_key_file(key := tmp_path / "key")
+    async with a_master(tmp_path / "master", tls="migrate", cluster_key_file=key) as api:
+        port = api.url.rpartition(":")[2]
+        api.url = f"http://127.0.0.1:{port}"
+        async with (
+            at_work(api, tmp_path) as (run_id, _),
+            a_proxy(monkeypatch) as proxy,
+            Client([f"https://m.test:{port}"], TOKEN, tls_ca=read_authorities(key), first_patience_s=120) as client,
+            client.open_shell(run_id, "main", ["cat"]) as shell,
+        ):
+            assert await shell.communicate(b"through") == (b"through", b"")
+    assert {(head.split()[0], TOKEN in head) for head in proxy.heads} == {("CONNECT", False)}
 
 
 async def test_a_shell_goes_through_any_master_and_ends_with_the_leadership(tmp_path: Path) -> None:

@@ -14,11 +14,15 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import ExecutionError, ShellPlace
+from pistage.agent.runtimes.process.child import ProcessSpec
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.agent.runtimes.process.namespaces import SYSTEM
+from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.agent.runtimes.supervisor.frames import FrameReader, SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import file_orders
+from pistage.agent.runtimes.supervisor.shell import SupervisedShell
+from pistage.wire import ShellTerminal
 from tests.support.paths import ROOT
 
 HERE = Path(supervisor.__file__).parent
@@ -65,6 +69,20 @@ def program(request: pytest.FixtureRequest) -> list[str]:
         return [str(file)]
     emulator = f"qemu-{EMULATED.get(request.param, request.param)}-static"
     return [needed(emulator, "qemu-user-static"), str(file)]
+
+
+async def test_a_shell_gets_a_terminal_of_its_size(program: list[str], tmp_path: Path) -> None:
+    pipes = ShellChild(ProcessSpec(argv=[*program, "shell"], env={}, directory=tmp_path))
+    try:
+        shell = SupervisedShell(ShellPlace(pipes=pipes, env={}, workdir="/"))
+        terminal = ShellTerminal(rows=24, columns=300, name="dumb")
+        await shell.start(["/bin/sh", "-c", "stty size </dev/tty; exit 3"], terminal)
+        printed = b""
+        while not (answer := await shell.receive()).is_last:
+            printed += answer.data
+    finally:
+        await pipes.close()
+    assert (printed, answer.data) == (b"24 300\r\n", b"3")
 
 
 def needed(name: str, package: str) -> str:

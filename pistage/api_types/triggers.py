@@ -96,6 +96,16 @@ class Webhook(_With, total=False):
     warnings: NotRequired[list[Finding]]
 
 
+_WrittenWith = TypedDict("_WrittenWith", {"with": str}, total=False)
+
+
+class WebhookSource(_WrittenWith, total=False):
+    """What a webhook runs. `with` is YAML with a line for each fixed input, as a request may have it."""
+
+    action: str | None
+    definition: str | None
+
+
 class DeliveryTaken(TypedDict, total=False):
     """The result of a delivery: a run, the reason for none, or the id under which it waits for a leader."""
 

@@ -29,7 +29,7 @@ const NEEDS = {
   schedules: readOrEdit,
   actions: readOrEdit,
   repositories: 'viewer',
-  triggers: 'viewer',
+  triggers: readOrEdit,
   queues: 'viewer',
   secrets: 'viewer',
   search: 'visitor',

@@ -1,24 +1,28 @@
 // An editor for definitions: line numbers, findings at their lines, and a Tab that indents without keeping anybody in.
 
 import { h } from './dom.js'
-import { apart } from './marks.js'
+import { apart, canTurn } from './marks.js'
 import { advice, plain as plainly, said } from './said.js'
+import { tokensOf } from './syntax.js'
 
 const INDENT = '  '
+const [COLOURED_LINES_MAX, COLOURED_CHARS_MAX] = [1000, 100_000] // the text is drawn anew at each key
 const written = new WeakSet() // editors whose text has changed since they were drawn
 const typing = new WeakSet() // editors in which somebody writes: there, Tab indents; Escape ends it
 
-// `change(text)` makes it writable. `findings` are those of the API. The text below a transparent text area has the same
-// letters in the same places, and so the notes behind them.
-export function editor({ id, label, text, findings = [], change = null }) {
+// `change(text)` makes it writable. `findings` are those of the API. The text area is transparent. The text below it has
+// the same letters in the same places, with their colours, and the notes behind them.
+/** @param {{id: string, name?: string, label: string, text: string, findings?: any[], change?: ((text: string) => void)?}} settings */
+export function editor({ id, name = '', label, text, findings = [], change = null }) {
   const notes = notesOf(findings)
-  const lines = text.split('\n')
-  return h('div', { class: 'editor', key: id }, h('div', { class: 'lines' },
+  const lines = text.split(/\r\n?|\n/) // as a text area does
+  const isColoured = lines.length <= COLOURED_LINES_MAX && text.length <= COLOURED_CHARS_MAX && !canTurn(text)
+  return h('div', { class: ['editor', isColoured && 'is-coloured'], key: id }, h('div', { class: 'lines' },
     h('pre', { class: 'numbers', 'aria-hidden': 'true' }, numbers(lines.length, notes)),
     h('div', { class: 'text' },
-      h('pre', { class: 'below', 'aria-hidden': 'true' }, below(lines, notes)),
+      h('pre', { class: 'below', 'aria-hidden': 'true' }, isColoured ? coloured(lines, notes) : below(lines, notes)),
       h('textarea', {
-        id, 'aria-label': label, value: text, readonly: !change, spellcheck: 'false', autocapitalize: 'off', wrap: 'off',
+        id, name: name || null, 'aria-label': label, value: text, readonly: !change, spellcheck: 'false', autocapitalize: 'off', wrap: 'off',
         autocomplete: 'off', 'aria-invalid': findings.some(isError), 'aria-describedby': change && `${id}-about`, update: showCursor,
         on: {
           input: ({ target }) => { typing.add(target); written.add(target); change?.(target.value) },
@@ -62,6 +66,13 @@ function numbers(count, notes) {
   return found
 }
 
+const noteView = (note) => h('span', { class: ['note', classOf(note)] },
+  `${note.isError ? '✗' : '!'} ${apart(note.message)}${note.more ? ` (and ${note.more} more)` : ''}`)
+
+const coloured = (lines, notes) => tokensOf(lines).map((tokens, at) => h('span', {},
+  tokens.map(({ text, kind }) => text !== '' && (kind ? h('span', { class: `as-${kind}` }, text) : text)), notes.has(at + 1) && noteView(notes.get(at + 1)), '\n'))
+
+// Only to place the notes: the text area shows the letters itself.
 function below(lines, notes) {
   const found = []
   let from = 0
@@ -69,8 +80,7 @@ function below(lines, notes) {
     if (line > lines.length) break
     // Apart, or marks for right-to-left text in the line would turn the note, too.
     found.push(lines.slice(from, line - 1).map((one) => `${one}\n`).join(''), h('bdi', { dir: 'ltr' }, lines[line - 1]))
-    const more = note.more ? ` (and ${note.more} more)` : ''
-    found.push(h('span', { class: ['note', classOf(note)] }, `${note.isError ? '✗' : '!'} ${apart(note.message)}${more}`), '\n')
+    found.push(noteView(note), '\n')
     from = line
   }
   return [...found, `${lines.slice(from).join('\n')}\n`]
@@ -132,11 +142,11 @@ export function showLine(id, line, column = 1) {
   frame.scrollIntoView({ block: 'nearest' })
 }
 
-// Every finding with its hint; those with a place in the editor `id` lead there.
+// Every finding with its hint; those with a place in the editor `id`, if there is one, lead there.
 export function findingList(findings, id) {
   if (!findings.length) return null
   return h('ul', { class: 'findings' }, findings.map((one) => h('li', {},
     h('span', { class: isError(one) ? 'is-failed' : 'is-waiting' }, isError(one) ? '✗ error' : '! warning'), ' ',
-    one.line ? h('button', { type: 'button', class: 'as-link', on: { click: () => showLine(id, one.line, one.column ?? 1) } }, `line ${one.line}`) : null,
+    one.line && id ? h('button', { type: 'button', class: 'as-link', on: { click: () => showLine(id, one.line, one.column ?? 1) } }, `line ${one.line}`) : null,
     ' ', h('bdi', {}, said(one.message)), advice(one.hint) && h('span', { class: 'hint' }, ' – ', advice(one.hint)))))
 }

@@ -26,8 +26,10 @@ function closedLine(line) {
   return kept + open.reverse().join('')
 }
 
+export const canTurn = (text) => TURNS.test(text)
+
 // The same for titles and labels, where no element keeps a text apart.
-export const apart = (text) => (TURNS.test(text) ? `${APART}${closed(String(text))}${END_APART}` : String(text))
+export const apart = (text) => (canTurn(text) ? `${APART}${closed(String(text))}${END_APART}` : String(text))
 
 // For templates: inText`Cancel ${name}`.
 export const inText = (texts, ...values) => String.raw({ raw: texts }, ...values.map(apart))

@@ -12,8 +12,8 @@ export const badge = (text, tone, title) => h('span', { class: ['badge', tone &&
 /** @param {{is_untrusted?: boolean}} run */
 export const untrusted = (run) => run.is_untrusted && badge('untrusted', 'waiting', 'It gets only the secrets that are for untrusted runs')
 
-/** In place of a list that has nothing: what to do first. @param {unknown} title @param {unknown[]} content */
-export const empty = (title, ...content) => h('div', { class: 'empty' }, h('h2', {}, title), content)
+/** In place of a list that has nothing: what to do first. Below a heading it needs no title. @param {unknown} title @param {unknown[]} content */
+export const empty = (title, ...content) => h('div', { class: 'empty' }, title && h('h2', {}, title), content)
 
 /** A sentence of the server, cut to one line. Who points at it sees all. @param {string} text */
 export const line = (text) => h('span', { class: 'reason cut', title: plain(text) }, said(text))

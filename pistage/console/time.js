@@ -58,6 +58,9 @@ export function time(value, props) {
   return element(value, props, day(value) === day(Date.now()) ? clock(value) : text(value), ' ', h('span', { class: 'zone' }, distance(value)))
 }
 
+// The same in a zone that somebody else chose.
+export const timeIn = (value, zone) => element(value, {}, textIn(value, zone), ' ', h('span', { class: 'zone' }, zone))
+
 // For lists: "5m ago", which is the same in every zone. All of it when one points at it.
 export function since(value) {
   if (moment(value) === null) return null
@@ -87,6 +90,6 @@ export function taken(from, to) {
 export function ago(value) {
   const away = Math.round((moment(value) - Date.now()) / 1000)
   const [size, unit] = UNITS.find(([least]) => Math.abs(away) >= least) ?? UNITS.at(-1)
-  const far = `${Math.floor(Math.abs(away) / size)}${unit}`
+  const far = `${Math[away > 0 ? 'round' : 'floor'](Math.abs(away) / size)}${unit}`
   return away > 0 ? `in ${far}` : `${far} ago`
 }

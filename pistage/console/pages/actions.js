@@ -9,11 +9,12 @@ import { editor } from '../editor.js'
 import { finder } from '../finder.js'
 import { fieldsOf } from '../form.js'
 import { apart, inText } from '../marks.js'
+import { empty } from '../pieces.js'
 import { withCode } from '../said.js'
 import { address, go, goWith, link } from '../router.js'
 import { personOf } from '../run/starter.js'
 import { facts, table } from '../table.js'
-import { time } from '../time.js'
+import { since } from '../time.js'
 import { watched } from '../watched.js'
 
 const FIRST = [
@@ -43,14 +44,15 @@ function list(frame) {
       const shown = find.among(known.value?.items ?? [])
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Actions'), link(address('actions', { new: 1 }), 'Register an action', { class: 'button main' })),
-        h('p', {}, find.view()),
-        known.isKnown && shown.length === 0 && h('p', { class: 'quiet' }, 'No action is like that.'),
+        h('div', { class: 'filters' }, find.view()),
+        known.isKnown && shown.length === 0 && empty('No action is like that'),
         shown.length > 0 && table(['Action', 'Version', 'Since', ''],
           shown.map((action) => h('tr', { key: action.name },
-            h('td', { class: 'name' }, link(address(['actions', action.name]), h('bdi', {}, action.name)), h('span', { class: 'reason' }, withCode(action.about))),
+            h('td', { class: 'name' }, link(address(['actions', action.name]), h('bdi', {}, action.name)), h('span', { class: 'reason cut', title: action.about?.replaceAll('`', '') }, withCode(action.about ?? ''))),
             h('td', {}, action.is_predefined ? 'comes with Pistage' : `version ${action.version}`),
-            h('td', {}, time(action.updated_at), action.owner && h('span', { class: 'reason' }, inText`by ${personOf(action.owner)}`)),
-            h('td', {}, mayStart(action) && link(address('start', { action: action.name }), 'Start', { class: 'button', 'aria-label': inText`Start ${action.name}` }))))),
+            h('td', {}, since(action.updated_at), action.owner && h('span', { class: 'reason' }, inText`by ${personOf(action.owner)}`)),
+            h('td', {}, mayStart(action) && h('div', { class: 'actions' },
+              link(address('start', { action: action.name }), 'Start', { class: 'button', 'aria-label': inText`Start ${action.name}` }))))), { class: 'wide-names' }),
       ]
     },
   }

@@ -6,12 +6,14 @@ import { h } from '../dom.js'
 import { finder } from '../finder.js'
 import { inText } from '../marks.js'
 import { once } from '../once.js'
+import { empty } from '../pieces.js'
 import { address, link } from '../router.js'
 import { nameOf } from '../run/name.js'
 import { personOf } from '../run/starter.js'
+import { said as told } from '../said.js'
 import { stateMark } from '../states.js'
 import { facts, table } from '../table.js'
-import { ago, taken, time } from '../time.js'
+import { ago, duration, taken, time } from '../time.js'
 import { bytes, cpus, meter } from '../units.js'
 import { watched } from '../watched.js'
 
@@ -60,9 +62,9 @@ export function open(place, frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, chosen ? (shown[0]?.name ?? 'Agent') : 'Agents'),
           chosen ? link(address('agents'), 'All agents') : h('div', { class: 'actions' },
-            h('button', { on: { click: () => invite() } }, 'Add an agent'),
+            h('button', { class: 'main', on: { click: () => invite() } }, 'Add an agent'),
             h('button', { on: { click: () => dialog.open('Add an agent', () => granting(invite)) } }, 'Add one with labels'))),
-        !chosen && items.length > 0 && h('p', {}, find.view()),
+        !chosen && items.length > 0 && h('div', { class: 'filters' }, find.view()),
         agents.isKnown && !shown.length && (items.length ? h('p', {}, 'There is no such agent.') : none()),
         h('div', { class: 'cards' }, shown.slice(0, count).map((agent) => card(agent, change))),
         shown.length > count && h('p', {}, `${count} of ${shown.length} agents. `, h('button', { on: { click: () => { count += SHOWN; frame.draw() } } }, 'Show more')),
@@ -74,7 +76,7 @@ export function open(place, frame) {
   }
 }
 
-const none = () => h('div', { class: 'empty' }, h('h2', {}, 'No agent has registered'),
+const none = () => empty('No agent has registered',
   h('p', {}, 'Runs wait until one does. “Add an agent” makes the line with which it joins.'))
 
 // Asks what the line is to grant. A label without a value means true, as in the configuration.
@@ -123,7 +125,7 @@ function card(agent, change) {
   const remove = () => confirm(inText`Remove ${agent.name}`, 'It is forgotten. If it comes back, it registers anew.', 'Remove it', () => change(agent, '', 'is removed'))
   return h('section', { key: agent.id, class: 'sheet card', 'aria-label': agent.name },
     h('h2', {}, link(address(['agents', agent.id]), agent.name), ' ', stateMark(...stateOf(agent))),
-    (agent.reason || agent.refusal) && h('p', { class: 'reason' }, agent.reason || agent.refusal),
+    (agent.reason || agent.refusal) && h('p', { class: 'reason' }, told(agent.reason || agent.refusal)),
     meter('Slots', used.slots, capacity.slots),
     meter('CPUs', used.cpus_milli, capacity.cpus_milli, cpus),
     meter('Memory', used.memory_bytes, capacity.memory_bytes, bytes),
@@ -135,7 +137,7 @@ function card(agent, change) {
       ['Projects', agent.projects?.map((name) => h('span', { class: 'label' }, name))],
       ['Labels', labelsOf(agent).map((label) => h('span', { class: 'label' }, label))],
       ['Last heard', agent.is_connected ? 'now' : [time(agent.last_seen), ` (${ago(agent.last_seen)})`]],
-      ['Its clock', Math.abs(agent.clock_offset_ms ?? 0) > 500 && `${agent.clock_offset_ms / 1000} s off`],
+      ['Its clock', Math.abs(agent.clock_offset_ms ?? 0) > 500 && `${duration(Math.abs(agent.clock_offset_ms))} off`],
       ['Version', agent.version],
     ]),
     h('p', { class: 'actions' },

@@ -3,6 +3,7 @@
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
+import { empty } from '../pieces.js'
 import { approvalCard } from '../run/approvals.js'
 import { watched } from '../watched.js'
 
@@ -21,10 +22,10 @@ export function open(place, frame) {
       const items = known?.items.toSorted((one, other) => Number(other.may_approve) - Number(one.may_approve))
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Approvals')),
-        items?.length === 0 && h('div', { class: 'empty' }, h('h2', {}, 'Nothing waits for an approval'),
+        items?.length === 0 && empty('Nothing waits for an approval',
           h('p', {}, 'A task with ', h('code', {}, 'approve: true'), ' waits here until a person lets it run.')),
         h('div', { class: 'cards' }, items?.map((one) => approvalCard(one, frame, page.refresh))),
-        known?.next && h('p', { class: 'quiet' }, `These are the oldest ${SHOWN_MAX}. `, h('code', {}, 'pistage approve'), ' lists all.'),
+        known?.next && h('p', { class: 'quiet' }, `These are the oldest ${SHOWN_MAX}. Others follow as these are decided.`),
       ]
     },
   }

@@ -3,6 +3,7 @@
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
+import { empty } from '../pieces.js'
 import { goWith } from '../router.js'
 import { table } from '../table.js'
 import { time } from '../time.js'
@@ -75,7 +76,7 @@ export function open(place, frame) {
       h('form', { class: 'filters', role: 'search', on: { submit } },
         text('user', 'User'), text('action', 'Action'), choice('outcome', 'Outcome', OUTCOMES), choice('days', 'When', DAYS),
         h('button', { class: 'main' }, 'Show')),
-      rows?.length === 0 && h('p', { class: 'quiet' }, 'Nothing of that kind is recorded.'),
+      rows?.length === 0 && empty('Nothing of that kind is recorded'),
       rows?.length ? table(['When', 'Who', 'From', 'Project', 'Action', 'What', 'Outcome'], rows.map(rowView), { class: 'audit' }) : null,
       next && h('button', { on: { click: () => load(next) } }, 'Show older rows'),
     ],
@@ -93,7 +94,7 @@ function rowView(row) {
   const details = Object.entries(row.details).map(([name, value]) => `${name}=${value}`).join(' ')
   return h('tr', { key: row.id },
     h('td', {}, time(row.at, {})),
-    cell('who', h('bdi', {}, row.user || 'unknown'), aside(row.credential)),
+    cell('who', h('bdi', {}, row.user || 'unknown'), h('span', { class: 'reason' }, row.credential)),
     cell('from', row.address),
     cell('project', row.project),
     cell('action', row.action),

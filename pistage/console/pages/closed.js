@@ -18,18 +18,15 @@ export function open() {
 function explain() {
   const need = needOf(here())
   const shown = project() ?? 'default'
-  const command = (/** @type {string} */ role, /** @type {string} */ name) =>
-    h('p', {}, h('code', {}, `pistage member add ${me()?.owner} --role ${role} --project ${name}`))
   if (need === 'operator') return [h('h1', {}, 'This page is for operators'), h('p', {}, link(address('runs'), 'All runs', { class: 'button' }))]
   if (!projects().length) {
-    return [h('h1', {}, 'You are in no project yet'), h('p', {}, 'Ask an admin of your project, or an operator of this cluster, to add you:'), command('viewer', 'PROJECT')]
+    return [h('h1', {}, 'You are in no project yet'), h('p', {}, 'Ask an admin of your project, or an operator of this cluster, to add you as ', h('strong', {}, h('bdi', {}, me()?.owner)), '. This page then goes on by itself.')]
   }
-  // An address is anybody's text, so a command names only a project that exists.
   if (!may('visitor')) {
     return [h('h1', {}, inParts`You see no project called ${shown}`), h('p', {}, 'Choose another one above, or ask one of its admins to add you.')]
   }
   return [
     h('h1', {}, `This page needs the role ${need}`),
-    h('p', {}, 'Ask ', link(address('members'), inParts`an admin of ${shown}`), ' for it:'), command(need, shown),
+    h('p', {}, 'Ask ', link(address('members'), inParts`an admin of ${shown}`), ' for it.'),
   ]
 }

@@ -82,7 +82,7 @@ export function open(place, frame) {
         isByToken ? tokenField() : passwordFields(),
         h('button', { key: 'submit', class: !bySso && 'main', disabled: isBusy }, isBusy ? 'One moment …' : 'Log in'),
       ],
-      isByToken && h('p', { class: 'quiet' }, h('code', {}, 'pistage open'), ' opens this page without asking.'),
+      isByToken && h('p', { class: 'quiet' }, 'It stands in the token file of the masters.'),
       hasUsers && takesToken && h('button', { type: 'button', class: 'plain quiet', on: { click: toggle } },
         isByToken ? 'I am a user' : 'Use the cluster’s token'),
       openOnes.length > 0 && h('p', { class: 'quiet' }, 'To read without a login: ', openOnes.map((name, at) =>

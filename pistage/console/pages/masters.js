@@ -5,6 +5,7 @@ import { confirm } from '../dialog.js'
 import { h } from '../dom.js'
 import { stateMark } from '../states.js'
 import { facts } from '../table.js'
+import { duration } from '../time.js'
 import { bytes } from '../units.js'
 import { watched } from '../watched.js'
 
@@ -56,8 +57,8 @@ function card(master, { masters }, change) {
       ['State', own && (behind < FAR_BEHIND ? 'up to date' : `${behind} changes behind`)],
       ['Disk', own && `${bytes(own.disk_free_bytes)} free${own.is_disk_full ? ', too little to take new runs' : ''}`],
       ['Vote', !master.is_voter && 'not yet: it still catches up'],
-      ['Last heard', master.last_heard_ms > 0 && `${(master.last_heard_ms / 1000).toFixed(1)} s ago`],
-      ['Its clock', Math.abs(master.clock_offset_ms ?? 0) > 500 && `${master.clock_offset_ms / 1000} s off`],
+      ['Last heard', master.last_heard_ms > 0 && `${duration(master.last_heard_ms)} ago`],
+      ['Its clock', Math.abs(master.clock_offset_ms ?? 0) > 500 && `${duration(Math.abs(master.clock_offset_ms))} off`],
       ['Version', master.version],
       ['Id', h('code', {}, master.id)],
     ]),

@@ -6,6 +6,7 @@ import { confirm } from '../dialog.js'
 import { h, inParts } from '../dom.js'
 import { ask, listed } from '../listed.js'
 import { inText } from '../marks.js'
+import { empty } from '../pieces.js'
 import { address, link, project } from '../router.js'
 import { check } from '../session.js'
 import { table } from '../table.js'
@@ -56,9 +57,9 @@ export function open(place, frame) {
     view() {
       const items = members.items()
       return [
-        h('div', { class: 'title' }, h('h1', {}, inParts`Members of ${shown}`), may('admin') && h('button', { on: { click: () => edit() } }, 'Add a member')),
-        items && (items.length ? table(['Member', 'Role', ''], items.map(row)) : h('div', { class: 'empty' }, h('h2', {}, 'It has no members yet'),
-          h('p', {}, 'Operators may do everything in it. A member is a ', link(address('users'), 'user'), ' with a role.'))),
+        h('div', { class: 'title' }, h('h1', {}, inParts`Members of ${shown}`), may('admin') && h('button', { class: 'main', on: { click: () => edit() } }, 'Add a member')),
+        items && (items.length ? table(['Member', 'Role', ''], items.map(row)) : empty('It has no members yet',
+          h('p', {}, 'Operators may do everything in it. Add a ', link(address('users'), 'user'), ' first, and then give them a role here.'))),
         members.more(),
       ]
     },

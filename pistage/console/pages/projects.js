@@ -27,7 +27,6 @@ export function open(place, frame) {
         h('div', { class: 'title' }, h('h1', {}, 'Projects')),
         items && table(['Project', ...AMOUNTS.map(([, name]) => name), ''], items.map(row)),
         projects.more(),
-        h('p', { class: 'quiet' }, h('code', {}, 'pistage project'), ' adds and removes projects, and sets their quotas.'),
       ]
     },
   }

@@ -5,8 +5,10 @@ import { get } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
+import { empty } from '../pieces.js'
 import { address, link } from '../router.js'
 import { table } from '../table.js'
+import { duration } from '../time.js'
 import { bytes } from '../units.js'
 import { watched } from '../watched.js'
 
@@ -30,7 +32,8 @@ export function open(place, frame) {
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Queues'),
         isOperator() && h('button', { on: { click: () => editQueue({ name: '', priority: 0, limit: null, placing: 'spread' }, save) } }, 'Set up a queue')),
-      queues.value && !queues.value.items.length && h('p', { class: 'quiet' }, 'No run waits or runs, and no queue has limits or a priority of its own.'),
+      queues.value && !queues.value.items.length && empty(null, h('p', {}, 'No run waits or runs, and no queue has limits or a priority of its own.'),
+        h('p', {}, 'A definition chooses its queue with the key ', h('code', {}, 'queue'), '.')),
       queues.value?.items.length > 0 && table(['Queue', 'Running', 'Waiting', 'At most', 'Priority', 'Placing', ''],
         queues.value.items.map((queue) => queueRow(queue, save))),
       h('div', { class: 'title' }, h('h2', {}, 'How long things are kept'),
@@ -46,7 +49,7 @@ const cell = (name, ...content) => h('td', { 'data-name': name }, ...content)
 function queueRow(queue, save) {
   const path = `/queues/${encodeURIComponent(queue.name)}`
   const count = (state, number) => (number ? link(address('runs', { queue: queue.name, state }), number) : '0')
-  return h('tr', { key: queue.name }, h('td', { class: 'name' }, queue.name),
+  return h('tr', { key: queue.name }, h('td', { class: 'name' }, h('bdi', {}, queue.name)),
     cell('running', count('running', queue.running)), cell('waiting', count('queued', queue.waiting)),
     cell('at most', queue.limit ?? 'any number'), cell('priority', queue.priority), cell('placing', queue.placing),
     h('td', {}, isOperator() && h('div', { class: 'actions' }, h('button', { on: { click: () => editQueue(queue, save) } }, 'Change'),
@@ -70,13 +73,13 @@ function editQueue(queue, save) {
 }
 
 const days = (seconds) => (seconds === null || seconds === undefined ? null : Math.round((seconds / DAY_S) * 100) / 100)
-const bounds = (age, count, size) => [age !== null && `${age} days`, count && `the last ${count}`, size && bytes(size)].filter(Boolean).join(', ') || 'for ever'
+const bounds = (age, count, size) => [duration(age && age * 1000), count && `the last ${count}`, size && bytes(size)].filter(Boolean).join(', ') || 'for ever'
 
 function retentionRow(one, isAlone, save) {
   const name = one.name === '*' ? (isAlone ? 'all' : 'all others') : one.name
-  return h('tr', { key: one.name }, h('td', { class: 'name' }, name),
-    cell('output', bounds(days(one.age_s), one.runs_max, one.bytes_max)),
-    cell('runs', bounds(days(one.history_age_s), one.history_runs_max)),
+  return h('tr', { key: one.name }, h('td', { class: 'name' }, h('bdi', {}, name)),
+    cell('output', bounds(one.age_s, one.runs_max, one.bytes_max)),
+    cell('runs', bounds(one.history_age_s, one.history_runs_max)),
     cell('now', `${one.runs} runs, ${bytes(one.output_bytes)}`),
     h('td', {}, may('admin') && h('div', { class: 'actions' }, h('button', { on: { click: () => editRetention(one, save) } }, 'Change'),
       one.is_set && h('button', { on: { click: () => save('DELETE', `/retention/${encodeURIComponent(one.name)}`, undefined, 'as by default') } }, 'Reset'))))

@@ -5,10 +5,12 @@ import { may } from '../access.js'
 import { h } from '../dom.js'
 import { finder } from '../finder.js'
 import { upTo } from '../listed.js'
+import { empty } from '../pieces.js'
+import { askForge, askRepository } from '../repositories/adding.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../repositories/heads.js'
 import { address, link } from '../router.js'
 import { table } from '../table.js'
-import { time } from '../time.js'
+import { since } from '../time.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
 
@@ -19,6 +21,12 @@ export function open(place, frame) {
   let count = PAGE
   /** @type {{value: {items: any[], next: string?}?, refresh: () => void, close: () => void}} */
   const known = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(count, '/repositories', signal), CHANGES)
+  /** @type {{value: {items: {name: string}[]}?, refresh: () => void, close: () => void}} */
+  const forges = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(PAGE, '/forges', signal), ['forge'])
+  /** @param {{name: string}[]} some */
+  const nextStep = (some) => (some.length
+    ? may('admin') && h('button', { class: 'main', on: { click: () => askRepository(frame, some, known.refresh) } }, 'Add a repository')
+    : may('operator') && h('button', { class: 'main', on: { click: () => askForge(frame, forges.refresh) } }, 'Add a forge'))
   const find = finder('Find a repository')
   const showMore = () => {
     count += 10 * PAGE
@@ -32,14 +40,17 @@ export function open(place, frame) {
       f: { does: 'next repository that fails', run: () => focusNext(1, '.is-failed') || frame.say('No repository in the list fails') },
     },
     move: () => true,
-    close: known.close,
+    close() {
+      known.close()
+      forges.close()
+    },
     view() {
       const all = known.value?.items ?? []
       const found = find.among(all.map((one) => ({ ...one, about: '' })))
       return [
-        h('div', { class: 'title' }, h('h1', {}, 'Repositories'), all.length > 0 && find.view()),
-        known.value && (all.length === 0 ? nothing()
-          : found.length === 0 ? h('p', { class: 'quiet' }, `None of these ${all.length} is called like that.`)
+        h('div', { class: 'title' }, h('h1', {}, 'Repositories'), h('div', { class: 'actions' }, all.length > 0 && find.view(), forges.value && nextStep(forges.value.items))),
+        known.value && (all.length === 0 ? forges.value && nothing(forges.value.items.length > 0)
+          : found.length === 0 ? empty(`None of these ${all.length} is called like that`)
             : table(['State', 'Repository', 'Commit', 'Runs', 'Moved'], found.map(row))),
         known.value?.next && h('p', {}, h('button', { on: { click: showMore } }, 'Show more')),
       ]
@@ -54,10 +65,10 @@ const row = (one) => h('tr', { key: one.name },
     one.head && h('span', { class: 'label' }, one.head.name), problemOf(one), one.unposted.slice(0, 1).map(unposted)),
   h('td', {}, one.head && commitOfHead(one.head)),
   h('td', {}, one.head && runsOf(one.head)),
-  h('td', {}, one.head && time(one.head.moved_at)))
+  h('td', {}, one.head && since(one.head.moved_at)))
 
-const nothing = () => h('div', { class: 'empty' }, h('h2', {}, 'There is no repository yet'),
+/** @param {boolean} hasForge */
+const nothing = (hasForge) => empty('There is no repository yet',
   h('p', {}, 'Once one is added, each push runs its files ', h('code', {}, '.pistage/*.yaml'), '.'),
-  h('p', {}, 'First an operator adds your forge, in a terminal: ', h('code', {}, 'pistage forge add git --gitea URL --token-file FILE')),
-  h('p', {}, may('admin') ? 'Then you add its repositories: ' : 'Then an admin of the project adds its repositories: ', h('code', {}, 'pistage repo add git/OWNER/NAME')),
-  h('p', { class: 'quiet' }, 'For any other Git server: ', h('code', {}, 'pistage repo add NAME --url URL --poll 30s')))
+  h('p', {}, hasForge ? (may('admin') ? 'Add a repository of your forge.' : 'Ask an admin of the project to add one.')
+    : `First ${may('operator') ? 'add' : 'ask an operator to add'} the forge that has it: Gitea, Forgejo, GitHub or GitLab.`))

@@ -5,6 +5,7 @@ import { get } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h, inParts } from '../dom.js'
 import { inText } from '../marks.js'
+import { empty } from '../pieces.js'
 import { said } from '../said.js'
 import { once } from '../once.js'
 import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../repositories/heads.js'
@@ -13,7 +14,7 @@ import { mergeOf } from '../run/commit.js'
 import { outside, pullLink } from '../run/git.js'
 import { personOf } from '../run/starter.js'
 import { facts, table } from '../table.js'
-import { duration, time } from '../time.js'
+import { duration, since, time } from '../time.js'
 import { watched } from '../watched.js'
 import { focusNext } from './runs.js'
 
@@ -51,19 +52,19 @@ export function open({ path: [, name] }, frame) {
       known.refresh()
     }
     return h('section', { key: kind, class: 'heads', 'aria-label': title }, h('h2', {}, title),
-      rows.length ? table(columns, rows) : h('p', { class: 'quiet' }, 'There are none.'),
+      rows.length ? table(columns, rows) : empty(null, h('p', {}, 'There are none.')),
       known.value[kind].next && h('p', { class: 'quiet' }, limits[kind] < SHOWN_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'Older ones are not shown.'))
   }
   /** @param {string} title @param {string} kind @param {string} column @param {Head[]} heads */
   const headPart = (title, kind, column, heads = known.value[kind].items) =>
-    part(title, kind, [column, 'Commit', 'Runs', 'Moved'], heads.map((head) => headRow(name, head, frame)))
+    part(title, kind, ['State', column, 'Commit', 'Runs', 'Moved'], heads.map((head) => headRow(name, head, frame)))
 
   return {
     title: name,
     keys: {
       j: { does: 'next branch, pull request or tag', run: () => focusNext(1, '.name a') },
       k: { does: 'the one before', run: () => focusNext(-1, '.name a') },
-      f: { does: 'the next one that fails', run: () => focusNext(1, '.name .is-failed') || frame.say('Nothing here fails') },
+      f: { does: 'the next one that fails', run: () => focusNext(1, '.how .is-failed') || frame.say('Nothing here fails') },
     },
     close: known.close,
     view() {
@@ -91,12 +92,13 @@ function headRow(repository, head, frame) {
   const pull = head.pull_request
   const runs = address('runs', { repository, [head.kind]: head.name })
   return h('tr', { key: head.ref },
-    h('td', { class: 'name' }, link(runs, h('bdi', {}, pull?.title || head.name)), ' ', pull && [pullLink(pull), ' '], stateOf(head),
+    h('td', { class: 'how' }, stateOf(head)),
+    h('td', { class: 'name' }, link(runs, h('bdi', {}, pull?.title || head.name)), ' ', pull && pullLink(pull),
       pull && h('span', { class: 'reason' }, mergeOf(pull))),
     h('td', {}, commitOfHead(head)),
     h('td', {}, runsOf(head)),
-    h('td', { class: 'last' }, time(head.moved_at), ' ',
-      head.badge && h('button', { 'aria-label': inText`Badge of ${head.name}`, on: { click: () => showBadge(head, runs, frame) } }, 'Badge')))
+    h('td', {}, h('div', { class: 'moved' }, since(head.moved_at),
+      head.badge && h('button', { 'aria-label': inText`Badge of ${head.name}`, on: { click: () => showBadge(head, runs, frame) } }, 'Badge'))))
 }
 
 /** @param {Delivery} one */
@@ -104,7 +106,7 @@ const deliveryRow = (one) => h('tr', { key: one.number },
   h('td', { class: 'name' }, one.kind && h('bdi', {}, (PREFIXES[one.kind] ?? '') + one.name), h('span', { class: 'reason' }, one.cause)),
   h('td', {}, one.commit && commitOfHead(one)),
   h('td', {}, runsOf(one), one.reason && h('span', { class: 'reason' }, h('bdi', {}, said(one.reason)))),
-  h('td', {}, time(one.at)))
+  h('td', {}, since(one.at)))
 
 /** @param {any} repository */
 const about = (repository) => h('section', { class: 'heads sheet', 'aria-label': 'Settings' }, h('h2', {}, 'Settings'), facts([

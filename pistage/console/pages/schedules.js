@@ -7,14 +7,16 @@ import { h } from '../dom.js'
 import { upTo } from '../listed.js'
 import { live } from '../live.js'
 import { inText } from '../marks.js'
+import { empty, line } from '../pieces.js'
 import { address, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
 import { personOf } from '../run/starter.js'
+import { plain } from '../said.js'
 import { OVERLAPS, scheduleForm } from '../schedules/form.js'
 import { nextTimes } from '../schedules/times.js'
 import { stateMark } from '../states.js'
 import { facts, table } from '../table.js'
-import { duration, time } from '../time.js'
+import { duration, since, timeIn } from '../time.js'
 import { watched } from '../watched.js'
 
 const PAGE = 100
@@ -41,14 +43,14 @@ function list(frame) {
       const { items = [], next = null } = known.value ?? {}
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Schedules'), link(address('schedules', { new: 1 }), 'Schedule an action', { class: 'button main' })),
-        known.isKnown && !items.length && h('div', { class: 'empty' }, h('h2', {}, 'Nothing is scheduled'),
-          may('editor') && h('p', { class: 'quiet' }, 'Schedule an action here, or start a definition that has a ', h('code', {}, 'schedule'), '.')),
+        known.isKnown && !items.length && empty('Nothing is scheduled',
+          h('p', {}, may('editor') ? ['Schedule an action here, or start a definition that has a ', h('code', {}, 'schedule'), '.'] : 'An editor of the project can schedule an action.')),
         items.length > 0 && table(['Schedule', 'When', 'Next', 'Last', 'Owner'],
           items.map((schedule) => h('tr', { key: schedule.id },
-            h('td', { class: 'name' }, link(address(['schedules', schedule.name]), h('bdi', {}, schedule.name)), h('span', { class: 'reason' }, whatRuns(schedule))),
+            h('td', { class: 'name' }, link(address(['schedules', schedule.name]), h('bdi', {}, schedule.name)), h('span', { class: 'reason cut' }, whatRuns(schedule))),
             h('td', {}, h('code', {}, schedule.cron), h('span', { class: 'reason' }, schedule.timezone)),
-            h('td', { 'data-name': 'next' }, schedule.is_enabled ? time(schedule.next[0]) : pausedMark()),
-            h('td', { 'data-name': schedule.last && 'last' }, schedule.last && [outcome(schedule.last), ' ', time(schedule.last.nominal)]),
+            h('td', { 'data-name': 'next' }, schedule.is_enabled ? nextOf(schedule) : pausedMark()),
+            h('td', { 'data-name': schedule.last && 'last' }, schedule.last && [outcome(schedule.last), h('span', { class: 'reason' }, since(schedule.last.nominal))]),
             h('td', { 'data-name': 'owner' }, personOf(schedule.owner))))),
         next && h('p', {}, h('button', { on: { click: () => { count += PAGE; known.refresh() } } }, 'Show more')),
       ]
@@ -56,6 +58,8 @@ function list(frame) {
   }
 }
 
+// In the zone of the schedule, so that it is the time that stands in the crontab.
+const nextOf = ({ next: [at], timezone }) => at && [timeIn(at, timezone), h('span', { class: 'reason' }, since(at))]
 const pausedMark = () => stateMark('cancelled', 'paused')
 const whatRuns = ({ action, definition, name, repository, file }) => (file ? inText`runs ${file} of ${repository}` : action ? inText`runs ${action}` : definition ? inText`of ${definition}` : inText`runs a definition called ${name}`)
 
@@ -117,7 +121,7 @@ function one(name, query, frame) {
         h('div', { class: 'columns' },
           h('div', {},
             h('section', { class: 'sheet', 'aria-label': 'Schedule' }, aboutIt(schedule, source)),
-            h('section', { 'aria-label': 'History' }, h('h2', {}, 'History'), historyView(history),
+            h('section', { 'aria-label': 'History' }, h('h2', {}, 'History'), historyView(history, schedule.timezone),
               history.next && h('button', { on: { click: () => { count += PAGE; known.refresh() } } }, 'Show more'))),
           h('section', { class: 'sheet', 'aria-label': 'Next times' }, h('h2', {}, 'Next times'),
             schedule.next.length ? nextTimes(schedule.next, schedule.timezone) : h('p', { class: 'quiet' }, schedule.is_enabled ? 'There are none.' : 'None while it is paused.'))),
@@ -129,7 +133,7 @@ function one(name, query, frame) {
 function aboutIt(schedule, source) {
   const { catch_up: caught } = schedule
   return facts([
-    ['State', schedule.is_enabled ? stateMark('queued', 'waits for its next time') : [pausedMark(), schedule.paused_reason && ` ${schedule.paused_reason}`]],
+    ['State', schedule.is_enabled ? stateMark('queued', 'waits for its next time') : [pausedMark(), schedule.paused_reason && inText` ${plain(schedule.paused_reason)}`]],
     ['Runs', schedule.file ? inText`${schedule.file} of ${schedule.repository}` : schedule.action ? link(address(['actions', schedule.action]), schedule.action) : schedule.definition ?? 'a definition of its own'],
     ['When', [h('code', {}, schedule.cron), ` ${schedule.timezone}`, schedule.is_once && ', once']],
     ['Parameters', Object.keys(source.with).length > 0 && Object.entries(source.with).map(([key, value]) => h('span', { class: 'label' }, inText`${key} = ${typeof value === 'string' ? value : JSON.stringify(value)}`))],
@@ -140,12 +144,12 @@ function aboutIt(schedule, source) {
   ])
 }
 
-function historyView({ items }) {
-  if (!items.length) return h('p', { class: 'quiet' }, 'It has not been due yet.')
+function historyView({ items }, zone) {
+  if (!items.length) return empty(null, h('p', {}, 'It has not been due yet.'))
   return table(['Time', 'Became', 'Run'],
     items.map((fire) => h('tr', { key: fire.nominal },
-      h('td', {}, time(fire.nominal), fire.count !== 1 && [' to ', time(fire.until), h('span', { class: 'reason' }, `${fire.count ?? 'more than 100'} times`)]),
-      h('td', {}, outcome(fire), fire.reason && h('span', { class: 'reason' }, fire.reason)),
+      h('td', {}, timeIn(fire.nominal, zone), fire.count !== 1 && [' to ', timeIn(fire.until, zone), h('span', { class: 'reason' }, `${fire.count ?? 'more than 100'} times`)]),
+      h('td', { class: 'name' }, outcome(fire), fire.reason && line(fire.reason)),
       h('td', {}, fire.run?.name && link(address(['runs', fire.run.id]), nameOf(fire.run))))))
 }
 

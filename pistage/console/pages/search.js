@@ -6,8 +6,10 @@ import { parse } from '../log/ansi.js'
 import { textView } from '../log/rows.js'
 import { finder } from '../log/search.js'
 import { inText } from '../marks.js'
+import { empty } from '../pieces.js'
 import { address, goWith, link } from '../router.js'
 import { nameOf } from '../run/name.js'
+import { plain } from '../said.js'
 import { time } from '../time.js'
 
 const AT_ONCE = 200
@@ -86,7 +88,8 @@ export function open(place, frame) {
         h('button', { class: 'main' }, 'Search'),
         isGoing && h('button', { type: 'button', on: { click: () => { request.abort(); isGoing = false; frame.draw() } } }, 'Stop')),
       query.get('grep') && h('p', { role: 'status', class: 'quiet' }, said(hits.length, searched, next, { isGoing, isEnded })),
-      unread.map((one) => h('p', { class: 'reason' }, [nameOf(one), ' could not be searched: ', h('bdi', {}, one.text)])),
+      !query.get('grep') && empty(null, h('p', {}, 'Type what a step printed, such as the text of an error. The newest runs are searched first.')),
+      unread.map((one) => h('p', { class: 'reason' }, [nameOf(one), ' could not be searched: ', h('bdi', {}, plain(one.text))])),
       h('ol', { class: 'hits' }, groups(hits).map((some) => group(some, marked()))),
       next && !isGoing && h('button', { on: { click: () => search(next) } }, 'Search on in older runs'),
     ],

@@ -5,10 +5,11 @@ import { get } from '../api.js'
 import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
+import { empty } from '../pieces.js'
 import { address, link } from '../router.js'
 import { personOf } from '../run/starter.js'
 import { table } from '../table.js'
-import { ago, time } from '../time.js'
+import { since } from '../time.js'
 import { watched } from '../watched.js'
 
 const MASKED_CHARS = 8 // shorter ones are not masked in output
@@ -27,9 +28,9 @@ export function open(place, frame) {
     title: 'Secrets',
     close: secrets.close,
     view: () => [
-      h('div', { class: 'title' }, h('h1', {}, 'Secrets'), may('editor') && h('button', { on: { click: () => edit(null, change) } }, 'Set a secret')),
-      secrets.value?.length === 0 && h('div', { class: 'empty' }, h('h2', {}, 'No secret is set'),
-        h('p', {}, 'A step gets one by ', h('code', {}, 'secrets: {VARIABLE: NAME}'), '. Nobody can read it back.')),
+      h('div', { class: 'title' }, h('h1', {}, 'Secrets'), may('editor') && h('button', { class: 'main', on: { click: () => edit(null, change) } }, 'Set a secret')),
+      secrets.value?.length === 0 && empty('No secret is set',
+        h('p', {}, may('editor') && 'Set one here first. ', 'A step gets one by ', h('code', {}, 'secrets: {VARIABLE: NAME}'), '. Nobody can read it back.')),
       secrets.value?.length > 0 && table(['Secret', 'For', 'Set', ''], secrets.value.map((secret) => row(secret, change, remove))),
     ],
   }
@@ -48,7 +49,7 @@ async function allSecrets(signal) {
 const row = (secret, change, remove) => h('tr', { key: secret.name },
   h('td', { class: 'name' }, h('code', {}, secret.name)),
   h('td', { 'data-name': 'for' }, users(secret)),
-  h('td', { 'data-name': 'set' }, time(secret.at), h('span', { class: 'reason' }, `${ago(secret.at)} by ${personOf(secret.owner)}`)),
+  h('td', { 'data-name': 'set' }, since(secret.at), h('span', { class: 'reason' }, inText`by ${personOf(secret.owner)}`)),
   h('td', {}, may('editor') && h('div', { class: 'actions' },
     (may('admin') || !secret.source) && h('button', { 'aria-label': `Change ${secret.name}`, on: { click: () => edit(secret, change) } }, 'Change'),
     (may('admin') || !hasRule(secret)) && h('button', { 'aria-label': `Remove ${secret.name}`, on: { click: () => remove(secret) } }, 'Remove'))))

@@ -7,10 +7,11 @@ import { h, inParts } from '../dom.js'
 import { ask, listed } from '../listed.js'
 import { inText } from '../marks.js'
 import { once } from '../once.js'
+import { empty } from '../pieces.js'
 import { project } from '../router.js'
 import { personOf } from '../run/starter.js'
 import { table } from '../table.js'
-import { ago, time } from '../time.js'
+import { ago, since, time } from '../time.js'
 
 /**
  * @typedef {object} Token
@@ -51,8 +52,8 @@ export function open(place, frame) {
   const row = (token) => h('tr', { key: token.id },
     h('td', { class: 'name' }, h('bdi', {}, token.name || 'without a name'), h('span', { class: 'reason' }, h('code', {}, token.id))),
     h('td', { 'data-name': 'for' }, h('bdi', {}, token.project ?? 'all your projects'), token.role && h('span', { class: 'reason' }, `at most ${token.role}`)),
-    h('td', { 'data-name': 'made' }, time(token.at), h('span', { class: 'reason' }, inParts`by ${personOf(token.owner)}`)),
-    h('td', { 'data-name': 'last used' }, token.used_at ? ago(token.used_at) : 'never'),
+    h('td', { 'data-name': 'made' }, since(token.at), h('span', { class: 'reason' }, inParts`by ${personOf(token.owner)}`)),
+    h('td', { 'data-name': 'last used' }, token.used_at ? since(token.used_at) : 'never'),
     h('td', { 'data-name': 'expires' }, time(token.expires_at), h('span', { class: 'reason' }, ago(token.expires_at))),
     h('td', {}, h('button', { 'aria-label': inText`Revoke ${token.name || token.id}`, on: { click: () => revoke(token) } }, 'Revoke')))
 
@@ -62,9 +63,9 @@ export function open(place, frame) {
     view() {
       const items = tokens.items()
       return [
-        h('div', { class: 'title' }, h('h1', {}, 'My tokens'), may('viewer') && h('button', { on: { click: askCreate } }, 'Create a token')),
-        items && (items.length ? table(['Token', 'For', 'Made', 'Last used', 'Expires', ''], items.map(row)) : h('div', { class: 'empty' }, h('h2', {}, 'You have no token'),
-          h('p', {}, 'A script acts for you with one. In a terminal, ', h('code', {}, 'pistage login'), ' makes one.'))),
+        h('div', { class: 'title' }, h('h1', {}, 'My tokens'), may('viewer') && h('button', { class: 'main', on: { click: askCreate } }, 'Create a token')),
+        items && (items.length ? table(['Token', 'For', 'Made', 'Last used', 'Expires', ''], items.map(row)) : empty('You have no token',
+          h('p', {}, 'A script acts for you with one. ', may('viewer') && 'Create one for each script, so that you can revoke it alone.'))),
         tokens.more(),
       ]
     },

@@ -5,14 +5,20 @@ import { get } from '../api.js'
 import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { apart, inText } from '../marks.js'
-import { address, base, link } from '../router.js'
+import { empty, line } from '../pieces.js'
+import { address, link } from '../router.js'
 import { nameOf } from '../run/name.js'
 import { personOf } from '../run/starter.js'
-import { facts } from '../table.js'
-import { time } from '../time.js'
+import { facts, table } from '../table.js'
 import { watched } from '../watched.js'
+import { newWebhook, oneWebhook, whatRuns } from '../webhooks/page.js'
 
-export function open(place, frame) {
+export function open({ path: [, name], query }, frame) {
+  if (name !== undefined) return oneWebhook(name, query.has('edit'), frame)
+  return query.has('new') ? newWebhook(frame) : list(frame)
+}
+
+function list(frame) {
   const sources = {
     webhooks: watched(frame, (signal) => get('/webhooks', {}, { signal }), ['webhook']),
     afters: watched(frame, (signal) => get('/afters', {}, { signal }), ['after']),
@@ -37,98 +43,50 @@ export function open(place, frame) {
     close: () => Object.values(sources).forEach((source) => source.close()),
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Triggers'), may('editor') && h('div', { class: 'actions' },
-        h('button', { on: { click: () => addWebhook(frame, change) } }, 'Add a webhook'),
-        h('button', { on: { click: () => addReceiver(change) } }, 'Add a notice'))),
-      part('Webhooks', 'A delivery from a forge or another program makes a run.', sources.webhooks, (one) => webhook(one, remove)),
-      part('After other runs', 'A definition with the key “after” is run when others end.', sources.afters, (one) => after(one, remove)),
-      part('Notices', 'Receivers are told how runs end.', sources.notices, (one) => receiver(one, remove, test)),
+        link(address('triggers', { new: 1 }), 'Add a webhook', { class: 'button main' }), button('Add a notice', () => addReceiver(change)))),
+      part('Webhooks', sources.webhooks, ['Webhook', 'Runs', 'Events', 'Untrusted runs', 'Owner'], webhook,
+        'A delivery from a forge or another program makes a run.', '“Add a webhook” gives you its address and its secret.'),
+      part('After other runs', sources.afters, ['Pipeline', 'After', 'Latest', 'Owner', ''], (one) => after(one, remove),
+        'A pipeline can run when another one ends.', ['Start a definition that has the key ', h('code', {}, 'after'), '.']),
+      part('Notices', sources.notices, ['Receiver', 'When', 'Pipelines', 'Owner', ''], (one) => receiver(one, remove, test),
+        'Receivers are told how runs end.', '“Add a notice” takes the address of a chat or another program.'),
     ],
   }
 }
 
-const part = (title, text, source, view) => h('section', { 'aria-label': title }, h('h2', {}, title),
-  source.value?.items.length === 0 && h('p', { class: 'quiet' }, `${text} There is none yet.`),
-  h('div', { class: 'cards' }, source.value?.items.map(view)))
+function part(title, source, columns, row, what, first) {
+  const items = source.value?.items
+  return h('section', { class: 'part', 'aria-label': title }, h('h2', {}, title),
+    items && (items.length ? table(columns, items.map(row)) : empty(null, h('p', {}, what, ' There is none yet.'), may('editor') && h('p', {}, first))))
+}
 
-const card = (one, known, ...actions) => h('section', { key: one.name, class: 'sheet card', 'aria-label': one.name },
-  h('h3', {}, one.name), facts([...known, ['Owner', personOf(one.owner)]]), may('editor') && h('p', { class: 'actions' }, actions))
 const button = (text, click) => h('button', { on: { click } }, text)
-const run = (one) => link(address(['runs', one.id]), nameOf(one))
+const cell = (name, ...content) => h('td', { 'data-name': name }, content)
+const owner = (one) => cell('owner', h('bdi', {}, personOf(one.owner)))
+const actions = (...buttons) => h('td', {}, may('editor') && h('div', { class: 'actions' }, buttons))
 
-const conditions = (rule) => Object.entries(rule).map(([path, values]) =>
-  h('span', { class: 'label' }, inText`${path} = ${values.map((value) => JSON.stringify(value)).join(' or ')}`))
+const webhook = (one) => h('tr', { key: one.name },
+  h('td', { class: 'name' }, link(address(['triggers', one.name]), h('bdi', {}, one.name)), h('span', { class: 'reason cut' }, one.path)),
+  cell('runs', whatRuns(one)),
+  cell('events', one.events.map(apart).join(', ') || 'all', Object.keys(one.when).length + one.changes.length > 0 && h('span', { class: 'reason' }, 'with conditions')),
+  cell('untrusted', one.untrusted === true ? 'all' : one.untrusted ? 'by a condition' : 'none'),
+  owner(one))
 
-const webhook = (one, remove) => card(one, [
-  ['Address', h('code', {}, location.origin + base + one.path)],
-  ['Runs', one.action ? link(address(['actions', one.action]), one.action) : 'a definition of its own'],
-  ['Events', one.events.map(apart).join(', ')],
-  ['Only when', conditions(one.when)],
-  ['Untrusted', one.untrusted === true ? 'all of its runs' : one.untrusted ? conditions(one.untrusted) : 'none of its runs'],
-  ['Inputs', Object.entries(one.inputs).map(([name, path]) => h('span', { class: 'label' }, inText`${name} = ${path}`))],
-  ['Since', time(one.created_at)],
-], button('Remove', () => remove('webhooks', one)))
-
-const after = (one, remove) => card(one, [
-  ['After', one.after.map(({ pipeline, state, branches = [], tags = [] }) =>
-    inText`${pipeline} (${[state, ...branches.map((name) => `branch ${name}`), ...tags.map((name) => `tag ${name}`)].join(', ')})`).join(', ')],
-  ['Latest', one.latest?.slice(0, 3).map((followed) => h('div', {}, followed.run ? run(followed.run) : followed.reason))],
-], button('Remove', () => remove('afters', one)))
-
-const receiver = (one, remove, test) => card(one, [
-  ['Where', one.url],
-  ['When', one.on.join(', ')],
-  ['Pipelines', one.pipelines === null ? 'all' : one.pipelines.map(apart).join(', ') || 'those that name it'],
-], button('Test', () => test(one)), button('Remove', () => remove('notices', one)))
-
-const STRANGERS = [
-  { text: 'those of forks, and all that are neither a push nor a pull request', rule: { 'pull_request.head.repo.fork': true } },
-  { text: 'all', rule: true },
-  { text: 'none: strangers cannot cause a delivery', rule: false },
-]
-
-const pairsIn = (text) => text.split('\n').filter((line) => line.includes('=')).map((line) => {
-  const at = line.indexOf('=')
-  return [line.slice(0, at).trim(), line.slice(at + 1).trim()]
-})
-
-// What was typed stands for its text, and for what it is in JSON.
-function valuesOf(text) {
-  try {
-    return [JSON.parse(text), text]
-  } catch {
-    return [text]
-  }
+function after(one, remove) {
+  const [latest] = one.latest ?? []
+  return h('tr', { key: one.name },
+    h('td', { class: 'name' }, h('bdi', {}, one.name)),
+    cell('after', one.after.map(({ pipeline, state, branches = [], tags = [] }) =>
+      inText`${pipeline} (${[state, ...branches.map((name) => `branch ${name}`), ...tags.map((name) => `tag ${name}`)].join(', ')})`).join(', ')),
+    h('td', { class: 'name' }, latest && (latest.run ? link(address(['runs', latest.run.id]), nameOf(latest.run)) : line(latest.reason))),
+    owner(one), actions(button('Remove', () => remove('afters', one))))
 }
 
-function addWebhook(frame, change) {
-  let actions = []
-  get('/actions').then(({ items }) => { actions = items; frame.draw() }, frame.fail)
-  const submit = async (event) => {
-    event.preventDefault()
-    const form = new FormData(event.target)
-    const inputs = Object.fromEntries(pairsIn(form.get('inputs')))
-    const when = {}
-    for (const [path, value] of pairsIn(form.get('when'))) when[path] = [...(Object.hasOwn(when, path) ? when[path] : []), ...valuesOf(value)]
-    const untrusted = STRANGERS[form.get('strangers')].rule
-    const events = form.get('events').split(/[\s,]+/).filter(Boolean)
-    const name = form.get('name').trim()
-    const made = await change('PUT', `/webhooks/${encodeURIComponent(name)}`, { action: form.get('action'), inputs, events, when, untrusted }, inText`${name} is set`)
-    if (made?.secret) {
-      dialog.open(inText`Webhook ${name}`, () => [h('p', {}, 'Give these to whoever sends. The secret is not shown again.'),
-        facts([['Address', h('code', {}, location.origin + base + made.path)], ['Secret', h('code', {}, made.secret)]])])
-    }
-  }
-  dialog.open('Add a webhook', () => h('form', { class: 'fields', on: { submit } },
-    h('label', {}, 'Name', h('input', { name: 'name', required: true })),
-    h('label', {}, 'Action to run', h('input', { name: 'action', required: true, list: 'actions' })),
-    h('datalist', { id: 'actions' }, actions.map(({ name }) => h('option', { value: name }))),
-    h('label', {}, 'Events, such as push; none means all', h('input', { name: 'events' })),
-    h('label', {}, 'Inputs, one a line: tag = release.tag_name', h('textarea', { name: 'inputs', rows: 3 })),
-    h('label', {}, 'Only when, one a line: ref = refs/heads/main', h('textarea', { name: 'when', rows: 2 })),
-    h('label', {}, 'Which runs are untrusted', h('select', { name: 'strangers', required: true },
-      h('option', { value: '' }, 'choose'), STRANGERS.map(({ text }, value) => h('option', { value }, text)))),
-    h('button', { class: 'main' }, 'Add')))
-}
+const receiver = (one, remove, test) => h('tr', { key: one.name },
+  h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason cut', title: one.url }, one.url)),
+  cell('when', one.on.join(', ')),
+  cell('pipelines', one.pipelines === null ? 'all' : one.pipelines.map(apart).join(', ') || 'those that name it'),
+  owner(one), actions(button('Test', () => test(one)), button('Remove', () => remove('notices', one))))
 
 function addReceiver(change) {
   const submit = (event) => {

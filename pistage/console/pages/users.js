@@ -7,10 +7,11 @@ import { h, inParts } from '../dom.js'
 import { ask, listed } from '../listed.js'
 import { inText } from '../marks.js'
 import { once } from '../once.js'
+import { empty } from '../pieces.js'
 import { address, base, link } from '../router.js'
 import { personOf } from '../run/starter.js'
 import { table } from '../table.js'
-import { time } from '../time.js'
+import { since, time } from '../time.js'
 
 /**
  * @typedef {object} User
@@ -66,7 +67,7 @@ export function open(place, frame) {
       h('td', { class: 'name' }, h('bdi', {}, user.name), h('span', { class: 'reason' }, kindOf(user))),
       h('td', {}, user.is_operator && h('span', { class: 'label' }, user.is_operator_by_group ? 'operator, by a group' : 'operator'),
         Object.entries(user.roles).map(([name, role]) => h('span', { class: 'label' }, inParts`${role} of ${name}`))),
-      h('td', { 'data-name': 'added' }, time(user.at), h('span', { class: 'reason' }, inParts`by ${personOf(user.owner)}`)),
+      h('td', { 'data-name': 'added' }, since(user.at), h('span', { class: 'reason' }, inParts`by ${personOf(user.owner)}`)),
       // Nobody locks themselves out here.
       h('td', {}, user.name !== me()?.owner && h('div', { class: 'actions' },
         user.kind === 'local' && button('New link', () => invite(user.name)),
@@ -80,9 +81,9 @@ export function open(place, frame) {
     view() {
       const items = users.items()
       return [
-        h('div', { class: 'title' }, h('h1', {}, 'Users'), h('button', { on: { click: askAdd } }, 'Add a user')),
-        items && (items.length ? table(['User', 'Roles', 'Added', ''], items.map(row)) : h('div', { class: 'empty' }, h('h2', {}, 'There are no users yet'),
-          h('p', {}, 'Whoever has the cluster’s token may do everything. A user has a login of their own, and a role in each of their projects.'))),
+        h('div', { class: 'title' }, h('h1', {}, 'Users'), h('button', { class: 'main', on: { click: askAdd } }, 'Add a user')),
+        items && (items.length ? table(['User', 'Roles', 'Added', ''], items.map(row)) : empty('There are no users yet',
+          h('p', {}, 'Whoever has the cluster’s token may do everything. Add yourself first, as an operator: a user has a login of their own, and a role in each of their projects.'))),
         users.more(),
       ]
     },

@@ -4,6 +4,7 @@
 import { h, inParts } from '../dom.js'
 import { address, link } from '../router.js'
 import { commitLink } from '../run/git.js'
+import { said } from '../said.js'
 import { stateMark } from '../states.js'
 
 /**
@@ -28,13 +29,13 @@ export const stateOf = (head) => (head?.state ? stateMark(head.state) : h('span'
 
 /** @param {{problem: string, was_read: boolean}} repository */
 export const problemOf = ({ problem, was_read: wasRead }) => (problem
-  ? h('p', { class: 'is-failed' }, 'It cannot be read: ', h('bdi', {}, problem))
+  ? h('p', { class: 'is-failed' }, 'It cannot be read: ', h('bdi', {}, said(problem)))
   : !wasRead && h('p', { class: 'quiet' }, 'It has not been read yet.'))
 
 /** @param {{commit: string, context: string, run: string, problem: string, is_given_up: boolean}} status */
 export const unposted = ({ commit, context, run, problem, is_given_up: isGivenUp }) => h('p', { key: run, class: isGivenUp ? 'is-failed' : 'is-waiting' },
   inParts`The status ${context} of `, link(address(['runs', run]), commitLink({ commit })),
-  isGivenUp ? ' was given up: ' : ' is not posted yet: ', h('bdi', {}, problem))
+  isGivenUp ? ' was given up: ' : ' is not posted yet: ', h('bdi', {}, said(problem)))
 
 /** The short commit, with its message and its link if a run tells them. @param {{commit: string, runs: Run[]}} head */
 export function commitOfHead({ commit, runs }) {
@@ -43,7 +44,7 @@ export function commitOfHead({ commit, runs }) {
 }
 
 /** Each run with its state, and with its commit if that is an older one. @param {{commit: string, runs: Run[]}} head */
-export const runsOf = ({ commit, runs }) => runs.map((run) => h('div', { key: run.id },
+export const runsOf = ({ commit, runs }) => runs.map((run) => h('div', { key: run.id, class: 'head-run' },
   link(address(['runs', run.id]), [h('bdi', {}, shortName(run)), `#${run.number}`]), ' ',
   stateMark(run.state, run.awaits_approval.length ? 'waits for an approval' : undefined),
   run.git && run.git.commit !== commit && [' ', h('span', { class: 'older' }, 'at ', commitLink(run.git))]))

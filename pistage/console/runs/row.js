@@ -3,7 +3,7 @@
 import { may } from '../access.js'
 import { h } from '../dom.js'
 import { apart } from '../marks.js'
-import { line, untrusted } from '../pieces.js'
+import { badge, line, untrusted } from '../pieces.js'
 import { address, link } from '../router.js'
 import { commitLink, headLinks } from '../run/git.js'
 import { nameOf, textOf } from '../run/name.js'
@@ -16,18 +16,26 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
   const { git } = run
   const tasks = run.awaits_approval ?? []
   const ofTasks = tasks.join() === 'approval' ? '' : ` of ${tasks.map(apart).join(', ')}` // so a fork's task is called
-  const why = run.reason || (tasks.length ? `waits for an approval${ofTasks}` : waiting)
+  const held = run.held?.length > 0 && `a step of ${run.held.map(apart).join(', ')} failed, and is held`
+  const why = run.reason || held || (tasks.length ? `waits for an approval${ofTasks}` : waiting)
   const starter = startedBy(run)
-  return h('tr', { key: run.id },
+  return h('tr', { key: run.id, on: { click: openRun } },
     h('td', { class: 'choose' }, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Choose ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
-    h('td', { class: 'how' }, stateMark(run.state), !isOver(run.state) && progress(run.task_counts ?? {})),
+    h('td', { class: 'how' }, stateMark(held ? 'held' : run.state), !isOver(run.state) && progress(run.task_counts ?? {})),
     h('td', { class: 'name' },
       h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), nameOf(run), { title: textOf(run) }),
-        git && h('bdi', { class: 'subject', title: git.subject }, git.subject), untrusted(run)),
+        git && h('bdi', { class: 'subject', title: git.subject }, git.subject), untrusted(run),
+        run.debugged && badge('debugged', 'waiting', 'Somebody had a shell in it')),
       why && line(why)),
     hasCommits && h('td', { class: 'of' }, git && [h('div', { class: 'face' }, headLinks(git)), h('div', { class: 'face' }, commitLink(git), h('bdi', {}, git.author))]),
     h('td', { class: 'when' }, since(run.created_at), h('span', { class: 'reason cut', title: starter }, starter)),
     h('td', { class: 'took' }, taken(run.started_at, run.finished_at)))
+}
+
+// A click anywhere in a row is one on its link, unless it meant something else or selected text.
+function openRun({ target, currentTarget, ctrlKey, metaKey, shiftKey }) {
+  if (ctrlKey || metaKey || shiftKey || target.closest('a, .choose') || !getSelection().isCollapsed) return
+  currentTarget.querySelector('.name a').click()
 }
 
 // How many tasks are over, and how the others are.

@@ -7,6 +7,7 @@ import { inputForm, fieldsOf, valuesToSend } from '../form.js'
 import { kept } from '../kept.js'
 import { inText } from '../marks.js'
 import { address, link } from '../router.js'
+import { plain } from '../said.js'
 import { saving } from '../saving.js'
 import { checking } from '../start/checking.js'
 import { zoneName } from '../time.js'
@@ -111,7 +112,7 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
         fields().length > 0 && h('fieldset', {}, h('legend', {}, 'Parameters'), inputForm({ fields: fields(), values: given, findings: checked.faults.filter(({ code }) => code !== 'missing-input'), change: give })),
         field('cron', 'When', text('cron', 'cron', { required: true, list: 'often', 'aria-invalid': wrong !== null, 'aria-describedby': 'cron-about' }), 'minute, hour, day, month, day of the week'),
         h('datalist', { id: 'often' }, OFTEN.map(([cron, does]) => h('option', { value: cron }, does))),
-        h('p', { id: 'cron-about', class: 'is-failed', role: 'status' }, wrong && `✗ ${wrong.message}`),
+        h('p', { id: 'cron-about', class: 'is-failed', role: 'status' }, wrong && `✗ ${plain(wrong.message)}`),
         field('timezone', 'Time zone', text('timezone', 'timezone', { required: true, list: 'zones' })),
         h('datalist', { id: 'zones' }, zones().map((value) => h('option', { value }))),
         field('overlap', 'If the last run still goes on', choose('overlap', 'overlap', OVERLAPS)),
@@ -122,6 +123,6 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
       h('div', { class: 'beside' }, saved.problem(),
         saved.buttons(),
         h('section', { class: 'sheet', 'aria-label': 'Next times' }, h('h2', {}, 'Next times'),
-          preview && !wrong ? [preview.warnings.map((one) => h('p', { class: 'is-waiting' }, `! ${one.message}`)), nextTimes(preview.next, values.timezone)] : h('p', { class: 'quiet' }, 'None yet')))),
+          preview && !wrong ? [preview.warnings.map((one) => h('p', { class: 'is-waiting' }, `! ${plain(one.message)}`)), nextTimes(preview.next, values.timezone)] : h('p', { class: 'quiet' }, 'None yet')))),
   }
 }

@@ -53,7 +53,7 @@ export function choice(frame) {
     return h('section', { key: 'actions', 'aria-label': 'Actions' }, h('h2', {}, 'Actions'),
       find.view(), h('p', { role: 'status', class: 'quiet' }, found.length < actions.length && `${found.length} of ${actions.length}`),
       h('ul', { class: 'choices' }, found.map((one) => h('li', { key: one.name },
-        link(address('start', { action: one.name }), [h('strong', {}, h('bdi', {}, one.name)), h('span', { class: 'quiet' }, withCode(one.about))])))))
+        link(address('start', { action: one.name }), [h('strong', {}, h('bdi', {}, one.name)), h('span', { class: 'quiet cut' }, withCode(one.about))])))))
   }
 
   const openFile = async ({ target }) => { if (target.files[0]) go(addressOfText(await target.files[0].text())) }

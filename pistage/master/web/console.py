@@ -45,6 +45,7 @@ PAGES: Final = (
     "/actions",
     "/actions/{name}",
     "/triggers",
+    "/triggers/{name}",
     "/queues",
     "/secrets",
     "/agents",

@@ -93,23 +93,6 @@ async def test_a_queue_gets_a_limit_and_loses_it(cluster: Served, page: Page) ->
     await expect(row).to_have_count(0)
 
 
-async def test_a_webhook_shows_its_secret_once(cluster: Served, page: Page) -> None:
-    await cluster.client.put_action("Build", "name: Build\nrun: 'true'\n")
-    await page.goto("/triggers")
-    await page.get_by_role("button", name="Add a webhook").click()
-    await page.get_by_label("Name", exact=True).fill("forge")
-    await page.get_by_label("Action to run").fill("Build")
-    await page.get_by_label("Only when").fill("ref = refs/heads/main")
-    await page.get_by_label("Which runs are untrusted").select_option(index=1)
-    await page.get_by_role("button", name="Add", exact=True).click()
-    dialog = page.get_by_role("dialog")
-    await expect(dialog).to_contain_text(f"{cluster.url}/hooks/forge")
-    await expect(dialog).to_contain_text("Secret")
-    await page.keyboard.press("Escape")
-    for said in ("Build", "refs/heads/main", "pull_request.head.repo.fork"):
-        await expect(page.get_by_role("region", name="forge")).to_contain_text(said)
-
-
 async def test_an_untrusted_run_stays_so_when_it_is_started_again_with_changes(cluster: Served, page: Page) -> None:
     await cluster.client.put_action("Fork", "name: Fork\nrun: 'true'\n")
     run = await cluster.client.submit_run({"action": "Fork", "untrusted": True})

@@ -19,6 +19,7 @@ WIDTH = """async () => {
   for (const _ of [1, 2]) await new Promise(requestAnimationFrame)
   return document.documentElement.scrollWidth
 }"""
+FOR_TERMINALS = re.compile(r".*(?:`|\bpistage [a-z]).*")
 FAILING = """
 name: Failing
 retry: 0
@@ -36,10 +37,17 @@ async def pages_of(cluster: Served) -> list[str]:
     await cluster.client.put_schedule(
         "Build", {"action": "Build", "schedule": {"cron": "0 2 * * *", "with": {"tag": "1"}}}
     )
+    await cluster.client.put_webhook("Build", {"action": "Build", "inputs": {"tag": "release.tag_name"}})
     (agent,) = (await cluster.client.fetch_agents())["items"]
     names = {"/runs/{id}": run["id"], "/runs/{id}/log": run["id"], "/agents/{id}": agent["id"]}
     names["/pipelines/{name}"] = "Failing"
-    forms = ["/start?action=Build", "/start?new=1", "/actions/Build?edit=1", "/schedules/Build?edit=1"]
+    forms = [
+        "/start?action=Build",
+        "/start?new=1",
+        "/actions/Build?edit=1",
+        "/schedules/Build?edit=1",
+        "/triggers?new=1",
+    ]
     return [*(re.sub(r"{\w+}", names.get(path, "Build"), path) for path in PAGES), *forms]
 
 
@@ -49,6 +57,8 @@ async def test_no_page_keeps_somebody_out_or_is_wider_than_the_window(cluster: S
     for path in await pages_of(cluster):
         await settling.open(path)
         wrong += [f"{path}: {one}" for one in await barriers_of(page)]
+        if not path.startswith("/device"):  # it is about a login in a terminal
+            wrong += [f"{path}: {one}" for one in FOR_TERMINALS.findall(await page.locator("main").inner_text())]
         for width in (360, 2560, 1280):
             await page.set_viewport_size({"width": width, "height": 800})
             if (needed := await page.evaluate(WIDTH)) > width:

@@ -59,7 +59,9 @@ async def set_up(cluster: Served, name: str, text: str, *, printed: int = 0) -> 
     action = await client.put_action(name, document)
     assert action["name"] == name
     await client.put_schedule(name, {"action": name, "schedule": {"cron": "0 2 * * *", "with": {"text": text}}})
-    await client.put_webhook(name, {"action": name, "inputs": {"text": "text"}, "events": [name[:100]]})
+    await client.put_webhook(
+        name, {"action": name, "inputs": {"text": "text"}, "events": [name[:100]], "when": {"ref": text}}
+    )
     await client.put_receiver(name, {"url": f"https://localhost/{'w' * 500}", "on": ["failed"], "pipelines": [name]})
     await client.put_queue("slow", priority=1, limit=1, placing="pack")
     await client.put_retention(name, age_s=1e6, bytes_max=None, runs_max=1)
@@ -83,6 +85,8 @@ async def set_up(cluster: Served, name: str, text: str, *, printed: int = 0) -> 
         f"/actions/{quoted}",
         f"/actions/{quoted}?edit=1",
         "/triggers",
+        f"/triggers/{quoted}",
+        f"/triggers/{quoted}?edit=1",
         "/queues",
         "/agents",
         f"/agents/{agent['id']}",
@@ -220,3 +224,9 @@ async def test_what_a_commit_says_is_text(browser: Browser, tmp_path: Path) -> N
             await expect(page.locator("main")).to_contain_text("<img src=x onerror=")
             await expect(page.locator("a[href^=javascript]")).to_have_count(0)
             assert await wrong_with(page) == [], path
+        await api.submit()  # a row without any of it
+        await settling.open("/runs", sign="tbody tr:nth-child(4)")
+        for width in WIDTHS:
+            await page.set_viewport_size({"width": width, "height": 800})
+            heights = await page.locator("tbody tr").evaluate_all("rows => rows.map((row) => row.offsetHeight)")
+            assert max(heights) - min(heights) <= 1, heights  # the line between rows

@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, expect
 
+from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.console.barriers import barriers_of
 from tests.support.console.pages import a_page_of_master
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.servers import CI, a_forge, be_patient
 from tests.support.master.fakes import HELLO_YAML, a_master
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 
@@ -20,7 +23,7 @@ async def test_from_no_repository_to_the_runs_of_a_branch_and_of_a_fork(browser:
     async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
         main, rows = page.get_by_role("main"), page.locator("main tbody tr")
         await page.goto("/repositories")
-        await expect(main).to_contain_text("pistage repo add")
+        await expect(main).to_contain_text("First add the forge")
         await a_repository(api)
         await a_run_of(api, a_push(), HELLO_YAML)
         await expect(rows).to_contain_text("queued")
@@ -49,3 +52,32 @@ async def test_from_no_repository_to_the_runs_of_a_branch_and_of_a_fork(browser:
         await page.get_by_role("link", name="Start again with changes").click()
         await expect(main).to_contain_text("not the commit bbbbbbb")
         await expect(main).to_contain_text("is untrusted, so this one is, too")
+
+
+async def test_an_empty_page_leads_to_a_forge_and_a_repository(
+    browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    be_patient(monkeypatch)
+    make_key_file(tmp_path / "key")
+    async with (
+        a_forge(FakeGitHub, tmp_path / "forge") as forge,
+        a_master(tmp_path / "master", cluster_key_file=tmp_path / "key") as api,
+        a_page_of_master(browser, api) as page,
+    ):
+        await forge.add_repository("shop/prices")
+        await forge.push("shop/prices", {".pistage/ci.yaml": f"{CI}runn: it\n"})
+        await page.goto("/repositories")
+        await page.get_by_role("button", name="Add a forge").click()
+        await page.get_by_label("Kind").select_option("GitHub")
+        await page.get_by_label("Address").fill(forge.body["url"])
+        await page.get_by_label("Token").fill(forge.body["token"])
+        await page.get_by_role("button", name="Add", exact=True).click()
+        await expect(page.get_by_role("main")).to_contain_text("Add a repository of your forge")
+        await page.keyboard.press("Escape")
+        await page.get_by_role("button", name="Add a repository").click()
+        await page.get_by_label("Path at the forge").fill("shop/prices")
+        await page.get_by_role("button", name="Add", exact=True).click()
+        await expect(page.get_by_role("dialog")).to_contain_text(".pistage/ci.yaml: ")
+        await page.get_by_role("link", name="Open it").click()
+        await expect(page.get_by_role("heading", name="shop/prices", level=1)).to_be_visible()
+        assert len(forge.repositories["shop/prices"].hooks) == 1

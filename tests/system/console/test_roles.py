@@ -61,11 +61,13 @@ PAGES = {
     "/schedules/Nightly": ("viewer", "Next times", "Run now=runner, Pause=editor, Change=editor, Delete=editor"),
     "/actions/Build": ("viewer", "Used by", "Start=runner, Schedule=editor, Change=editor, Delete=editor"),
     "/actions/Build?edit=1": ("editor", "Change Build", "Register=editor, Drop the changes=editor"),
-    "/repositories": ("viewer", "no repository yet", ""),
-    "/triggers": ("viewer", "/hooks/push", "Add a webhook=editor, Add a notice=editor, Remove=editor"),
+    "/repositories": ("viewer", "no repository yet", "Add a forge=operator"),
+    "/triggers": ("viewer", "/hooks/push", "Add a webhook=editor, Add a notice=editor"),
+    "/triggers/push": ("viewer", "none of its runs", "Change=editor, Remove=editor"),
+    "/triggers/push?edit=1": ("editor", "Change push", "Save=editor, Drop the changes=editor"),
     "/queues": (
         "viewer",
-        "90 days",
+        "90d",
         "Set up a queue=operator, Change=operator, Set it for a pipeline=admin, Change=admin",
     ),
     "/secrets": ("viewer", "DEPLOY_KEY", "Set a secret=editor, Change=editor, Remove=editor"),
@@ -168,7 +170,7 @@ async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role
     async with a_page_of(browser, cluster, "ada") as page:
         await page.goto("/runs")
         await expect(page.get_by_role("heading", name="You are in no project yet")).to_be_visible()
-        await expect(page.get_by_text("pistage member add ada")).to_be_visible()
+        await expect(page.get_by_text("to add you as ada")).to_be_visible()
         assert await barriers_of(page) == []
 
         await ask(cluster, "PUT", "/members/ada?project=shop", {"role": "runner"})

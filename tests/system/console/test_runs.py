@@ -21,7 +21,7 @@ async def test_the_list_shows_states_as_text_and_keys_walk_through_it(cluster: S
     for key, name in (("f", "Bold"), ("k", "Waiting"), ("j", "Bold")):
         await page.keyboard.press(key)
         await expect(page.get_by_role("link", name=name)).to_be_focused()
-    await row.get_by_role("link").click()
+    await row.get_by_text("failed", exact=True).click()  # anywhere in the row
     await expect(page).to_have_url(f"{cluster.url}/runs/{run['id']}")
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Bold")
     await page.keyboard.press("/")

@@ -1,5 +1,7 @@
 """Schedules: set, watched and steered in the page."""
 
+import re
+
 import pytest
 from playwright.async_api import Page, expect
 
@@ -44,7 +46,9 @@ async def test_a_schedule_is_paused_resumed_and_run_at_once(cluster: Served, pag
     await cluster.client.submit(
         {"definition": "name: Nightly\nrun: date\nschedule: {cron: '0 2 * * *', timezone: Europe/Berlin}\n"}
     )
-    await page.goto("/schedules/Nightly")
+    await page.goto("/schedules")
+    await expect(page.locator("main time").first).to_contain_text(re.compile("0[23]:00 Europe/Berlin"))  # 3 in spring
+    await page.get_by_role("link", name="Nightly").click()
     await page.get_by_role("button", name="Pause").click()
     await expect(page.get_by_role("region", name="Next times")).to_contain_text("None while it is paused")
     await page.get_by_role("button", name="Resume").click()

@@ -79,6 +79,7 @@ async def test_the_editor_shows_each_mistake_at_its_line_and_the_plan_beside_it(
     await text.fill("name: Mine\nrun: date\n")
     await expect(page.get_by_role("heading", name="Start Mine")).to_be_visible()
     await expect(page.locator(".editor .note")).to_have_count(0)
+    await expect(page.locator(".editor .as-key").first).to_have_text("name")
     await text.press("Control+Enter")
     await page.wait_for_url("**/runs/*")
 

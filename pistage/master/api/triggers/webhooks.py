@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,6 +16,7 @@ from aiohttp import web
 from pistage import wire
 from pistage.api_types.requests.triggers import WebhookBody
 from pistage.api_types.triggers import Webhook as WebhookAnswer
+from pistage.api_types.triggers import WebhookSource
 from pistage.core import codec
 from pistage.core.commands import DeleteWebhook, PutWebhook, versions
 from pistage.core.definition import check_inputs, declared_inputs, name_and_notify
@@ -23,7 +25,8 @@ from pistage.core.definition.inputs import Inputs
 from pistage.core.trigger_settings import Webhook
 from pistage.core.triggers.odd_filters import odd_filters
 from pistage.core.triggers.webhooks import parse_webhook
-from pistage.core.values.parameters import to_stored
+from pistage.core.values.json_writer import dumps
+from pistage.core.values.parameters import from_stored, to_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -69,6 +72,16 @@ class WebhookHandlers:
     @summary("Show a webhook, without its secret, and the latest deliveries that made runs.")
     async def show(self, request: web.Request) -> web.Response:
         return http.answer(await self._shown(self.callers.project_of(request), request.match_info["name"]))
+
+    @Route("GET", "/api/v1/webhooks/{name}/source", Permission.VIEWER, By.READ, answers={200: WebhookSource})
+    @summary("Show what a webhook runs: its action or the text of its definition, and its `with` as it was written.")
+    async def source(self, request: web.Request) -> web.Response:
+        async with self.replica.reader.single() as snapshot:
+            row = await _load(snapshot, self.callers.project_of(request), request.match_info["name"])
+        webhook: Webhook = codec.from_json(Webhook, row["spec"])
+        given = from_stored(webhook.parameters, webhook.written)
+        lines = (_line_of(name, value) for name, value in given.items())
+        return http.answer({"action": row["action"], "definition": row["source"] or None, "with": "\n".join(lines)})
 
     @Route(
         "PUT",
@@ -164,11 +177,23 @@ class WebhookHandlers:
 
     async def _shown(self, project: str, name: str) -> dict[str, Any]:
         async with self.replica.reader.snapshot() as snapshot:
-            row = await webhook_queries.webhook(snapshot, project, name)
-            if row is None:
-                raise PistageError(Code.NOT_FOUND, f"no webhook {name[:100]!r}", hint="pistage webhook ls lists them")
+            row = await _load(snapshot, project, name)
             deliveries = await webhook_queries.deliveries(snapshot, row["id"], _DELIVERIES_SHOWN)
         return await _view(row) | {"deliveries": [_delivery(one) for one in deliveries]}
+
+
+async def _load(snapshot: Snapshot, project: str, name: str) -> Row:
+    row = await webhook_queries.webhook(snapshot, project, name)
+    if row is None:
+        raise PistageError(Code.NOT_FOUND, f"no webhook {name[:100]!r}", hint="pistage webhook ls lists them")
+    return row
+
+
+def _line_of(name: str, value: object) -> str:
+    """A parameter in YAML, with escapes only where a text needs them."""
+    is_printable = isinstance(value, str) and value.isprintable()
+    written = json.dumps(value, ensure_ascii=False) if is_printable else dumps(value)
+    return f"{name if name.isidentifier() else dumps(name)}: {written}"
 
 
 def _refuse_secret(declared: Inputs, parameters: Mapping[str, Any]) -> None:

@@ -47,7 +47,8 @@ ROUTES = {
         GET actions, GET actions/{name}, GET actions/{name}/versions, GET actions/{name}/schema
         GET actions/{name}/dependents
         GET schedules, GET schedules/{name}, GET schedules/{name}/fires, GET schedules/{name}/source
-        GET webhooks, GET webhooks/{name}, GET afters, GET afters/{name}, GET notices, GET forges
+        GET webhooks, GET webhooks/{name}, GET webhooks/{name}/source
+        GET afters, GET afters/{name}, GET notices, GET forges
         GET repositories, GET repositories/{name}, GET repositories/{name}/heads, GET repositories/{name}/deliveries
         GET secrets, GET secrets/{name}, GET registries, GET caches, GET retention, GET members, GET approvals
     """,

@@ -233,6 +233,7 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
         await ask(api, "POST", "/hooks/push", data=body, headers=headers)
     await ask(api, "GET", "/api/v1/webhooks")
     await ask(api, "GET", "/api/v1/webhooks/push")
+    await ask(api, "GET", "/api/v1/webhooks/push/source")
     await ask(api, "PUT", "/api/v1/queues/fast", json={"priority": 5, "placing": "pack"})
     await ask(api, "GET", "/api/v1/queues")
     await ask(api, "PUT", "/api/v1/projects/spare", json={"is_public": False, "quota": {"runs": 5, "gpus": None}})

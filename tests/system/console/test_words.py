@@ -1,0 +1,94 @@
+"""How the console writes durations, times, sentences of the server, and a definition in colours."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import Browser, Page
+
+from tests.support.console.pages import a_page_of_master
+from tests.support.master.fakes import a_master
+
+pytestmark = [pytest.mark.browser]
+
+CALL = """async ([module, name, values]) => {
+  const [called, { draw }] = await Promise.all([import(`/console/${module}`), import('/console/dom.js')])
+  return values.map((value) => called[name](value)).map((made) => {
+    if (module === 'syntax.js') return made
+    const element = document.createElement('p')
+    draw(element, made)
+    return element.textContent
+  })
+}"""
+DURATIONS = {0: "0s", 420: "0.42s", 2_640: "2.6s", 9_960: "10s", 49_600: "50s", 59_600: "1m", 75_000: "1m 15s"}
+DURATIONS |= {7_500_000: "2h 5m", 90 * 86_400_000: "90d", 97_200_000: "1d 3h"}
+REASONS = {
+    "set `retry: 0`; or don't": "set retry: 0; or don't",
+    "it is for Deploy alone (`pistage secret set KEY --action …` changes that)": "it is for Deploy alone",
+    "no agent (`pistage agent token` adds one; its log says why)": "no agent (its log says why)",
+    "2 of 2 runs (an operator changes that: `pistage project set a`)": "2 of 2 runs (an operator changes that)",
+    "this line of `pistage agent token` was used": "this line of pistage agent token was used",
+    "step 1 (pistage run --help): pip install --user failed": "step 1 (pistage run --help): pip install --user failed",
+}
+HINTS = {
+    "log in again; `pistage open` does it": "log in again",
+    "pistage webhook ls lists them": "",
+    "remove these first, or remove it all the same with --force": "remove these first",
+}
+LINES = {
+    "name: Build # it": [("key", "name"), ("comment", "# it")],
+    "- run: |": [("key", "run")],
+    "    echo a: {{ .b }} # c": [("template", "{{ .b }}")],
+    "  retry: 0": [("key", "retry"), ("literal", "0")],
+    "env: {A: 'x # y', B: a:b}": [("key", "env"), ("key", "A"), ("string", "'x # y'"), ("key", "B")],
+    '"a": [true],': [("key", '"a"'), ("literal", "true")],
+}
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def page(browser: Browser, tmp_path: Path) -> AsyncIterator[Page]:
+    async with a_master(tmp_path) as api, a_page_of_master(browser, api, timezone_id="Asia/Kolkata") as made:
+        await made.goto("/runs")
+        yield made
+
+
+async def call(page: Page, module: str, name: str, values: Any) -> list[Any]:
+    """What a function of the console gives for each value; nodes as their text."""
+    return list(await page.evaluate(CALL, [module, name, list(values)]))
+
+
+def mixes(*pieces: str) -> list[str]:
+    random = Random(1)
+    return ["".join(random.choices(pieces, k=random.randrange(14))) for _ in range(1000)]
+
+
+async def test_a_duration_has_two_units_at_most_and_a_time_its_zone(page: Page) -> None:
+    assert await call(page, "time.js", "duration", DURATIONS) == list(DURATIONS.values())
+    assert await call(page, "time.js", "time", ["2020-01-02T03:04:05Z"]) == ["2020-01-02 08:34:05 UTC+5:30"]
+
+
+async def test_a_sentence_loses_backticks_and_hints_for_the_terminal_and_nothing_else(page: Page) -> None:
+    for name, texts in (("said", REASONS), ("plain", REASONS), ("advice", HINTS)):
+        assert await call(page, "said.js", name, texts) == list(texts.values())
+    pieces = ("a", " ", "; ", ": ", ". ", ", or ", " (", ")", "<b>", "\n", "`b: c`")
+    harmless = mixes(*pieces)
+    assert await call(page, "said.js", "said", harmless) == [text.replace("`", "") for text in harmless]
+    for shown in await call(page, "said.js", "said", [f"first; {text}" for text in mixes(*pieces, "`pistage ps`")]):
+        assert shown.startswith("first")
+        assert "pistage" not in shown
+
+
+async def test_colours_mark_the_parts_of_a_definition_and_change_no_letter(page: Page) -> None:
+    (lines,) = await call(page, "syntax.js", "tokensOf", [list(LINES)])
+    marked = [[(one["kind"], one["text"]) for one in line if one["kind"] and one["text"]] for line in lines]
+    assert marked == list(LINES.values())
+    texts = mixes(
+        "a", "1", " ", "- ", ":", ": ", "#", "'", '"', "\\", "{", "}", "{{", "}}", "[", ",", "|", "\t", "\u2028"
+    )
+    (lines,) = await call(page, "syntax.js", "tokensOf", [texts])
+    assert ["".join(one["text"] for one in line) for line in lines] == texts

@@ -37,6 +37,7 @@ _SPACE_RETRY_S = 0.5
 _FETCH_RETRY_S = 1.0
 _LATE_TICKS = 4  # a tick later than this is reported: the event loop was blocked, not just busy
 _ELECTION_TICKS = 16
+_SLICE_MIN_S, _SLICE_MAX_S = 0.005, 0.05  # of the event loop, in which entries are applied
 
 
 class PeerTransport(Protocol):
@@ -372,16 +373,19 @@ class Driver:
         self._is_applying = True
         self._applying_since = time.monotonic()
         self._apply_idle.clear()
-        asyncio.get_running_loop().call_soon(self._prepare, batch)
+        asyncio.get_running_loop().call_soon(self._prepare, batch, self._applying_since)
 
-    def _prepare(self, batch: Sequence[raft.Entry]) -> None:
-        """Small commands run on the loop: on the thread, each statement would hand the GIL over and back."""
+    def _prepare(self, batch: Sequence[raft.Entry], queued_at: float) -> None:
+        """Small commands run on the loop: on the thread, each statement would hand the GIL over and back.
+
+        A slice is as long as it had to wait, so that new requests cannot starve those that wait for their outcome.
+        """
         if self.is_closed:
             return
         loop = asyncio.get_running_loop()
         with self._stop_on_error():
-            if self.state.prepare(batch):
-                loop.call_soon(self._prepare, batch)
+            if self.state.prepare(batch, min(max(time.monotonic() - queued_at, _SLICE_MIN_S), _SLICE_MAX_S)):
+                loop.call_soon(self._prepare, batch, time.monotonic())
                 return
             applying = loop.run_in_executor(self._apply_thread, self.state.apply, batch)
             applying.add_done_callback(lambda done: self._apply_done(batch, done))

@@ -32,7 +32,6 @@ _CHECKPOINT_BYTES = 8 << 20  # of the write-ahead log
 _CHECKPOINT_ENTRIES = 2_000
 _SPACE_RETRY_S = 1.0
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
-_SLICE_S = 0.005  # of the event loop, for which `prepare` goes on to further entries
 _UNWRITTEN_PAGES = 4_000  # of a transaction, before SQLite writes some ahead of its commit
 _DIGESTED = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 _READERS = 4  # each has a thread for long queries; further reads wait for a free connection
@@ -100,7 +99,7 @@ class StateDatabase:
             raise damaged(path, "it was fetched, and is gone")
         return cls(path)
 
-    def prepare(self, entries: Sequence[raft.Entry]) -> bool:
+    def prepare(self, entries: Sequence[raft.Entry], slice_s: float) -> bool:
         """Do a slice of the work of `apply` in memory, so that it has only the commit left. For the event loop.
 
         Returns whether to call it again. Call `apply` with the same entries next. A batch with an entry that is large,
@@ -108,7 +107,7 @@ class StateDatabase:
         """
         if self._prepared is None and any(len(entry.payload) > _SMALL_ENTRY_BYTES for entry in entries):
             return False
-        until_s = time.monotonic() + _SLICE_S
+        until_s = time.monotonic() + slice_s
         try:
             batch = self._prepared = self._prepared or self._begin(undo_in="MEMORY")
             for entry in entries[len(batch.outcomes) :]:
@@ -316,7 +315,7 @@ class Reader:
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:
         """A view of everything applied before this call."""
-        db = await self._free.get()
+        db = await self._take()
         try:
             db.begin()
             yield Snapshot(db)
@@ -327,11 +326,15 @@ class Reader:
     @asynccontextmanager
     async def single(self) -> AsyncIterator[Snapshot]:
         """A view for a single query, which needs no transaction to be consistent."""
-        db = await self._free.get()
+        db = await self._take()
         try:
             yield Snapshot(db)
         finally:
             self._free.put_nowait(db)
+
+    async def _take(self) -> ReadConnection:
+        await self._turn.until_time_is_left()  # first, or those who wait for a turn would hold all connections
+        return await self._free.get()
 
     async def move(self, path: Path) -> None:
         """Switch to another state file; waits for current readers of the former one."""

@@ -15,20 +15,27 @@ import aiosqlite
 from pistage.master.state.directories import read_only_uri
 from pistage.master.state.step_budget import OverBudgetError, StepBudget
 
-_TURN_S: Final = 0.002
+_TURN_S: Final = 0.01
 _INTERRUPT_EVERY_S: Final = 0.01
 
 
 class LoopTurn:
-    """Lets other tasks run between short queries, so that a loop of them cannot hold the event loop."""
+    """Limits the time of all queries in one turn of the event loop, so that many short ones cannot hold it."""
 
     def __init__(self) -> None:
-        self.spent_s = 0.0  # in queries, since a reader last gave way
+        self._spent_s: float | None = None  # None before the first query of this turn
 
-    async def give_way_if_due(self) -> None:
-        if self.spent_s > _TURN_S:
-            self.spent_s = 0.0
+    async def until_time_is_left(self) -> None:
+        while (self._spent_s or 0.0) > _TURN_S:  # noqa: ASYNC110 - the next turn is what it waits for
             await asyncio.sleep(0)
+
+    def spend(self, seconds: float) -> None:
+        if self._spent_s is None:
+            asyncio.get_running_loop().call_soon(self._begin)
+        self._spent_s = (self._spent_s or 0.0) + seconds
+
+    def _begin(self) -> None:
+        self._spent_s = None
 
 
 class ReadConnection:
@@ -67,7 +74,7 @@ class ReadConnection:
 
     async def execute_fetchall(self, sql: str, parameters: Sequence[object]) -> Iterable[sqlite3.Row]:
         """The rows of a query. The thread is done with it when this returns or raises, even after a cancellation."""
-        await self._turn.give_way_if_due()
+        await self._turn.until_time_is_left()
         if not self._on_thread:
             began_s = time.monotonic()
             try:
@@ -76,7 +83,7 @@ class ReadConnection:
             except OverBudgetError:
                 pass
             finally:
-                self._turn.spent_s += time.monotonic() - began_s
+                self._turn.spend(time.monotonic() - began_s)
         return await self._fetch_on_thread(sql, parameters)
 
     async def _fetch_on_thread(self, sql: str, parameters: Sequence[object]) -> Iterable[sqlite3.Row]:

@@ -80,6 +80,22 @@ async def test_a_loop_of_short_queries_lets_others_run(replica: Replica) -> None
     assert has_run.is_set()
 
 
+async def test_a_crowd_of_readers_is_spread_over_turns(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.master.state.read_connection._TURN_S", 0.0)
+    done: list[int] = []
+
+    async def read() -> None:
+        async with replica.reader.single() as snapshot:
+            done.append(await snapshot.value(RUNS))
+
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(20):
+            tasks.create_task(read())
+        await asyncio.sleep(0)
+        assert len(done) == 1
+    assert done == [0] * 20
+
+
 async def test_a_wrong_query_is_an_error_and_no_long_one(replica: Replica) -> None:
     with pytest.raises(sqlite3.OperationalError, match="no such table"):
         async with replica.reader.snapshot() as snapshot:
@@ -94,14 +110,13 @@ def test_a_batch_gives_the_same_state_however_much_of_it_is_prepared(
         raft.Entry(index=n, term=1, kind=raft.EntryKind.NORMAL, payload=wire.pack_command(one))
         for n, one in enumerate(commands, 1)
     ]
-    monkeypatch.setattr("pistage.master.state.database._SLICE_S", -1.0)
     monkeypatch.setattr("pistage.master.state.step_budget._CHECK_EVERY", 1)
     without_clocks(monkeypatch)
     results, prepared = set(), set()
     for steps in (0, *range(1, 3_000, 211), 100_000):
         monkeypatch.setattr("pistage.master.state.step_budget.STEPS_MAX", steps)
         with closing(StateDatabase(tmp_path / f"{steps}.db")) as state:
-            while steps and state.prepare(entries):
+            while steps and state.prepare(entries, slice_s=-1.0):
                 pass
             prepared.add((steps > 0, state._db.in_transaction))
             results.add((state.apply(entries).digests, tuple(state._db.iterdump())))
@@ -112,7 +127,7 @@ def test_a_batch_gives_the_same_state_however_much_of_it_is_prepared(
 def test_what_is_prepared_and_not_committed_is_gone_after_the_end(tmp_path: Path) -> None:
     entry = raft.Entry(index=1, term=1, kind=raft.EntryKind.NORMAL, payload=wire.pack_command(a_run("r1")))
     with closing(StateDatabase(tmp_path / "state.db")) as state:
-        state.prepare([entry])
+        state.prepare([entry], slice_s=1.0)
         assert state.position.index == 0
     with closing(StateDatabase(tmp_path / "state.db")) as state:
         assert state.apply([entry]).outcomes[0].value["number"] == 1

@@ -30,7 +30,7 @@ async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
     """PistageError `forbidden` if a shell of this person beside the attempt could reach such a secret."""
     for task in await shell_queries.begun_within_reach(snapshot, attempt["run_id"], attempt["position"]):
         for use in secret_uses_of(json.loads(task["spec"]), task["late"]):
-            if what := await _closed_to(snapshot, attempt, use, person):
+            if what := await _closed_to(snapshot, attempt, use, person, given_since=task["began_at"]):
                 has = "it has" if task["name"] == attempt["task_name"] else f"{task['name']} {_SHARES}, and has"
                 raise PistageError(
                     Code.FORBIDDEN,
@@ -45,14 +45,17 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
         return
     for use in uses:
         for person in mark.by:
-            if what := await _closed_to(snapshot, attempt, use, person, is_given_out=False):
+            if what := await _closed_to(snapshot, attempt, use, person):
                 raise PistageError(Code.FORBIDDEN, f"{mark.text}, so this run does not get {what}", hint=_ANEW)
 
 
-async def _closed_to(snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, is_given_out: bool = True) -> str:
+async def _closed_to(
+    snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, given_since: int | None = None
+) -> str:
     """The secret in words, if a run that this editor submits would not get it; else "".
 
-    A label of agents closes nothing: any task may ask for such an agent.
+    A label of agents closes nothing: any task may ask for such an agent. If a task has had the secret since
+    `given_since`, a later change closes it: the rule of the value that the task got is not known any more.
     """
     if use.name.startswith(ID_TOKEN):
         if run["repository_id"] is not None:
@@ -63,7 +66,9 @@ async def _closed_to(snapshot: Snapshot, run: Row, use: StepSecret, person: str,
         is_own = known is not None and known["owner"] == person
         return "" if is_own else f"the secret input in ${use.variable}, which {person} has not given"
     if known is None:
-        return f"the secret {use.name!r}, which was removed" if is_given_out else ""
+        return f"the secret {use.name!r}, which was removed" if given_since is not None else ""
+    if given_since is not None and known["at"] > given_since:
+        return f"the secret {use.name!r} as it was before a change"
     rule: SecretRule = codec.from_json(SecretRule, known["rule"])
     bonds = {"an action": rule.actions, "a repository": rule.repositories, "an approval": rule.approved_by}
     bound_to = " and ".join(name for name, bond in bonds.items() if bond)

@@ -24,8 +24,8 @@ async def listed_secrets(snapshot: Snapshot, project: str, after: str, count: in
 
 
 async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """The rule of any kind of secret, and who has set or given it."""
-    return await snapshot.row("SELECT rule, owner FROM secret WHERE project = ? AND name = ?", (project, name))
+    """The rule of any kind of secret, who has set or given it, and when."""
+    return await snapshot.row("SELECT rule, owner, at FROM secret WHERE project = ? AND name = ?", (project, name))
 
 
 async def listed_secret(snapshot: Snapshot, project: str, name: str) -> Row | None:

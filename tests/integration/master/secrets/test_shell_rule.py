@@ -83,6 +83,16 @@ async def test_no_shell_reaches_a_secret_that_a_run_of_ones_own_would_not_get(ap
     assert "an identity token of a registered action" in await shell(api, await begun(agent))
 
 
+async def test_a_new_secret_of_the_same_name_opens_no_shell_to_the_old_value(api: Api, agent: FakeAgent) -> None:
+    ada = await a_user(api, "ada", default="editor")
+    await a_run_of(api, a_push(), a_file(one=BOUND))
+    assert await asked(api, assign := await begun(agent)) == {"bound": "bound value"}
+    assert (await api.call("DELETE", "/api/v1/secrets/bound"))[0] == 204
+    assert "which was removed" in await shell(ada, assign)
+    assert (await ada.call("PUT", "/api/v1/secrets/bound", json={"value": "a value of ada"}))[0] == 200
+    assert "the secret 'bound' as it was before a change" in await shell(ada, assign)
+
+
 async def test_a_shell_reaches_the_tasks_that_share_a_volume_with_its_own(api: Api, agent: FakeAgent) -> None:
     shared = {"volumes": ["data:/data"]}
     text = a_file(first=BOUND | shared, apart=PLAIN | {"needs": ["first"]}, near=PLAIN | shared | {"needs": ["apart"]})

@@ -21,10 +21,11 @@ FROM step WHERE attempt_id = ?1 AND state = 'running' ORDER BY CAST(id AS INTEGE
 """
 _WITHIN_REACH: Final = f"""
 SELECT task.name, {SPEC} AS spec,
-  (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late
+  (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late,
+  (SELECT MIN(assigned_at) FROM attempt WHERE run_id = ?1 AND position = task.position) AS began_at
 FROM task WHERE task.run_id = ?1
   AND (task.position = ?2 OR task.gang = (SELECT gang FROM task WHERE run_id = ?1 AND position = ?2))
-  AND EXISTS (SELECT 1 FROM attempt WHERE run_id = ?1 AND position = task.position)
+  AND began_at IS NOT NULL
 ORDER BY task.position <> ?2, task.position
 """
 

@@ -263,6 +263,7 @@ def sample_notice(name: str, project: str, at: str) -> NoticeContent:
         "owner": "test",
         "state": "failed",
         "retry_of": None,
+        "debugged": None,
         "reason": "task 'main': exit code 1",
         "started_by": {"kind": "api", "name": "", "nominal": None, "run": None},
         "git": codec.to_jsonable(GitFacts, _SAMPLE_PUSH),

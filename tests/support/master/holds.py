@@ -3,9 +3,10 @@
 from typing import Any
 
 from pistage import wire
-from pistage.core.commands import StepHeld
+from pistage.core.commands import MarkDebugged, StepHeld
 from tests.support.core.machine.cluster import FAILED
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent
+from tests.support.master.people import propose
 
 
 def key_of(assign: wire.Assign) -> dict[str, Any]:
@@ -25,6 +26,12 @@ async def a_held_run(api: Api, agent: FakeAgent, text: str = HELLO_YAML) -> wire
     await agent.accept(assign)
     await hold(agent, assign)
     return assign
+
+
+async def mark_debugged(api: Api, agent: FakeAgent, assign: wire.Assign) -> None:
+    """As if ada had asked for a shell in an attempt that runs."""
+    where = {"run_id": assign.run_id, "task": assign.task.name, "attempt_id": assign.attempt_id, "step": "1"}
+    await propose(api, MarkDebugged(**where, owner="ada", agent_id=agent.id))
 
 
 async def resume(api: Api, run_id: str, *, key: str = "", **body: object) -> tuple[int, Any]:

@@ -135,7 +135,7 @@ def _listed(
         items.append(
             approval_queries.approval_view(row)
             | {key: row[key] for key in ("run_id", "name", "number", "owner", "reason")}
-            | {"debugged": runs.debugged_view(row["debugged"])}
+            | {"debugged": run_queries.debugged_view(row["debugged"])}
             | {"may_approve": refusal is None, "refusal": "" if refusal is None else refusal.message, "schema": schema}
         )
     return items

@@ -11,7 +11,6 @@ from typing import Any, Final, cast
 
 from pistage.core import codec, limits
 from pistage.core.approvals import ApprovalState
-from pistage.core.debugged import mark_in
 from pistage.core.machine.outcome import WrittenRun
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
@@ -43,7 +42,7 @@ def run_head(row: Row) -> dict[str, Any]:
         "started_by": _started_by(row),
         "git": git_view(row["git"]),
         "is_untrusted": bool(row["is_untrusted"]),
-        "debugged": debugged_view(row["debugged"]),
+        "debugged": run_queries.debugged_view(row["debugged"]),
         "state": row["state"],
         "reason": row["reason"],
         "is_cancelling": row["cancel_reason"] is not None and not State(row["state"]).is_terminal,
@@ -64,12 +63,6 @@ def run_head(row: Row) -> dict[str, Any]:
         "finished_at": rfc3339(row["finished_at"]),
         "task_counts": {state: count for state, count in json.loads(row["task_counts"]).items() if count},
     }
-
-
-def debugged_view(column: str | None) -> dict[str, Any] | None:
-    """The mark of a run in JSON."""
-    mark = mark_in(column)
-    return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
 
 
 def _started_by(row: Row) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from pistage.core.notices import Notify, Receiver
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
+from pistage.master.state.queries.run_queries import debugged_view
 from pistage.master.state.timestamps import rfc3339
 
 log = logging.getLogger(__name__)
@@ -116,7 +117,7 @@ WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waitin
 """
 _RUN: Final = """
 SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at,
-  IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git
+  debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git
 FROM run WHERE id = ?
 """
 _TASKS: Final = """
@@ -133,11 +134,14 @@ async def _told(snapshot: Snapshot, run_id: str) -> NoticeContent:
     rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
     count = int(await snapshot.value("SELECT COUNT(*) FROM task WHERE run_id = ?", (run_id,)))
     head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
+    mark = mark_in(run["debugged"])  # in the reason as well, for bodies that were written without it
+    reason = "; ".join(filter(None, (mark.text if mark else "", run["reason"])))
     return NoticeContent(
         event=RUN_ENDED,
         run=head
         | {
-            "reason": _printable(run["reason"], limits.REASON_CHARS_MAX),
+            "reason": _printable(reason, limits.REASON_CHARS_MAX),
+            "debugged": debugged_view(run["debugged"]),
             "started_by": {"kind": str(trigger.kind), "name": trigger.name, "nominal": rfc3339(trigger.nominal)}
             | {"run": trigger.run_id or None},
             "git": None if run["git"] is None else json.loads(run["git"]),

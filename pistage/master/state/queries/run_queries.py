@@ -7,9 +7,10 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from sqlite3 import Row
-from typing import Final
+from typing import Any, Final
 
 from pistage.core import codec, ids, limits
+from pistage.core.debugged import mark_in
 from pistage.core.machine.runs.legs import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
@@ -18,6 +19,13 @@ from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import removed_artifacts
+from pistage.master.state.timestamps import rfc3339
+
+
+def debugged_view(column: str | None) -> dict[str, Any] | None:
+    """The mark of a run in JSON."""
+    mark = mark_in(column)
+    return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
 
 
 async def earlier_request(

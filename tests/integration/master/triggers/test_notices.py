@@ -16,6 +16,7 @@ from pistage.cli.local.home import Home
 from pistage.core import limits
 from tests.support.master.fake_receiver import FakeReceiver, a_receiver
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, a_master, an_agent
+from tests.support.master.holds import mark_debugged
 from tests.support.master.three_masters import three_masters
 
 LOOPBACK = {"notice_allow": ("127.0.0.0/8",)}
@@ -58,6 +59,18 @@ async def settled(api: Api, run: dict[str, Any], *, tries: int | None = None) ->
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tries follow each other without a wait."""
     monkeypatch.setattr("pistage.master.triggers.notifier.retry_delay_ms", lambda tries, share, asked_ms: 1)
+
+
+async def test_a_notice_says_that_somebody_had_a_shell_in_its_run(tmp_path: Path) -> None:
+    async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api, an_agent(api) as (agent, _):
+        await put(api, receiver, on=["succeeded"])
+        await api.submit(HELLO_YAML)
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await mark_debugged(api, agent, assign)
+        await agent.finish(assign)
+        await settled(api, run := await api.ended(assign.run_id))
+    told = json.loads(receiver.got[0].body)["run"]
+    assert (told["reason"], told["debugged"]) == ("ada had a shell in Hello#1", run["debugged"])
 
 
 async def test_a_notice_of_a_runs_end_is_sent_once_signed_and_complete(tmp_path: Path) -> None:

@@ -74,8 +74,8 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def state_of(item: Any) -> str:
-    """The state of an item."""
-    return str(item.get("state", ""))
+    """The state of a run, with its mark."""
+    return f"{item.get('state', '')}{' (debugged)' if item.get('debugged') else ''}"
 
 
 def age_of(key: str) -> Cell:

@@ -2,13 +2,14 @@
 // Branches, tags and pull requests with their runs, as both pages of repositories show them.
 
 import { h, inParts } from '../dom.js'
+import { badge } from '../pieces.js'
 import { address, link } from '../router.js'
 import { commitLink } from '../run/git.js'
 import { said } from '../said.js'
 import { stateMark } from '../states.js'
 
 /**
- * @typedef {{id: string, name: string, number: number, state: string, awaits_approval: string[], git: import('../run/git.js').Git?}} Run
+ * @typedef {{id: string, name: string, number: number, state: string, awaits_approval: string[], debugged?: import('../run/types.js').Debugged?, git: import('../run/git.js').Git?}} Run
  * @typedef {object} Head As in the API.
  * @property {string} ref
  * @property {string} kind
@@ -47,6 +48,7 @@ export function commitOfHead({ commit, runs }) {
 export const runsOf = ({ commit, runs }) => runs.map((run) => h('div', { key: run.id, class: 'head-run' },
   link(address(['runs', run.id]), [h('bdi', {}, shortName(run)), `#${run.number}`]), ' ',
   stateMark(run.state, run.awaits_approval.length ? 'waits for an approval' : undefined),
+  run.debugged && [' ', badge('debugged', 'waiting', 'Somebody had a shell in it')],
   run.git && run.git.commit !== commit && [' ', h('span', { class: 'older' }, 'at ', commitLink(run.git))]))
 
 /** Without the repository, which the page names. @param {Run} run */

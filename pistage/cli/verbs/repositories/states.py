@@ -124,7 +124,7 @@ def _runs_of(one: Any) -> str:
     """The runs of a head or a delivery, each with its commit if that is an older one."""
     told = []
     for run in one["runs"]:
-        state = "waits for an approval" if run["awaits_approval"] else run["state"]
+        state = "waits for an approval" if run["awaits_approval"] else stdio.state_of(run)
         older = f" at {_short(run['git'])}" if run["git"] and run["git"]["commit"] != one["commit"] else ""
         told.append(f"{references.title_of(run)} {state}{older}")
     return ", ".join(told)

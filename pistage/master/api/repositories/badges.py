@@ -70,8 +70,10 @@ class BadgeHandlers:
             head = await head_queries.head(snapshot, repository["id"], BRANCHES + branch)
             newest = {} if head is None else await head_queries.newest_runs(snapshot, repository, head)
             run_ids = [run_id for path, run_id in newest.items() if not file or file in _names_of(path)]
-            state = state_of_all(await head_queries.states_of(snapshot, run_ids))
-        image = badge_image(PurePosixPath(file).stem if file and run_ids else "pistage", state)
+            runs = await head_queries.states_of(snapshot, run_ids)
+        label = PurePosixPath(file).stem if file and run_ids else "pistage"
+        state = state_of_all([run["state"] for run in runs])
+        image = badge_image(label, state, is_debugged=any(run["debugged"] for run in runs))
         headers = _HEADERS | {"ETag": f'"{hashlib.sha256(image.encode()).hexdigest()[:32]}"'}
         if headers["ETag"] in request.headers.get("If-None-Match", ""):
             return web.Response(status=304, headers=headers)
@@ -83,9 +85,12 @@ class BadgeHandlers:
         return is_public or (key.isascii() and hmac.compare_digest(key, badge_key(repository["id"], branch)))
 
 
-def badge_image(label: str, state: State | None) -> str:
-    """SVG with any label at the left, and the state at the right."""
-    label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], state or "no runs"
+def badge_image(label: str, state: State | None, *, is_debugged: bool = False) -> str:
+    """SVG with any label at the left, and the state at the right. A success with a shell in it is not green."""
+    label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], str(state or "no runs")
+    colour = _COLOURS.get(state, _OTHER_COLOUR)
+    if is_debugged and state is State.SUCCEEDED:
+        word, colour = f"{word} (debugged)", _COLOURS[State.QUEUED]
     left, right = (len(text) * _CHAR_PX + 2 * _MARGIN_PX for text in (label, word))
     label, width = html.escape(label), left + right
     return (
@@ -93,7 +98,7 @@ def badge_image(label: str, state: State | None) -> str:
         f"<title>{label}: {word}</title>"
         f'<clipPath id="round"><rect width="{width}" height="20" rx="3"/></clipPath><g clip-path="url(#round)">'
         f'<rect width="{left}" height="20" fill="#343943"/>'
-        f'<rect x="{left}" width="{right}" height="20" fill="{_COLOURS.get(state, _OTHER_COLOUR)}"/></g>'
+        f'<rect x="{left}" width="{right}" height="20" fill="{colour}"/></g>'
         '<g fill="#fff" font-family="Verdana, DejaVu Sans, sans-serif" font-size="11" text-anchor="middle">'
         f'<text x="{left / 2}" y="14">{label}</text><text x="{left + right / 2}" y="14">{word}</text></g></svg>'
     )

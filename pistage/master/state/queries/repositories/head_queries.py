@@ -90,10 +90,10 @@ async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[st
     return {file: run_id for file, run_id in rows if (file if files is None else file in files)}
 
 
-async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[str]:
-    """The states of these runs."""
-    sql = "SELECT state FROM run WHERE id IN (SELECT value FROM json_each(?))"
-    return [state for (state,) in await snapshot.rows(sql, (json.dumps(run_ids),))]
+async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[Row]:
+    """The `state` of each of these runs, and its mark `debugged`."""
+    sql = "SELECT state, debugged FROM run WHERE id IN (SELECT value FROM json_each(?))"
+    return await snapshot.rows(sql, (json.dumps(run_ids),))
 
 
 async def unposted_statuses(snapshot: Snapshot, repository_id: str, count: int) -> list[Row]:

@@ -10,15 +10,19 @@ from xml.etree import ElementTree
 import aiohttp
 import pytest
 
+from pistage import wire
+from pistage.cli.screen.stdio import state_of
 from pistage.core import commands as c
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.master.api.repositories.badges import badge_image
 from pistage.master.state.queries.repositories import repository_queries
-from tests.support.master.fakes import HELLO_YAML, Api, a_master
+from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
+from tests.support.master.holds import mark_debugged
 from tests.support.master.people import a_project, propose
 from tests.support.master.repositories import NAME, a_pull_request, a_push, a_repository, a_run_of
+from tests.support.master.secrets.asking import FEATURES
 
 PRICES = "/api/v1/repositories/shop%2Fprices"
 NEXT = "c" * 40
@@ -212,6 +216,18 @@ async def test_a_key_opens_the_badge_of_one_branch_and_a_public_project_needs_no
         await a_project(api, "default", is_public=True)
         assert "pistage: queued" in await read(anybody, f"{bare}?branch=topic")
     assert "key" not in (await read(api, PRICES))["head"]["badge"]["path"]
+
+
+async def test_a_badge_and_a_list_say_that_a_success_had_a_shell(api: Api) -> None:
+    async with an_agent(api, **FEATURES) as (agent, _):
+        await queued(api, a_push())
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await mark_debugged(api, agent, assign)
+        await agent.finish(assign)
+        await api.ended(assign.run_id)
+    head = (await read(api, PRICES))["head"]
+    assert "pistage: succeeded (debugged)" in await read(api, head["badge"]["path"])
+    assert state_of(head["runs"][0]) == "succeeded (debugged)"
 
 
 def test_the_label_of_a_badge_is_text() -> None:

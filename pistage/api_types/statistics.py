@@ -16,11 +16,17 @@ class Figures(TypedDict, total=False):
     change: float | None  # by what share the newer half of the successes takes longer than the older half
 
 
+class RunOfPipeline(TimedRun, total=False):
+    """One of the last runs of a pipeline."""
+
+    is_debugged: bool  # somebody had a shell in it, so its result counts for no figure
+
+
 class PipelineStatistics(Figures, total=False):
     """A pipeline by its last runs, the newest first."""
 
     branch: str | None  # whose runs these are; None for all runs of that name
-    runs: list[TimedRun]
+    runs: list[RunOfPipeline]
     usual_wait_s: float | None  # the median time from the making of a run to its start
     next_at: str | None  # of its schedules
 

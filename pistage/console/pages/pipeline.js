@@ -4,7 +4,7 @@
 import { get } from '../api.js'
 import { h } from '../dom.js'
 import { empty } from '../pieces.js'
-import { bars } from '../pipelines/charts.js'
+import { bars, wordOfRun } from '../pipelines/charts.js'
 import { lasting, NONE, secondsOf, successOf, trendOf } from '../pipelines/figures.js'
 import { address, link } from '../router.js'
 import { stateMark } from '../states.js'
@@ -66,7 +66,7 @@ function figures(pipeline) {
   /** @param {string} name @param {unknown} value @param {unknown} [more] */
   const one = (name, value, more) => h('div', { key: name, class: 'sheet' }, h('dt', {}, name), h('dd', {}, value, h('span', { class: 'reason' }, more)))
   return h('dl', { class: 'figures' },
-    one('Last run', link(address(['runs', last.id]), stateMark(last.state), { class: 'last' }), [`#${last.number}, `, since(last.created_at)]),
+    one('Last run', link(address(['runs', last.id]), stateMark(last.state, wordOfRun(last)), { class: 'last' }), [`#${last.number}, `, since(last.created_at)]),
     one('Success', successOf(pipeline)),
     one('Usually takes', lasting(pipeline.usual_s), trendOf(pipeline)),
     one('Usually waits', lasting(pipeline.usual_wait_s)),

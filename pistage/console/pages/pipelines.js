@@ -6,7 +6,7 @@ import { get } from '../api.js'
 import { h } from '../dom.js'
 import { finder } from '../finder.js'
 import { empty } from '../pieces.js'
-import { marks } from '../pipelines/charts.js'
+import { marks, wordOfRun } from '../pipelines/charts.js'
 import { lasting, NONE, secondsOf, successOf, trendOf } from '../pipelines/figures.js'
 import { address, here, link } from '../router.js'
 import { stateMark } from '../states.js'
@@ -66,7 +66,7 @@ function row(pipeline) {
   const { name, branch, runs } = pipeline
   const [last] = runs
   return h('tr', { key: name },
-    h('td', { class: 'how' }, link(address(['runs', last.id]), stateMark(last.state), { title: `Open #${last.number}` })),
+    h('td', { class: 'how' }, link(address(['runs', last.id]), stateMark(last.state, wordOfRun(last)), { title: `Open #${last.number}` })),
     h('td', { class: 'name' },
       h('div', { class: 'parts-of-line' }, link(address(['pipelines', name]), h('bdi', {}, name), { title: name }), branch && h('bdi', { class: 'label' }, branch)),
       h('span', { class: 'reason cut' }, `#${last.number}, `, since(last.created_at))),

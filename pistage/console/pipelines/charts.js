@@ -6,19 +6,22 @@ import { address, go } from '../router.js'
 import { colourOf, wordOf } from '../states.js'
 import { lasting } from './figures.js'
 
-/** @typedef {{id: string, number: number, state: string, took_s?: number?}} Point */
+/** @typedef {{id: string, number: number, state: string, took_s?: number?, is_debugged?: boolean}} Point */
+
+/** Its state, with its mark. @param {Point} point */
+export const wordOfRun = ({ state, is_debugged: isDebugged }) => (isDebugged ? `${wordOf(state)} (debugged)` : wordOf(state))
 
 /** What a picture of these runs says. @param {Point[]} points */
 function inWords(points) {
-  const counts = Map.groupBy(points, ({ state }) => wordOf(state))
+  const counts = Map.groupBy(points, wordOfRun)
   return `The last ${points.length}: ${Array.from(counts, ([word, some]) => `${some.length} ${word}`).join(', ')}`
 }
 
 /** A click opens the run. The list of runs has them for the keyboard. @param {Point} point @param {object} [style] */
-const mark = ({ id, number, state, took_s: took }, style) => h('span', {
-  key: id, class: ['mark', `is-${colourOf(state)}`], style,
-  title: `#${number} ${wordOf(state)}${typeof took === 'number' ? `, ${lasting(took)}` : ''}`,
-  on: { click: () => go(address(['runs', id])) },
+const mark = (point, style) => h('span', {
+  key: point.id, class: ['mark', `is-${point.is_debugged ? 'waiting' : colourOf(point.state)}`], style,
+  title: `#${point.number} ${wordOfRun(point)}${typeof point.took_s === 'number' ? `, ${lasting(point.took_s)}` : ''}`,
+  on: { click: () => go(address(['runs', point.id])) },
 })
 
 /** @param {Point[]} newestFirst */

@@ -5,7 +5,7 @@ import { h } from '../dom.js'
 import { duration, moment } from '../time.js'
 
 /**
- * @typedef {{id: string, number: number, state: string, created_at: string, started_at: string?, finished_at: string?}} TimedRun
+ * @typedef {{id: string, number: number, state: string, created_at: string, started_at: string?, finished_at: string?, is_debugged?: boolean}} TimedRun
  * @typedef {{name: string, success_rate: number?, usual_s: number?, change: number?}} Figures
  * @typedef {Figures & {branch: string?, runs: TimedRun[], usual_wait_s: number?, next_at: string?}} Pipeline
  */

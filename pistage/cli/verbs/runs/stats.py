@@ -28,7 +28,8 @@ _MARKS_MAX: Final = 10
     the trend of each of its tasks, its slowest steps and its flaky tests.
 
     The figures are of the last runs; for a repository, of those on its default branch. RUNS has the newest on the
-    right: + succeeded, x failed, - cancelled, . has not ended. TREND is how much longer the newer half took.
+    right: + succeeded, x failed, - cancelled, d debugged, . has not ended. TREND is how much longer the newer half
+    took.
     """,
 )
 @click.argument("pipeline", required=False, shell_complete=completion.complete_pipeline)
@@ -55,6 +56,10 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
         stdio.print_value(found, fmt=fmt)
 
 
+def _mark_of(run: Any) -> str:
+    return "d" if run.get("is_debugged") else _MARKS.get(run["state"], ".")
+
+
 def _print_details(pipeline: PipelineDetails) -> None:
     stdio.print_items([pipeline], _PIPELINE, fmt="table")
     for items, columns in (
@@ -74,7 +79,7 @@ def _cell(key: str, written: stdio.Cell) -> stdio.Cell:
 
 
 _FIGURES: Final[dict[str, stdio.Cell]] = {
-    "RUNS": lambda one: "".join(_MARKS.get(run["state"], ".") for run in reversed(one["runs"][:_MARKS_MAX])),
+    "RUNS": lambda one: "".join(map(_mark_of, reversed(one["runs"][:_MARKS_MAX]))),
     "SUCCESS": _cell("success_rate", "{:.0%}".format),
     "USUALLY": _cell("usual_s", stdio.duration),
     "TREND": _cell("change", "{:+.0%}".format),

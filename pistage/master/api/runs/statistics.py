@@ -82,7 +82,7 @@ class StatisticsHandlers:
                 where = "" if branch is None else f" on the branch {branch[:100]!r}"
                 hint = "pistage stats lists the pipelines"
                 raise PistageError(Code.NOT_FOUND, f"no pipeline {name[:100]!r} has runs{where}", hint=hint)
-            run_ids = [run["id"] for run in runs]
+            run_ids = [run["id"] for run in runs if not run["is_debugged"]]
             schedules = await self._schedules(request, snapshot, [name])
             tasks, specs = await queries.tasks_of(snapshot, run_ids), await queries.specs_of(snapshot, run_ids)
             steps = await queries.steps_of(snapshot, [task["attempt_id"] for task in specs])

@@ -19,8 +19,8 @@ _TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
 
 
 def pipeline_view(name: str, branch: str | None, runs: Sequence[Row], next_at: str | None) -> dict[str, Any]:
-    """A pipeline by its last runs, the newest first."""
-    timings = [_timing(run) for run in runs]
+    """A pipeline by its last runs, the newest first. One with a shell in it is listed, and says nothing of the code."""
+    timings = [_timing(run) for run in runs if not run["is_debugged"]]
     waits = [max(0, run["started_at"] - run["created_at"]) for run in runs if run["started_at"] is not None]
     return {
         "name": name,
@@ -28,6 +28,7 @@ def pipeline_view(name: str, branch: str | None, runs: Sequence[Row], next_at: s
         "runs": [
             {key: run[key] for key in ("id", "number", "state")}
             | {key: rfc3339(run[key]) for key in ("created_at", "started_at", "finished_at")}
+            | {"is_debugged": bool(run["is_debugged"])}
             for run in runs
         ],
         **_figures(timings),

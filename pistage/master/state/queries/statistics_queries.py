@@ -74,7 +74,7 @@ AND EXISTS (
 ORDER BY length(name) DESC LIMIT 1
 """
 _RUN: Final = """
-id, number, state, created_at, started_at, finished_at, retry_of, git_commit,
+id, number, state, created_at, started_at, finished_at, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held
 """
 _LAST_RUNS: Final = f"""

@@ -14,6 +14,7 @@ from pistage.core.usage import StepUsage
 from pistage.master.state.queries import statistics_queries as queries
 from tests.support.databases import open_database
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, an_agent
+from tests.support.master.holds import mark_debugged
 from tests.support.master.repositories import NAME, a_pull_request, a_push, a_repository, a_run_of
 
 BUILD = "name: Build\nimage: busybox\nretry: 0\nresources: {memory: 4g}\nuses: {main: [{name: compile, run: make}]}\n"
@@ -25,7 +26,9 @@ async def read(api: Api, path: str) -> Any:
     return said
 
 
-async def ended(api: Api, agent: FakeAgent, took_s: int, *, failing: Sequence[str] = ()) -> dict[str, Any]:
+async def ended(
+    api: Api, agent: FakeAgent, took_s: int, *, failing: Sequence[str] = (), is_debugged: bool = False
+) -> dict[str, Any]:
     """The run of the next assignment, whose step took so long and had two tests."""
     assign = await agent.receive(wire.Assign)
     key, at = {"attempt_id": assign.attempt_id, "fence": assign.fence}, wire.now_ms()
@@ -33,8 +36,10 @@ async def ended(api: Api, agent: FakeAgent, took_s: int, *, failing: Sequence[st
     counts = {"passed": 2 - len(failing), "failed": len(failing), "skipped": 0, "time_s": 1}
     report = {"tests": counts, "failures": [{"name": name} for name in failing], "flaky": []}
     usage = StepUsage(cpu_ms=took_s * 500, memory_bytes=took_s << 20)
+    await agent.report(c.Accepted(**key, at=at))
+    if is_debugged:
+        await mark_debugged(api, agent, assign)
     await agent.report(
-        c.Accepted(**key, at=at),
         c.StepStarted(**key, at=at - took_s * 1000, step="1"),
         c.StepFinished(**key, at=at, step="1", result=result, usage=usage),
         c.Finished(**key, at=at, result=result, reports=json.dumps(report)),
@@ -72,6 +77,17 @@ async def test_a_pipeline_shows_its_success_its_slowest_step_and_a_test_that_pas
         "memory_reserved_bytes": 4 << 30,
         "hint": "it needed little of the 4.0 GiB that it reserves: lower resources.memory",
     }
+
+
+async def test_what_was_mended_in_a_shell_is_no_success_and_no_flaky_test(api: Api) -> None:
+    async with an_agent(api) as (agent, _):
+        await api.submit(BUILD)
+        failed = await ended(api, agent, 1, failing=["test_broken"])
+        await api.call("POST", f"/api/v1/runs/{failed['id']}/retry")
+        await ended(api, agent, 1, is_debugged=True)
+    shown = await read(api, "/Build")
+    assert (shown["success_rate"], shown["tasks"][0]["success_rate"], shown["flaky_tests"]) == (0, 0, [])
+    assert [run["is_debugged"] for run in shown["runs"]] == [True, False]
 
 
 async def test_a_pipeline_of_a_repository_counts_its_default_branch_if_it_has_run_there(api: Api) -> None:

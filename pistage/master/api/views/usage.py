@@ -23,10 +23,7 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
         return {}
     of_context = {context.id: context.resources for context in spec.contexts}
     reserved = {step.id: of_context[step.context] for step in spec.steps() if step.id in measured}
-    appetites = {
-        step_id: Appetite.of(measured[step_id], steps[step_id]["finished_at"] - steps[step_id]["started_at"])
-        for step_id in reserved
-    }
+    appetites = {step_id: Appetite.of(measured[step_id], _ran_ms(steps[step_id])) for step_id in reserved}
     most: dict[Resources, Appetite] = defaultdict(Appetite)
     for step_id, resources in reserved.items():
         most[resources] = most[resources].or_more(appetites[step_id])
@@ -41,3 +38,8 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
         }
         for step_id, resources in reserved.items()
     }
+
+
+def _ran_ms(step: Row) -> int:
+    """For how long a step that has ended ran: while it is held it uses no processor."""
+    return int(step["finished_at"] - step["started_at"] - (step["held_ms"] or 0))

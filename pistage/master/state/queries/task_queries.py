@@ -83,7 +83,10 @@ WHERE task.run_id = ? ORDER BY task.position, attempt.number
 _STEPS = f"""
 SELECT step.attempt_id, step.id, step.state, step.failure, step.exit_code, step.reason, step.container, step.note,
   step.started_at, step.finished_at, step.stdout_bytes, step.stdout_sha256, step.stdout_missing,
-  step.stderr_bytes, step.stderr_sha256, step.stderr_missing, step.cpu_ms, step.memory_bytes
+  step.stderr_bytes, step.stderr_sha256, step.stderr_missing, step.cpu_ms, step.memory_bytes,
+  IIF(step.cpu_ms IS NULL, NULL, (
+    SELECT SUM(ended_at - held_at) FROM hold
+    WHERE hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id AND hold.step = step.id)) AS held_ms
 FROM {_THEIR_ATTEMPTS} JOIN step ON step.attempt_id = attempt.id WHERE task.run_id = ?
 """
 

@@ -8,13 +8,14 @@ from typing import Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import machine
-from pistage.core.model import Result, State
+from pistage.core.model import HoldOutcome, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.usage import StepUsage
 from pistage.master.state.queries import statistics_queries as queries
+from tests.support.core.machine.cluster import FAILED
 from tests.support.databases import open_database
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, an_agent
-from tests.support.master.holds import mark_debugged
+from tests.support.master.holds import key_of, mark_debugged
 from tests.support.master.repositories import NAME, a_pull_request, a_push, a_repository, a_run_of
 
 BUILD = "name: Build\nimage: busybox\nretry: 0\nresources: {memory: 4g}\nuses: {main: [{name: compile, run: make}]}\n"
@@ -88,6 +89,23 @@ async def test_what_was_mended_in_a_shell_is_no_success_and_no_flaky_test(api: A
     shown = await read(api, "/Build")
     assert (shown["success_rate"], shown["tasks"][0]["success_rate"], shown["flaky_tests"]) == (0, 0, [])
     assert [run["is_debugged"] for run in shown["runs"]] == [True, False]
+
+
+async def test_the_time_of_a_hold_is_no_reason_to_reserve_fewer_processors(api: Api) -> None:
+    async with an_agent(api) as (agent, _):
+        await api.submit(BUILD.replace("memory: 4g", "cpus: 2"))
+        key = key_of(assign := await agent.receive(wire.Assign))
+        at, succeeded = key.pop("at") - 600_000, Result(state=State.SUCCEEDED)
+        usage = StepUsage(cpu_ms=20_000, memory_bytes=1)
+        await agent.report(
+            c.Accepted(**key, at=at),
+            c.StepStarted(**key, at=at, step="1"),
+            c.StepHeld(**key, at=at + 10_000, number=1, step="1", step_name="", until=at + 900_000, result=FAILED),
+            c.HoldEnded(**key, at=at + 590_000, number=1, outcome=HoldOutcome.RESUMED),
+            c.StepFinished(**key, at=at + 600_000, step="1", result=succeeded, usage=usage),
+            c.Finished(**key, at=at + 600_000, result=succeeded),
+        )
+    assert (await api.ended(assign.run_id))["tasks"][0]["attempts"][0]["steps"][0]["usage"]["hint"] == ""
 
 
 async def test_a_pipeline_of_a_repository_counts_its_default_branch_if_it_has_run_there(api: Api) -> None:

@@ -260,7 +260,8 @@ class AgentService:
         # The registration was committed before this welcome, so it renews the lease as a heartbeat's answer does.
         self._lease.renew(sent_s, length_s=welcome.lease_s)
         self._name = welcome.name or self._name  # an invitation may grant another one
-        self._reports.begin_session()
+        # Masters that went back to an older state must mark a run before they hear of its caches or its end.
+        self._reports.begin_session(first=[one for runner in self._runners.values() for one in runner.shells_opened])
         self._outbox.begin_session()
         for attempt_id, entry in list(self._entries.items()):
             if attempt_id not in self._runners:
@@ -345,6 +346,7 @@ class AgentService:
             raise PistageError(Code.FORBIDDEN, f"the agent {self._name} has `allow_shells: false`")
         if (runner := self._runners.get(asked.attempt_id)) is None:
             raise PistageError(Code.CONFLICT, "the task has just ended", hint="see pistage why")
+        await runner.note_shell(asked.step, asked.by)
         return await runner.shells.serve(asked, line)
 
     def _refuse(self, assign: Assign | UnknownAssign, reason: str) -> None:

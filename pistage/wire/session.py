@@ -258,6 +258,7 @@ class OpenShell:
     shell_id: str
     attempt_id: str
     step: str
+    by: str
     command: tuple[str, ...] = ()
     terminal: ShellTerminal | None = None
 

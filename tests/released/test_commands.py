@@ -29,6 +29,7 @@ ADDED[4] = {
         for name in ("at", "attempt_id", "fence", "number", "step", "step_name", "until", "result")
     ),
     *(f"events[hold_ended].{name}" for name in ("at", "attempt_id", "fence", "number", "outcome", "by")),
+    *(f"events[shell_opened].{name}" for name in ("at", "attempt_id", "fence", "step", "by")),
     "tasks.names_env",
     "tasks.approval",
     "tasks.checkout",

@@ -29,7 +29,7 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
             return replace(event, result=result, reports=reports, notes=_notes(event.notes, masks))
         case commands.StepStarted():
             return replace(event, note=masks.in_text(event.note))
-        case commands.ArtifactStored() | commands.CacheStored() | commands.HoldEnded():
+        case commands.ArtifactStored() | commands.CacheStored() | commands.HoldEnded() | commands.ShellOpened():
             return event  # their texts are of the plan or the masters, or hashes
         case _:
             assert_never(event)

@@ -29,7 +29,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login
 from pistage.core import limits
-from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, StepHeld
+from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
 from pistage.wire import now_ms
@@ -130,6 +130,16 @@ class Runner:
         """
         stop = Stop(state=State.CANCELLED, reason=reason, spares=frozenset({When.ALWAYS}))
         self._brake.request(stop, cleanup_s=cleanup_s)
+
+    @property
+    def shells_opened(self) -> list[ShellOpened]:
+        """The first shell of each person who had one."""
+        return [event for event in self._entry.events if isinstance(event, ShellOpened)]
+
+    async def note_shell(self, step: str, by: str) -> None:
+        """Record that somebody gets a shell. Call it before that opens."""
+        if self.finished is None and all(event.by != by for event in self.shells_opened):
+            await self._report(ShellOpened(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, step=step, by=by))
 
     def repeat_holds(self) -> None:
         """Report its holds and their ends once more."""

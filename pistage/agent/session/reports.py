@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 
 from pistage.core import limits
@@ -44,8 +44,10 @@ class Reports:
             self._has_end.set()
         self._changed.set()
 
-    def begin_session(self) -> None:
-        """Send all unanswered events again, to the new leader."""
+    def begin_session(self, first: Sequence[AttemptEvent] = ()) -> None:
+        """Send all unanswered events again, to the new leader, and these before them."""
+        if first:
+            self._events = deque([*first, *(event for event in self._events if event not in first)])
         self._sent.clear()
         self._under_way = 0
         self._changed.set()

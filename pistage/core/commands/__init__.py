@@ -68,7 +68,7 @@ from pistage.core.commands.files import (
     RemoveCaches,
     UseCaches,
 )
-from pistage.core.commands.holds import HoldEnded, ResumeTask, StepHeld
+from pistage.core.commands.holds import HoldEnded, ResumeTask, ShellOpened, StepHeld
 from pistage.core.commands.logins import (
     LogIn,
     LoginCommand,
@@ -326,6 +326,7 @@ __all__ = [
     "SetPassword",
     "SetRunPriority",
     "SetupCommand",
+    "ShellOpened",
     "StepFinished",
     "StepHeld",
     "StepStarted",

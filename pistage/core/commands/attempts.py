@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Discriminator
 
-from pistage.core.commands.holds import HoldEnded, StepHeld
+from pistage.core.commands.holds import HoldEnded, ShellOpened, StepHeld
 from pistage.core.model import Count, Instant, Result, State, StreamEnd
 from pistage.core.usage import StepUsage
 
@@ -174,6 +174,7 @@ AttemptEvent = Annotated[
     | StepStarted
     | StepHeld
     | HoldEnded
+    | ShellOpened
     | StepFinished
     | Finished
     | ArtifactStored

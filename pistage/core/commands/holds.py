@@ -1,4 +1,4 @@
-"""Holds: what agents report of a failed step that waits for a person, and the command that answers it."""
+"""Holds: what agents report of a failed step that waits for a person and of shells, and the command that answers it."""
 
 from __future__ import annotations
 
@@ -40,6 +40,18 @@ class HoldEnded:
     number: HoldNumber
     outcome: HoldOutcome
     by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShellOpened:
+    """`by` gets a first shell in the attempt. That is news only to masters that went back to before `MarkDebugged`."""
+
+    kind: Literal["shell_opened"] = "shell_opened"
+    at: Instant
+    attempt_id: str
+    fence: int
+    step: str
+    by: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

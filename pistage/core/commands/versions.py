@@ -66,6 +66,7 @@ from pistage.core.commands import (
     RevokeInvitation,
     SealAnew,
     SetPassword,
+    ShellOpened,
     StepHeld,
     SubmitRun,
     SubmitRuns,
@@ -152,7 +153,7 @@ def _uses_fields_of_version_4(command: Command) -> bool:  # noqa: PLR0911 - one 
         case InviteAgents():
             return any((command.token, command.maker, command.name, command.labels, command.projects))
         case RecordEvents(events=events):
-            return any(isinstance(event, AttemptWaits | StepHeld | HoldEnded) for event in events)
+            return any(isinstance(event, AttemptWaits | StepHeld | HoldEnded | ShellOpened) for event in events)
         case MakeLoginLink(inviter=inviter):
             return bool(inviter)
         case _:

@@ -200,7 +200,7 @@ class FakeMaster:
     ) -> AsyncIterator[ShellSession]:
         """A shell beside a step, once that has begun."""
         order = wire.OpenShell(
-            shell_id=wire.new_id(), attempt_id=assign.attempt_id, step=step, command=words, terminal=terminal
+            shell_id=wire.new_id(), attempt_id=assign.attempt_id, step=step, by="ada", command=words, terminal=terminal
         )
         key = (assign.attempt_id, step)
         await self.until(lambda: key in [(e.attempt_id, e.step) for e in self.events if isinstance(e, StepStarted)])

@@ -14,7 +14,7 @@ from pistage.core import demand as demands
 from pistage.core.changes import AttemptEnded
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import cancellation, holds, kept_files, legs, queued_tasks, states
+from pistage.core.machine.runs import cancellation, debug_marks, holds, kept_files, legs, queued_tasks, states
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
 from pistage.core.plans.changes import with_more_memory
@@ -53,6 +53,8 @@ def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> 
             holds.begin(tx, event, run_id=run_id, task=task)
         case c.HoldEnded():
             holds.end(tx, event)
+        case c.ShellOpened():
+            debug_marks.add_person(tx, event.by, run_id=run_id, task=task, step=event.step)
         case c.StepFinished():
             _finish_step(tx, event, run_id, task)
         case c.ArtifactStored():
@@ -60,12 +62,7 @@ def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> 
         case c.CacheStored():
             kept_files.store_cache(tx, event, run_id=run_id)
         case c.Finished():
-            _note(tx, run_id, event.notes)
-            if event.notes and command_version(tx.db) >= 4:  # older masters would number later events otherwise
-                tx.record(run_id, "attempt_noted", task=task, attempt=event.attempt_id, notes=list(event.notes))
-            if event.reports:
-                tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
-            end(tx, event.attempt_id, event.result, at=event.at, outputs=event.outputs)
+            _finish(tx, event, run_id, task)
         case _:
             assert_never(event)
 
@@ -150,6 +147,15 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
             exit_code=result.exit_code,
             reason=result.reason,
         )
+
+
+def _finish(tx: Transaction, event: c.Finished, run_id: str, task: str) -> None:
+    _note(tx, run_id, event.notes)
+    if event.notes and command_version(tx.db) >= 4:  # older masters would number later events otherwise
+        tx.record(run_id, "attempt_noted", task=task, attempt=event.attempt_id, notes=list(event.notes))
+    if event.reports:
+        tx.db.execute(_KEEP_REPORT, (event.reports, event.attempt_id))
+    end(tx, event.attempt_id, event.result, at=event.at, outputs=event.outputs)
 
 
 def end(tx: Transaction, attempt_id: str, result: Result, *, at: int | None = None, outputs: str = "") -> None:

@@ -14,27 +14,31 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 
-_LIVE: Final = """
-SELECT run.name, run.number FROM attempt JOIN run ON run.id = attempt.run_id
-WHERE attempt.id = ? AND attempt.run_id = ? AND attempt.state = 'running'
-"""
+_LIVE: Final = "SELECT 1 FROM attempt WHERE id = ? AND run_id = ? AND state = 'running'"
+_TITLE: Final = "SELECT name || '#' || number FROM run WHERE id = ?"
 _WAITING: Final = "SELECT position, terms FROM approval WHERE run_id = ? AND state = 'waiting' ORDER BY position"
 
 
 def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
     """Mark the run of an attempt that runs."""
-    live = tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone()
-    if live is None:
+    if tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone() is None:
         raise PistageError(Code.CONFLICT, f"the task {command.task!r} has just ended", hint="see pistage why")
-    first = DebugMark(by=(), at=tx.at, run=f"{live[0]}#{live[1]}", task=command.task)
-    known = load_mark(tx.db, command.run_id) or first
-    if command.owner not in known.by:
-        if len(known.by) >= limits.DEBUGGERS_MAX:
-            raise PistageError(Code.CONFLICT, f"{len(known.by)} people have had a shell in this run, and no more may")
-        _write(tx, command.run_id, replace(known, by=(*known.by, command.owner)))
-        _count_as_starter(tx, command.run_id, command.owner)
-        tx.record(command.run_id, "run_debugged", task=command.task, step=command.step, owner=command.owner)
+    if not add_person(tx, command.owner, run_id=command.run_id, task=command.task, step=command.step):
+        raise PistageError(Code.CONFLICT, f"{limits.DEBUGGERS_MAX} people have had a shell in this run: no more may")
     return {}
+
+
+def add_person(tx: Transaction, person: str, *, run_id: str, task: str, step: str) -> bool:
+    """Name somebody in the mark of a run, unless it does so already. False if it has no room for another name."""
+    (title,) = tx.db.execute(_TITLE, (run_id,)).fetchone()
+    known = load_mark(tx.db, run_id) or DebugMark(by=(), at=tx.at, run=title, task=task)
+    if person not in known.by:
+        if len(known.by) >= limits.DEBUGGERS_MAX:
+            return False
+        _write(tx, run_id, replace(known, by=(*known.by, person)))
+        _count_as_starter(tx, run_id, person)
+        tx.record(run_id, "run_debugged", task=task, step=step, owner=person)
+    return True
 
 
 def load_mark(db: sqlite3.Connection, run_id: str) -> DebugMark | None:

@@ -77,6 +77,7 @@ class ShellHandlers:
             shell_id=wire.new_id(),
             attempt_id=attempt["attempt_id"],
             step=step.id,
+            by=caller.name,
             command=tuple(sent.command),
             terminal=None if sent.terminal is None else wire.ShellTerminal(**sent.terminal.model_dump()),
         )

@@ -147,6 +147,15 @@ async def test_after_a_shell_a_run_gets_no_bound_secret_nor_does_what_keeps_its_
     assert await fail_the_rest() == ["given"] * 3
 
 
+async def test_the_word_of_an_agent_marks_a_run_whose_masters_went_back(api: Api, agent: FakeAgent) -> None:
+    run_id = await a_run_of(api, a_push(), a_file(build=PLAIN, deploy=BOUND | {"needs": ["build"]}))
+    build = await begun(agent)
+    await agent.report(*[c.ShellOpened(**key_of(build), step="1", by="ada")] * 2)
+    await agent.finish(build)
+    assert await asked(api, await begun(agent)) == "forbidden"
+    assert (await api.run(run_id))["debugged"]["by"] == ["ada"]
+
+
 async def test_checkpoints_and_runs_after_it_have_the_mark(api: Api, agent: FakeAgent) -> None:
     await api.submit(a_file("Later", {"after": ["CI"]}, one=PLAIN))
     run = await api.submit(a_file(one=PLAIN | {"artifacts": {"state": {"paths": ["state"], "resume": True}}}))

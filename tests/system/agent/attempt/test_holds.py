@@ -76,3 +76,17 @@ async def test_masters_that_went_back_hear_of_holds_again(master: FakeMaster, st
     await master.hang_up()
     await master.held(assign, 2)
     assert master.events[2:] == told
+
+
+async def test_masters_that_went_back_hear_of_a_shell_first(master: FakeMaster, start_agent: StartAgent) -> None:
+    await start_agent("host")
+    assign = await master.assign(task(script("exit 3"), hold_s=600))
+    await master.held(assign)
+    for _ in range(2):
+        async with master.shell(assign, "true") as shell:
+            await shell.communicate()
+    await master.until(lambda: master.events[-1].kind == "shell_opened")
+    del master.events[2:]
+    await master.hang_up()
+    await master.held(assign)
+    assert [event.kind for event in master.events[2:]] == ["shell_opened", "step_held"]

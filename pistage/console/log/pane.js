@@ -66,8 +66,8 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
       n: { does: 'next hit', run: () => search.walk(1) },
       N: { does: 'previous hit', run: () => search.walk(-1) },
       ...(document.activeElement?.matches('.lines') && { Enter: { does: 'next hit', run: () => search.walk(1) } }),
-      // Where the page itself scrolls, these keys are its own.
-      ...(document.documentElement.scrollHeight <= innerHeight
+      // Where the page or the part with the focus scrolls, these keys are theirs.
+      ...(document.documentElement.scrollHeight <= innerHeight && !document.activeElement?.closest('.command, .callout')
         && Object.fromEntries(Object.entries(log.keys).map(([name, does]) => [name, { does: 'move', run: does }]))),
     },
     moved() {

@@ -64,7 +64,7 @@ function taskView(task, { shown, chosen, hrefOf, isOpen }) {
 }
 
 function rowView(href, { state, started_at: from, finished_at: to, approval }, text, isHere) {
-  const note = approval?.state === 'waiting' ? 'approval' : state === 'held' ? 'held' : null
+  const note = approval?.state === 'waiting' ? 'to approve' : state === 'held' ? 'held' : null
   return link(href, [
     stateIcon(state), h('bdi', { title: text }, text), h('span', { class: 'unseen' }, wordOf(state)),
     h('span', { class: ['figure', note ? 'is-waiting' : 'quiet'] }, note ?? (state === 'skipped' ? '' : taken(from, to))),

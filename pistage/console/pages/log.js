@@ -4,10 +4,10 @@ import { h } from '../dom.js'
 import { outputPane } from '../log/pane.js'
 import { failuresOf, stepList } from '../log/steps.js'
 import { address, go, link } from '../router.js'
-import { badgesOf } from '../run/head.js'
+import { badgesOf, markOf } from '../run/head.js'
 import { nameOf, textOf } from '../run/name.js'
 import { readingOf } from '../run/reading.js'
-import { isOver, stateMark, wordOf } from '../states.js'
+import { isOver, wordOf } from '../states.js'
 
 const SELECTION = ['task', 'step', 'attempt', 'stream', 'kept']
 
@@ -62,7 +62,7 @@ export function open(place, frame) {
       return h('div', { class: 'log-page' },
         h('div', { key: 'title', class: 'title' },
           h('h1', {}, run ? link(address(['runs', id], shown), nameOf(run)) : 'Output'),
-          run && [stateMark(run.state), badgesOf(run)],
+          run && [markOf(run), badgesOf(run)],
           h('button', { class: 'for-narrow', 'aria-expanded': isListOpen, on: { click: () => { isListOpen = !isListOpen; frame.draw() } } }, 'Steps')),
         run && list(run, shown, { key: 'list', class: ['task-list', !isListOpen && 'is-closed'] }),
         h('div', { key: 'pane', class: 'pane' }, pane.view()))

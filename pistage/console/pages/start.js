@@ -12,9 +12,10 @@ import { checking } from '../start/checking.js'
 import { choice } from '../start/choice.js'
 import { addressOfText, draftFor, forget, isChanged, keep, ofText } from '../start/draft.js'
 import { planOf } from '../start/order.js'
-import { time } from '../time.js'
+import { duration, time } from '../time.js'
 
 const MISSING = ['missing-input', 'missing-parameter']
+const HOLDS_S = [600, 1800, 7200, 28_800]
 const SOURCES = ['action', 'run', 'schedule', 'example', 'new']
 
 const hasSource = ({ query }) => SOURCES.some((name) => query.has(name))
@@ -54,6 +55,7 @@ function sheet(query, frame) {
   let isBusy = false
   let setUp = null // the triggers that were set up instead of a run
   let priority = ''
+  let hold = '' // seconds
   let sent = null // the last request: asked again after a break, it makes no second run
   let isTried = false // before that, nobody is blamed for what is still missing
 
@@ -105,7 +107,8 @@ function sheet(query, frame) {
     problem = null
     frame.draw()
     try {
-      const made = await send('POST', '/runs', body(), { now: isNow }, { key: keyFor(JSON.stringify(body())) })
+      const asked = { ...body(), ...(hold && isNow && { hold_s: Number(hold) }) } // runs of a trigger are never held
+      const made = await send('POST', '/runs', asked, { now: isNow }, { key: keyFor(JSON.stringify(asked)) })
       forget(query)
       sent = null
       if (made.id) {
@@ -143,6 +146,10 @@ function sheet(query, frame) {
     h('div', { class: 'field' }, h('label', { for: 'start-node' }, 'Begin at'),
       h('select', { id: 'start-node', value: draft.startNode ?? '', on: { change: ({ target }) => { draft.startNode = target.value || null; changed() } } },
         h('option', { value: '' }, 'the first task'), last.tasks.slice(0, 500).map(({ name }) => h('option', { value: name }, name)))),
+    h('div', { class: 'field' }, h('label', { for: 'hold' }, 'Hold a step that fails'),
+      h('select', { id: 'hold', value: hold, on: { change: ({ target }) => { hold = target.value; frame.draw() } } },
+        h('option', { value: '' }, 'no'), HOLDS_S.map((seconds) => h('option', { value: String(seconds) }, `for ${duration(seconds * 1000)}`))),
+      h('p', { class: 'hint' }, 'its container stays, for a shell in it and to resume it')),
     h('div', { class: 'field' }, h('label', { for: 'priority' }, 'Priority'),
       h('input', { id: 'priority', type: 'number', min: 0, max: 1000, placeholder: last.priority, value: priority, on: { input: ({ target }) => { priority = target.value; frame.draw() } } }),
       h('p', { class: 'hint' }, 'higher ones go first')))

@@ -15,9 +15,12 @@ import { sentence } from './words.js'
 
 /**
  * @typedef {import('./types.js').Run & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
- *   is_untrusted: boolean, retry_of: string?, debugged?: import('./types.js').Debugged?}} Run
+ *   is_untrusted: boolean, retry_of: string?, held?: string[], debugged?: import('./types.js').Debugged?}} Run
  * @typedef {{name: string, word: string, mark?: unknown}} View
  */
+
+/** @param {Run} run */
+export const markOf = (run) => (run.is_cancelling ? stateMark(run.state, 'being cancelled') : stateMark(run.held?.length ? 'held' : run.state))
 
 /** @param {Run} run */
 export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
@@ -28,7 +31,7 @@ export function headOf(run, isGone, buttons) {
   const isSaidByTask = run.reason.startsWith('task ') && failures(run.tasks).length > 0
   return h('header', { key: 'head', class: 'run-head' },
     h('div', { class: 'title' },
-      h('h1', {}, nameOf(run), ' ', stateMark(run.state, run.is_cancelling ? 'being cancelled' : undefined)),
+      h('h1', {}, nameOf(run), ' ', markOf(run)),
       badgesOf(run),
       h('p', { class: 'run-subject', title: run.git?.subject }, run.git && h('bdi', {}, run.git.subject)),
       buttons),

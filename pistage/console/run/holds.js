@@ -18,7 +18,7 @@ import { sentence } from './words.js'
 export const HOLD_S = 1800
 
 /** @type {Record<string, string>} */
-const OUTCOMES = { resumed: 'resumed', failed: 'let fail', expired: 'its time was over', drained: 'its agent was drained', stopped: 'it was stopped' }
+const OUTCOMES = { resumed: 'resumed', failed: 'the hold was ended', expired: 'its time was over', drained: 'its agent was drained', stopped: 'it was stopped' }
 
 /** For the API a held task runs. On the page it has the state `held`, and so have its steps. @param {Task} task @returns {Task} */
 export function withHeld(task) {

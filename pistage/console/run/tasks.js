@@ -53,11 +53,15 @@ function buttons(run, task, actions) {
     return task.cleanup_until ? button('End clean-up now', () => actions.endCleanup(run, task)) : button('Cancel task', () => actions.cancelTask(run, task))
   }
   return isOver(run.state) && [
-    hasFailed(task.state) && task.hold_s !== undefined && may('editor') && button('Retry and hold', () => actions.retry(run, { failed: true, hold_s: HOLD_S }),
+    canBeHeld(task) && may('editor') && button('Retry and hold', () => actions.retry(run, { failed: true, hold_s: HOLD_S }),
       `Runs again what failed. If a step fails, its container stays for ${duration(HOLD_S * 1000)}, for a shell in it`),
     run.tasks.length > 1 && button('Retry from here', () => actions.retry(run, { from: task.name })),
   ]
 }
+
+// Only a step that has run is held, and only by masters that know holds.
+const canBeHeld = ({ state, attempts, may_fail: mayFail, hold_s: hold }) =>
+  hold !== undefined && !mayFail && state === 'failed' && attempts.at(-1)?.steps.some((step) => step.state === 'failed')
 
 function attemptLine({ attempts }, attempt) {
   return [

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -107,6 +109,30 @@ async def test_a_run_is_found_and_retried_by_keys_alone(cluster: Served, page: P
     await expect(page.get_by_role("button", name="What failed", exact=True)).to_be_focused()
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
+
+
+async def test_a_step_is_held_from_the_start_form_or_by_a_retry_and_goes_on_where_it_failed(
+    cluster: Served, page: Page, tmp_path: Path
+) -> None:
+    steps = [{"run": "echo made >file"}, {"name": "check", "run": f"cat file; test -e {tmp_path}/mended"}]
+    await cluster.client.put_action("Ada's", json.dumps({"name": "Ada's", "retry": 0, "uses": {"unit": steps}}))
+    heading, hold = page.get_by_role("heading", level=1), page.get_by_role("region", name="Hold")
+    await page.goto("/start?action=Ada's")
+    await page.get_by_text("More", exact=True).click()
+    await page.get_by_label("Hold a step that fails").select_option("for 2h")
+    await page.get_by_role("button", name="Start", exact=True).click()
+    await expect(hold).to_contain_text(re.compile(r"“check” has failed.*stays for another (2h|1h \d+m)"))
+    assert shlex.split(await hold.locator("code").inner_text()) == ["pistage", "debug", "Ada's#1/unit"]
+    await expect(heading).to_contain_text("held")
+    assert await barriers_of(page, "main") == []
+    await hold.get_by_role("button", name="Let it fail").click()
+    await page.get_by_role("button", name="Let it fail now").click()
+    await page.get_by_role("button", name="Retry and hold").click()
+    await expect(hold).to_contain_text("#2/unit")
+    (tmp_path / "mended").touch()
+    await hold.get_by_role("button", name="Resume").click()
+    await expect(heading).to_contain_text("succeeded")
+    await expect(page.locator(".why")).to_contain_text("Was held at “check”: resumed by a user.")
 
 
 async def test_states_change_without_a_reload(cluster: Served, page: Page) -> None:
@@ -262,7 +288,7 @@ async def test_a_run_says_by_badges_whom_it_trusts_and_a_step_what_it_used(page:
     )
     usage = {"cpu_s": 75, "memory_bytes": 40 << 20, "cpus_reserved": 2, "memory_reserved_bytes": 4 << 30}
     task["attempts"][0]["steps"][0]["usage"] = usage | {"hint": "it used far less than it reserves"}
-    debugged = {"by": ["ann"], "at": task["started_at"], "run": "Made/7", "task": "unit"}
+    debugged = {"by": ["ann"], "at": task["started_at"], "run": "Made#7", "task": "unit"}
     await show_run(page, made_run([task], "failed", is_untrusted=True, debugged=debugged))
     await expect(page.locator(".run-head .badge")).to_have_text(["untrusted", "debugged"])
     await expect(page.locator(".why")).to_have_text("The secret 'k' is not for it.")

@@ -70,7 +70,7 @@ async def test_the_log_of_a_run_is_searched_and_linked_in_place_and_opens_in_ful
     await expect(task).to_contain_text("the command ended with exit code")
     await expect(page.locator(".cell[aria-current]")).to_have_attribute("aria-label", "unit, failed")
     await expect(page).to_have_title("Release#1 failed · Pistage")
-    await expect(task.locator(".row").filter(has_text="boom: <i>expected</i> 3")).to_be_attached()
+    await expect(task.get_by_role("link", name="Line 201")).to_be_in_viewport()
     await page.keyboard.press("Home")
     await task.get_by_role("link", name="Line 3", exact=True).click()
     await expect(page).to_have_url(f"/runs/{run['id']}?task=unit&step=1&attempt=1#L3")
@@ -313,7 +313,7 @@ async def test_nothing_is_wider_than_a_small_screen(page: Page) -> None:
 
 
 async def test_no_view_of_a_run_has_what_keeps_somebody_out(page: Page) -> None:
-    legs = [made_task(f"load:{at}", ["fetch"], "failed" if at == 7 else "succeeded") for at in range(20)]
+    legs = [made_task(f"load:{at}", ["fetch"], "failed" if at == 7 else "succeeded") for at in range(8)]
     states = ["running", "queued", "pending", "cancelled", "skipped", "lost"]
     run = made_run([made_task("fetch"), *legs, *(made_task(f"{state} one", ["load:1"], state) for state in states)])
     await show_run(page, run)

@@ -48,7 +48,7 @@ export function commandsOf(frame) {
     try {
       const { plan } = await get(`/runs/${run.id}/plan`, { task: name })
       const task = plan.tasks.find((/** @type {{name: string}} */ one) => one.name === name)
-      if (task) known.set(name, new Map(stepsOf(task).map(({ id, does }) => [id, does.trimEnd()])))
+      if (task) known.set(name, new Map(stepsOf(task).map(({ id, does }) => [id, visible(does.trimEnd())])))
       frame.draw()
     } catch (error) {
       if (/** @type {{code?: string}} */ (error).code === 'unreachable') known.delete(name)
@@ -66,11 +66,14 @@ export function commandsOf(frame) {
     const start = lines.slice(0, LINES).join('\n').slice(0, CHARS)
     const toggle = () => { isWhole = !isWhole; frame.draw() }
     return h('div', { key: 'command', class: 'command' },
-      h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Command' }, h('bdi', {}, isWhole ? text : start)),
+      h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Command' }, h('bdo', { dir: 'ltr' }, isWhole ? text : start)),
       start !== text && h('button', { class: 'plain', 'aria-expanded': isWhole, on: { click: toggle } },
         isWhole ? 'Less' : lines.length > LINES ? `All ${lines.length} lines` : 'All of it'))
   }
 }
+
+/** A command is shown in the order in which it runs, so marks that would turn a part of it are spelled out. @param {string} text */
+const visible = (text) => text.replace(/\p{Bidi_Control}/gu, (mark) => `<U+${mark.charCodeAt(0).toString(16).toUpperCase().padStart(4, '0')}>`)
 
 /** Its image, its cache, and what it used beside what it reserved. @param {Step | undefined} step */
 export function usageOf(step) {

@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
+from tests.support.agent.runtimes.oci import ON_OCI, no_containers_left, oci_flags
 from tests.support.e2e.leaks import OTHERS, VALUES, secrets_in, stored
 from tests.support.e2e.masters import Asking, Masters, a_group
 from tests.support.e2e.processes import Processes, a_cluster, ended, output_of, until
@@ -139,13 +140,14 @@ async def answers(api: Api, *run_ids: str) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine)])
+@pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine), ON_OCI])
 async def test_after_a_run_its_secrets_are_found_nowhere(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, runtime: str, request: pytest.FixtureRequest
 ) -> None:
     if runtime == "docker":
         request.getfixturevalue("engine")
     flags = ("--allow-host-runtime", "--ignore-images") if runtime == "host" else ()
+    flags += oci_flags() if runtime == "oci" else ()
     key = tmp_path / "cluster-key"
     make_key_file(key)
     files = tmp_path_factory.mktemp("secret-files")
@@ -168,6 +170,7 @@ async def test_after_a_run_its_secrets_are_found_nowhere(
         code, _, said = await owned.cli("cluster", "snapshot", "state.backup")
         assert code == 0, said
         assert await answers(api, run["id"], pulls["id"]) == []
+        await no_containers_left(tmp_path / "agent")  # those of oci have what their steps printed
         assert stored(tmp_path) == []
         await until(lambda: list(tmp_path.rglob("*.sealed")))
         owned.kill("agent")

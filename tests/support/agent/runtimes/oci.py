@@ -14,7 +14,7 @@ from pistage.agent.service import AgentService
 from tests.support import nightly
 from tests.support.agent.agent_process import AgentProcess, agent_process, flags_of
 from tests.support.agent.fake_master import FakeMaster
-from tests.support.agent.fixtures import StartAgent
+from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.oci_images import engine_images
 from tests.support.ordinary_user import as_ordinary_user
 from tests.support.waiting import until
@@ -65,6 +65,19 @@ async def an_oci_agent(
     """An agent in this process, with its files in `tmp_path`/agent."""
     async with leaving_nothing(tmp_path / "agent"):
         yield await start_agent(**oci_settings(*images) | settings)
+
+
+@asynccontextmanager
+async def an_agent_on(
+    runtime: str, start_agent: StartAgent, engine: str, tmp_path: Path, *images: str
+) -> AsyncIterator[AgentService]:
+    """That, or an agent of the engine, for what holds on both."""
+    if runtime == "oci":
+        async with an_oci_agent(start_agent, tmp_path, *images) as agent:
+            yield agent
+        return
+    yield (agent := await start_agent("docker", engine=engine))
+    await nothing_left(engine, agent.agent_id)
 
 
 @asynccontextmanager

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
+from pistage.agent.service import AgentService
 from pistage.core.commands import StepStarted
 from pistage.core.model import State
 from pistage.core.plans.git import Checkout
@@ -20,6 +21,7 @@ from tests.support.agent.agent_process import agent_process
 from tests.support.agent.checkouts import CheckoutServer, a_checkout_server
 from tests.support.agent.fake_master import WAIT_S, FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
+from tests.support.agent.runtimes.oci import an_agent_on
 from tests.support.kubernetes.agents import settings_in
 from tests.support.kubernetes.cluster import Namespace
 from tests.support.master.repositories import a_push
@@ -59,8 +61,16 @@ async def test_a_process_begins_in_the_checkout(
     assert (first.rpartition(",")[0], second) == (f"checkout of {commit[:7]}: 2 files, 4 B", "")
 
 
+@pytest.fixture(params=["docker", "oci"])
+async def agent_with_images(
+    request: pytest.FixtureRequest, start_agent: StartAgent, engine: str, tmp_path: Path
+) -> AsyncIterator[AgentService]:
+    async with an_agent_on(request.param, start_agent, engine, tmp_path, "alpine/git") as agent:
+        yield agent
+
+
 @pytest.mark.engine
-@pytest.mark.usefixtures("docker_agent")
+@pytest.mark.usefixtures("agent_with_images")
 async def test_any_user_can_write_in_it_and_git_does_not_complain(master: FakeMaster, commit: str) -> None:
     git = a_push(commit=commit)
     end = await master.run(

@@ -26,11 +26,9 @@ from pistage.core.plans.plan import (
 from pistage.wire import Cancel, Release
 from tests.support import nightly
 from tests.support.agent.fake_master import FakeMaster, script, task
-from tests.support.agent.fixtures import StartAgent, nothing_left
+from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.contexts import with_contexts
-from tests.support.agent.runtimes.oci import (
-    an_oci_agent,
-)
+from tests.support.agent.runtimes.oci import an_agent_on
 
 pytestmark = [pytest.mark.engine]
 
@@ -39,13 +37,8 @@ pytestmark = [pytest.mark.engine]
 async def agent(
     request: pytest.FixtureRequest, start_agent: StartAgent, engine: str, tmp_path: Path
 ) -> AsyncIterator[AgentService]:
-    if request.param == "oci":
-        async with an_oci_agent(start_agent, tmp_path) as agent:
-            yield agent
-        return
-    agent = await start_agent("docker", engine=engine)
-    yield agent
-    await nothing_left(engine, agent.agent_id)
+    async with an_agent_on(request.param, start_agent, engine, tmp_path) as agent:
+        yield agent
 
 
 async def test_an_image_runs_its_own_entrypoint_and_command(master: FakeMaster) -> None:

@@ -3,6 +3,7 @@
 import errno
 import hashlib
 import os
+import re
 import shlex
 import shutil
 import struct
@@ -113,7 +114,8 @@ def inside(program: list[str], tmp_path: Path) -> Inside:
 
     def run(script: str, *, is_first: bool = False) -> str:
         whole = [words[0], *["--as-pid-1"] * is_first, *words[1:], script, "sh", *program[:-1], "/program"]
-        return subprocess.run(whole, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout
+        printed = subprocess.run(whole, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout
+        return re.sub(r":\d+,\d+\n", "\n", printed)  # the usage, which a trailer has if the command took long enough
 
     return run
 

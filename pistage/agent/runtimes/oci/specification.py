@@ -43,6 +43,7 @@ _READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys"
 _INERT: Final = ("nosuid", "nodev", "noexec")
 _TERMINALS_GROUP: Final = 5
 _FILES_MAX: Final = 1_048_576
+_MEMORY_MIN: Final = 6 * limits.MIB  # as of Docker: runc itself starts within the limit
 _PERIOD_US: Final = 100_000
 _QUOTA_MIN_US: Final = 1_000
 
@@ -129,6 +130,8 @@ def _limits(wanted: Resources, groups: ContainerGroups | None, name: str) -> dic
         if wanted.cpus_milli or wanted.memory_bytes:
             raise _refused(f"on this agent {NO_CGROUPS}")
         return {}
+    if wanted.memory_bytes and wanted.memory_bytes < _MEMORY_MIN:
+        raise _refused(f"a container needs a `memory` of at least {_MEMORY_MIN // limits.MIB}Mi")
     # runc adds the devices that every container has: null, zero, full, random, urandom and terminals.
     held: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}], "pids": {"limit": limits.PIDS_MAX}}
     if wanted.cpus_milli:  # an agent may offer more cores than there are

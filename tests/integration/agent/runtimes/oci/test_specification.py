@@ -37,7 +37,7 @@ def a_wish(rng: Random) -> ContainerWish:
         DirectoryMount(source=Path("/own"), target=text(), is_read_only=rng.random() < 0.5, descriptor=descriptor)
         for descriptor in rng.choices((None, 7), k=rng.randint(0, 2))
     ]
-    sizes = Resources(cpus_milli=rng.choice((None, 1, 10**9)), memory_bytes=rng.choice((None, None, MIB)))
+    sizes = Resources(cpus_milli=rng.choice((None, 1, 10**9)), memory_bytes=rng.choice((None, None, 8 * MIB)))
     return ContainerWish(env={text(): text() for _ in range(2)}, mounts=mounts, resources=sizes)
 
 
@@ -91,7 +91,12 @@ def test_limits_are_those_of_an_engine() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sizes", "host", "word"), [(Resources(gpus=1), ROOT, "no GPUs"), (Resources(memory_bytes=MIB), USER, "no limits")]
+    ("sizes", "host", "word"),
+    [
+        (Resources(gpus=1), ROOT, "no GPUs"),
+        (Resources(memory_bytes=MIB), USER, "no limits"),
+        (Resources(memory_bytes=MIB), ROOT, "at least 6Mi"),
+    ],
 )
 def test_what_the_machine_cannot_give_is_refused(sizes: Resources, host: ContainerHost, word: str) -> None:
     with pytest.raises(ExecutionError, match=word):

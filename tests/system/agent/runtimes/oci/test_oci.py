@@ -129,13 +129,6 @@ async def test_a_step_that_kills_all_it_can_ends_and_the_next_one_runs(master: F
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_limit_too_small_for_a_container_is_a_lack_of_memory(master: FakeMaster) -> None:
-    eats = task(script("head -c 9000000 /dev/zero | sort"))
-    end = await master.run(with_contexts(eats, resources=Resources(memory_bytes=200_000)))
-    assert end.result.failure is FailureClass.OOM, end.result
-
-
-@pytest.mark.usefixtures("agent")
 async def test_binds_are_checked_as_for_an_engine_and_never_reach_the_agents_own(
     master: FakeMaster, tmp_path: Path
 ) -> None:

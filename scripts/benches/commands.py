@@ -7,13 +7,16 @@ to the other; processor time is that of the command alone, and of the cluster wh
 from __future__ import annotations
 
 import os
+import select
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
 _DEFINITION = "name: one\nrun: echo hello\n"
+_WAIT_S = 300.0
 
 
 def commands(directory: Path, url: str, token: str, count: int, runtime: str) -> None:
@@ -36,7 +39,7 @@ def commands(directory: Path, url: str, token: str, count: int, runtime: str) ->
     taken: dict[str, list[tuple[float, float]]] = {name: [] for name in wanted}
     for turn in range(count + 1):
         for name, (argv, environ) in wanted.items():
-            measured = _measured(argv, environ)
+            measured = time_command(argv, environ)
             taken[name] += [measured] if turn else []  # the first warms caches
     floor = statistics.median(wall for wall, _ in taken["python3 -c pass"])
     for name, each in taken.items():
@@ -47,12 +50,20 @@ def commands(directory: Path, url: str, token: str, count: int, runtime: str) ->
         )
 
 
-def _measured(argv: list[str], environ: dict[str, str]) -> tuple[float, float]:
-    """Seconds of time, and of the processor."""
-    started = time.perf_counter()
-    process = subprocess.Popen(argv, env=environ, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    _, status, used = os.wait4(process.pid, 0)
-    taken = time.perf_counter() - started
-    process.returncode = os.waitstatus_to_exitcode(status)
-    assert process.returncode == 0, argv
+def time_command(argv: list[str], environ: dict[str, str], cwd: Path | None = None) -> tuple[float, float]:
+    """Seconds of time, and of the processor. SystemExit with its output if it fails."""
+    with tempfile.TemporaryFile() as output:
+        started = time.perf_counter()
+        process = subprocess.Popen(argv, env=environ, cwd=cwd, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        ending = os.pidfd_open(process.pid)
+        if not select.select([ending], [], [], _WAIT_S)[0]:
+            process.kill()
+        _, status, used = os.wait4(process.pid, 0)
+        taken = time.perf_counter() - started
+        os.close(ending)
+        process.returncode = os.waitstatus_to_exitcode(status)
+        if process.returncode:
+            output.seek(0)
+            said = output.read()[-2000:].decode(errors="replace")
+            raise SystemExit(f"{' '.join(argv)} ended with {process.returncode}:\n{said}")
     return taken, used.ru_utime + used.ru_stime

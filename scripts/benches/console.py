@@ -17,13 +17,14 @@ from typing import Any
 
 import aiohttp
 
-from benches import console_first, console_graph, console_lists, console_log
+from benches import console_first, console_graph, console_lists, console_log, console_statistics
 from benches.groups import TOKEN
 from benches.load import ask, request
 from benches.logs_cluster import Cluster, CpuMeter, Text, a_cluster, gates
 from benches.logs_floor import printing
 from benches.logs_followers import following
 from benches.logs_latency import percentile
+from benches.rounds import parts_of
 from pistage.background import running
 
 _LINES_PER_S, _WATCHED_S = 1_000, 15
@@ -49,10 +50,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def options_of(arguments: argparse.Namespace) -> Options:
     """What was asked for; SystemExit for a part that there is not."""
-    parts = tuple(arguments.parts.split(",")) if arguments.parts else tuple(PARTS)
-    if unknown := set(parts) - set(PARTS):
-        raise SystemExit(f"console has no part {', '.join(sorted(unknown))}: expected some of {','.join(PARTS)}")
-    return Options(arguments.pages, arguments.lines, parts)
+    return Options(arguments.pages, arguments.lines, parts_of("console", arguments.parts, PARTS))
 
 
 async def console(directory: Path, options: Options) -> None:
@@ -207,4 +205,9 @@ async def lists(directory: Path, options: Options) -> None:
     await console_lists.lists(directory)
 
 
-PARTS = {"first": first, "pages": pages, "lists": lists, "lines": lines, "log": log, "graph": graph}
+async def statistics(directory: Path, options: Options) -> None:
+    """The statistics of pipelines."""
+    await console_statistics.statistics(directory)
+
+
+PARTS = {part.__name__: part for part in (first, pages, lists, statistics, lines, log, graph)}

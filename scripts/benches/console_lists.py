@@ -27,7 +27,7 @@ async def lists(directory: Path) -> None:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("BEGIN")
         machine.create_tables(db)
-        _fill(db)
+        fill(db, _RUNS, _PIPELINES)
         db.execute("COMMIT")
     filters = {
         "all": {},
@@ -62,18 +62,20 @@ async def lists(directory: Path) -> None:
         await reader.close()
 
 
-def _fill(db: sqlite3.Connection) -> None:
+def fill(db: sqlite3.Connection, runs: int, pipelines: int, begin_ms: int = _BEGIN_MS) -> None:
+    """Add runs that have ended, with one task each, one a minute, of `pipeline-0` and so on in turn."""
     chance = random.Random(1)
-    for number in range(_RUNS):
-        at = _BEGIN_MS + number * 60_000
-        starter = chance.choices(list(Starter), [50, 4, 30, 15, 1])[0]
+    weights = [50, 4, 30, 15] + [1] * (len(Starter) - 4)
+    for number in range(runs):
+        at = begin_ms + number * 60_000
+        starter = chance.choices(list(Starter), weights)[0]
         state = chance.choices(["succeeded", "failed", "cancelled", "lost"], [960, 35, 4, 1])[0]
         run = {
             "id": ids.make_id(at, chance.randbytes(10)),
             "project": "default",
             "number": number,
             "owner": "ada",
-            "name": f"pipeline-{chance.randrange(_PIPELINES)}",
+            "name": f"pipeline-{number % pipelines}",
             "started_by": codec.to_json(Trigger, Trigger(kind=starter)),
             "state": state,
             "reason": "",
@@ -111,5 +113,5 @@ def _fill(db: sqlite3.Connection) -> None:
         for table, row in (("run", run), ("task", task)):
             marks = ", ".join("?" * len(row))
             db.execute(f"INSERT INTO {table} ({', '.join(row)}) VALUES ({marks})", tuple(row.values()))
-    names = [(f"pipeline-{number}",) for number in range(_PIPELINES)]
+    names = [(f"pipeline-{number}",) for number in range(pipelines)]
     db.executemany("INSERT INTO pipeline (project, name, last_number) VALUES ('default', ?, 0)", names)

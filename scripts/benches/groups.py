@@ -1,4 +1,4 @@
-"""Three masters of each kind as processes of their own: Pistage, etcd, PySyncObj behind aiohttp."""
+"""Masters of each kind as processes of their own: Pistage with its agent, etcd, PySyncObj behind aiohttp."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from pistage.master.tls.certificates import read_authorities
 
 TOKEN = "bench"
 NODES = 3
+ON_HOST = ("--runtime", "host", "--allow-host-runtime", "--ignore-images")
 _HERE = Path(__file__).parent
-_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-_READY_S = 60.0
+_READY_S = 120.0
 
 
 _ports = iter(range(19_000 + os.getpid() % 1_000 * 10, 32_000))
@@ -43,8 +43,21 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-class Group(ABC):
-    """Three processes, started and killed here and nowhere else."""
+def process_cpu_s(pid: int) -> float:
+    """User and system time of all threads of a process, without its children."""
+    # The clock that clock_getcpuclockid(3) names. /proc counts in 10 ms, which is too coarse for an idle server.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def process_memory_mib(pid: int) -> tuple[float, float]:
+    """Resident now, and at most."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    now, most = (int(status.split(key)[1].split()[0]) / 1024 for key in ("VmRSS:", "VmHWM:"))
+    return now, most
+
+
+class Servers(ABC):
+    """Processes of one kind, started and killed here and nowhere else."""
 
     name: str
 
@@ -63,14 +76,6 @@ class Group(ABC):
     @abstractmethod
     async def leads(self, node: int) -> bool:
         """Whether it says that it leads, and that the others have all that it has."""
-
-    @abstractmethod
-    def put(self, number: int) -> bytes:
-        """The smallest write, its text different for each number."""
-
-    @abstractmethod
-    def put_many(self, number: int) -> bytes:
-        """A hundred of them in one request."""
 
     def environ(self) -> dict[str, str]:
         return {key: value for key, value in os.environ.items() if not key.startswith(("PISTAGE_", "ETCD_"))}
@@ -97,10 +102,10 @@ class Group(ABC):
                 process.wait()
         self._processes.clear()
 
-    async def leader(self) -> int:
+    async def leader(self, *, every_s: float = 0.1) -> int:
         """The node that leads, once the group is healthy."""
         until = time.monotonic() + _READY_S
-        while time.monotonic() < until:
+        while time.monotonic() < until and any(process.poll() is None for process in self._processes.values()):
             leading = []
             for node in range(self.nodes):
                 try:
@@ -110,7 +115,7 @@ class Group(ABC):
                     pass
             if len(leading) == 1:
                 return leading[0]
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(every_s)
         logs = "".join(f"--- node {path.stem}\n{path.read_text()[-2000:]}" for path in self.directory.glob("*.log"))
         raise TimeoutError(f"{self.name} has no leader\n{logs}")
 
@@ -124,18 +129,27 @@ class Group(ABC):
 
     def cpu_of(self, node: int) -> float:
         """The same, of one."""
-        fields = Path(f"/proc/{self._processes[node].pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
+        return process_cpu_s(self.pid_of(node))
 
     def memory_mib(self, node: int) -> tuple[float, float]:
         """Resident now, and at most."""
-        status = Path(f"/proc/{self._processes[node].pid}/status").read_text()
-        now, most = (int(status.split(key)[1].split()[0]) / 1024 for key in ("VmRSS:", "VmHWM:"))
-        return now, most
+        return process_memory_mib(self.pid_of(node))
+
+
+class Group(Servers):
+    """Servers that agree on writes."""
+
+    @abstractmethod
+    def put(self, number: int) -> bytes:
+        """The smallest write, its text different for each number."""
+
+    @abstractmethod
+    def put_many(self, number: int) -> bytes:
+        """A hundred of them in one request."""
 
 
 class Pistage(Group):
-    """Masters of this checkout."""
+    """Masters of this checkout, or of another `program`."""
 
     def __init__(
         self,
@@ -147,9 +161,13 @@ class Pistage(Group):
         cluster_key: Path | None = None,
         has_tls: bool = False,
         wrapper: Sequence[str] = (),
+        program: Path | None = None,
     ) -> None:
         self.name = "Pistage" + (f", election timeout {election_timeout}" if election_timeout else "")
-        self._wrapper = wrapper
+        # To see where time goes, a file that begins a profiler and then calls pistage.__main__.main.
+        wrapper = wrapper or os.environ.get("BENCH_PYTHON_OPTIONS", "-m pistage").split()
+        self._master_program = [str(program)] if program else [sys.executable, *wrapper]
+        self.program = [str(program)] if program else [sys.executable, "-m", "pistage"]
         self._options = ["--election-timeout", election_timeout] if election_timeout else []
         self._options += ["--cluster-key-file", str(cluster_key)] if cluster_key is not None else []
         super().__init__(directory, ports, nodes=nodes)
@@ -168,9 +186,7 @@ class Pistage(Group):
         listen, peers = f"127.0.0.1:{self.ports[node]}", ",".join(self.urls)
         where = ["--data-dir", str(self.directory / str(node)), "--listen", listen]
         where += ["--peers", peers] if self.nodes > 1 else []
-        # To see where time goes, a file that begins a profiler and then calls pistage.__main__.main.
-        wrapper = self._wrapper or os.environ.get("BENCH_PYTHON_OPTIONS", "-m pistage").split()
-        return [sys.executable, *wrapper, "serve", "--role", "master", *where, *self._options]
+        return [*self._master_program, "serve", "--role", "master", *where, *self._options]
 
     async def cluster(self, node: int) -> dict[str, Any]:
         """What that master says of itself and the others."""
@@ -287,7 +303,7 @@ class PySyncObj(Group):
 
 
 @asynccontextmanager
-async def running(*groups: Group) -> AsyncIterator[None]:
+async def running(*groups: Servers) -> AsyncIterator[None]:
     """All of them, healthy; stopped at the end."""
     async with AsyncExitStack() as stack:
         for group in groups:
@@ -297,6 +313,29 @@ async def running(*groups: Group) -> AsyncIterator[None]:
         for group in groups:
             await group.leader()
         yield
+
+
+@asynccontextmanager
+async def an_agent(master: Pistage, directory: Path, how: Sequence[str] = ON_HOST) -> AsyncIterator[int]:
+    """The process id of an agent with 200 places and the flags `how`, connected."""
+    where = ["--data-dir", str(directory), "--masters", master.urls[0], "--slots", "200"]
+    command, path = [*master.program, "serve", "--role", "agent", *where, *how], master.directory / "agent.log"
+    with path.open("wb") as log:
+        process = subprocess.Popen(command, env=master.environ(), stdout=log, stderr=log)
+    try:
+        async with asyncio.timeout(_READY_S):
+            while not json.loads(await ask(master.urls[0], request("GET", "/api/v1/agents", token=TOKEN)))["items"]:
+                if process.poll() is not None:
+                    raise SystemExit(f"the agent did not start:\n{path.read_text()[-2000:]}")
+                await asyncio.sleep(0.05)
+        yield process.pid
+    finally:
+        process.send_signal(signal.SIGINT)
+        try:
+            process.wait(timeout=30)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
 
 
 def need_etcd() -> None:

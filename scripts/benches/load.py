@@ -26,11 +26,13 @@ class RefusedError(Exception):
     """An answer that is no success."""
 
 
-def request(method: str, path: str, body: bytes = b"", *, token: str = "") -> bytes:
+def request(method: str, path: str, body: bytes = b"", *, token: str = "", accept: str = "") -> bytes:
     """A request as it goes over the wire."""
     head = [f"{method} {path} HTTP/1.1", "Host: bench", "Content-Type: application/json"]
     if token:
         head.append(f"Authorization: Bearer {token}")
+    if accept:
+        head.append(f"Accept: {accept}")
     head += [f"Content-Length: {len(body)}", "", ""]
     return "\r\n".join(head).encode() + body
 

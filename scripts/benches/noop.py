@@ -9,20 +9,17 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import signal
 import sqlite3
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import aiohttp
 
-from benches.groups import TOKEN, Pistage, free_ports, running
+from benches.groups import TOKEN, Pistage, an_agent, free_ports, running
 from benches.load import Connection, ask, request, spread
 
 _HERE = Path(__file__).parent
@@ -114,7 +111,7 @@ async def ours(directory: Path, steps: int) -> float:
             status, answer = await connection.ask(request("POST", "/api/v1/runs/batch", body, token=TOKEN))
             assert status == 201, answer
         async with asyncio.timeout(_WAIT_S):
-            while await _are_open(master.urls[0]):
+            while await are_open(master.urls[0]):
                 await asyncio.sleep(0.05)
         seconds = time.perf_counter() - begun
         connection.close()
@@ -123,27 +120,7 @@ async def ours(directory: Path, steps: int) -> float:
         return steps / seconds
 
 
-async def _are_open(url: str) -> bool:
-    for state in ("running", "queued"):
-        path = f"/api/v1/runs?state={state}&limit=1"
-        if json.loads(await ask(url, request("GET", path, token=TOKEN)))["items"]:
-            return True
-    return False
-
-
-@asynccontextmanager
-async def an_agent(master: Pistage, directory: Path) -> AsyncIterator[None]:
-    """One with 200 places, connected."""
-    where = ["--data-dir", str(directory), "--masters", master.urls[0], "--slots", str(_AT_ONCE)]
-    how = ["--runtime", "host", "--allow-host-runtime", "--ignore-images"]
-    command = [sys.executable, "-m", "pistage", "serve", "--role", "agent", *where, *how]
-    with (master.directory / "agent.log").open("wb") as log:
-        process = subprocess.Popen(command, env=master.environ(), stdout=log, stderr=log)
-    try:
-        async with asyncio.timeout(_WAIT_S):
-            while not json.loads(await ask(master.urls[0], request("GET", "/api/v1/agents", token=TOKEN)))["items"]:
-                await asyncio.sleep(0.05)
-        yield
-    finally:
-        process.send_signal(signal.SIGINT)
-        process.wait(timeout=30)
+async def are_open(url: str) -> bool:
+    """Whether that master has a run that waits or runs."""
+    raw = request("GET", "/api/v1/runs?state=queued,running&limit=1", token=TOKEN)
+    return bool(json.loads(await ask(url, raw, _WAIT_S))["items"])

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
-from benches import oci_pull
+from benches import oci_pull, oci_steps
+from benches.rounds import parts_of
 
-PARTS = {"pull": oci_pull.pull}
 
-
-async def oci(directory: Path, rounds: int, parts: str | None) -> None:
+async def oci(directory: Path, rounds: int, parts: str | None, *, is_quick: bool) -> None:
     """Measure the parts that are named, or all."""
-    names = parts.split(",") if parts else list(PARTS)
-    if unknown := [name for name in names if name not in PARTS]:
-        raise SystemExit(f"oci has no part {unknown[0]}: they are {','.join(PARTS)}")
-    for name in names:
+    known = {"steps": partial(oci_steps.steps, is_quick=is_quick), "pull": oci_pull.pull}
+    for name in parts_of("oci", parts, known):
         (directory / name).mkdir()
-        await PARTS[name](directory / name, rounds)
+        await known[name](directory / name, 1 if is_quick else rounds)

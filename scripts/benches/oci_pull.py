@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
 import statistics
-import time
 from collections import defaultdict
-from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 
+from benches.engine import docker
+from benches.rounds import show, timed
 from pistage.agent.capacity import architecture
 from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.privileges import Privileges
@@ -32,8 +32,9 @@ async def pull(directory: Path, rounds: int) -> None:
         with a_registry(directory) as address:
             for count in (4, 1):
                 name, packed = _push(address, count)
-                print(f"a pull of 200 MB in {_FILES:,} files, layers: {count}, {packed / 1e6:.0f} MB with gzip")
-                _show(await _compare(ImageStore(AgentConfig(data_dir=directory), privileges), name, rounds))
+                times = await _compare(ImageStore(AgentConfig(data_dir=directory), privileges), name, rounds)
+                title = f"a pull of 200 MB in {_FILES:,} files, layers: {count}, {packed / 1e6:.0f} MB with gzip"
+                show(f"{title} (target ≤ 1)", "ms", times, scale=1000)
     finally:
         await privileges.release()
 
@@ -57,35 +58,13 @@ async def _compare(store: ImageStore, name: str, rounds: int) -> dict[str, list[
     await store.open()
     try:
         for _ in range(rounds):
-            times[_PEER].append(await _timed(_docker("pull", name)))
-            await _docker("rmi", name)
-            times["the runtime oci"].append(await _timed(store.ensure("first", name, None)))
-            hits = [await _timed(store.ensure(str(number), name, None)) for number in range(_HITS)]
+            times[_PEER].append(await timed(partial(docker, "pull", name)))
+            await docker("rmi", name)
+            times["the runtime oci"].append(await timed(partial(store.ensure, "first", name, None)))
+            hits = [await timed(partial(store.ensure, str(number), name, None)) for number in range(_HITS)]
             times["when it is there"].append(statistics.median(hits))
             store.sweep(())
             await store.tidy(bytes_max=0)
     finally:
         await store.close()
     return times
-
-
-async def _docker(*words: str) -> None:
-    process = await asyncio.create_subprocess_exec("docker", *words, stdout=asyncio.subprocess.DEVNULL)
-    if await process.wait():
-        raise SystemExit(f"docker {words[0]} failed")
-
-
-async def _timed(work: Awaitable[object]) -> float:
-    began = time.perf_counter()
-    await work
-    return time.perf_counter() - began
-
-
-def _show(times: dict[str, list[float]]) -> None:
-    for name, own in times.items():
-        ratios = [one / peer for one, peer in zip(own, times[_PEER], strict=True)]
-        print(f"  {name:<18} {_spread([seconds * 1000 for seconds in own], 1)} ms   ratio {_spread(ratios, 2)}")
-
-
-def _spread(values: list[float], digits: int) -> str:
-    return f"{statistics.median(values):.{digits}f} ({min(values):.{digits}f}–{max(values):.{digits}f})"

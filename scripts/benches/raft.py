@@ -45,7 +45,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--trials", type=int, default=30, help="raft: how often each leader is killed")
     parser.add_argument("--runs", type=int, default=100_000, help="raft: how many are queued before the snapshot")
     parser.add_argument("--parts", default=",".join(PARTS), help=f"raft: which of {','.join(PARTS)}")
-    parser.add_argument("--quick", action="store_true", help="raft: does it work? The figures mean nothing")
+    parser.add_argument("--quick", action="store_true", help="raft, oci, peers: does it work? The figures mean nothing")
 
 
 def options_of(arguments: argparse.Namespace) -> Options:

@@ -12,9 +12,8 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer, TestServer
 
-from benches.groups import TOKEN, Pistage, free_ports, running
+from benches.groups import TOKEN, Pistage, an_agent, free_ports, running
 from benches.load import ask, request, spread
-from benches.noop import an_agent
 from pistage.master.secrets.cluster_key import make_key_file
 
 _PUSHES = 8

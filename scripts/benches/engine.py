@@ -1,0 +1,56 @@
+"""The engine without Pistage: its own calls, and its command."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+import aiodocker
+import aiohttp
+
+from benches.logs_cluster import IMAGE, engine_socket
+
+
+class Bare:
+    """The same engine calls without Pistage: create, start, wait, delete."""
+
+    def __init__(self) -> None:
+        self.connector = aiohttp.UnixConnector(engine_socket(), limit=0)
+        self.docker = aiodocker.Docker(url="unix://localhost", connector=self.connector)
+
+    async def close(self) -> None:
+        await self.docker.close()
+        await self.connector.close()
+
+    async def one(self) -> None:
+        config = {"Image": IMAGE, "Entrypoint": ["/bin/sh", "-ec", "true"], "WorkingDir": "/workspace"}
+        container = await self.docker.containers.create(config)
+        await container.start()
+        ended = await container.wait()
+        await container.delete()
+        assert ended["StatusCode"] == 0, ended
+
+    async def attach_to_file(self, script: str, path: Path) -> float:
+        """Seconds from the first byte to the last one in the file, by an attach before the start."""
+        config = {"Image": IMAGE, "Entrypoint": ["/bin/sh", "-ec", script]}
+        container = await self.docker.containers.create(config)
+        stream = container.attach(stdout=True, stderr=True)
+        with path.open("wb") as file:
+            async with stream:
+                await stream._init()
+                await container.start()
+                started = 0.0
+                while (message := await stream.read_out()) is not None:
+                    started = started or time.perf_counter()
+                    file.write(message.data)
+                taken = time.perf_counter() - started
+        await container.delete(force=True)
+        return taken
+
+
+async def docker(*words: str) -> None:
+    """Run the command; SystemExit if it fails."""
+    process = await asyncio.create_subprocess_exec("docker", *words, stdout=asyncio.subprocess.DEVNULL)
+    if await process.wait():
+        raise SystemExit(f"docker {words[0]} failed: scripts/engine starts an engine and makes its images")

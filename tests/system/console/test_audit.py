@@ -25,7 +25,7 @@ async def test_rows_are_shown_as_text_chosen_and_continued(cluster: Served, page
     await expect(page.get_by_role("row").filter(has_text="<b>")).to_have_count(101)
     await page.get_by_label("User").fill("nobody")
     await page.get_by_role("button", name="Show", exact=True).click()
-    await expect(page.get_by_text("Nothing of that kind is recorded.")).to_be_visible()
+    await expect(page.get_by_text("Nothing of that kind is recorded")).to_be_visible()
 
 
 async def test_a_long_target_breaks_no_address_or_action(cluster: Served, page: Page) -> None:

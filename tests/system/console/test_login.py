@@ -47,7 +47,7 @@ async def test_a_person_shows_the_token_once_and_gets_the_page_that_was_asked_fo
     await expect(page.get_by_label("Text")).to_have_value("a&b#c")
     ask = "path => fetch('/api/v1' + path, {method: 'POST', body: 'name: A\\nrun: echo'}).then(answer => answer.status)"
     assert await page.evaluate(ask, "/runs") == 201
-    await page.locator("summary", has_text="⋯").click()
+    await page.get_by_label("Menu", exact=True).click()
     await page.get_by_role("button", name="Log out").click()
     await expect(page.get_by_label("The token of the cluster")).to_be_visible()
     assert await page.evaluate(ask, "/runs") == 401
@@ -74,7 +74,7 @@ async def test_all_tabs_are_logged_out_and_in_together(cluster: Served, browser:
         other = await page.context.new_page()
         await other.goto("/agents")
         await expect(other.get_by_role("heading", name="Agents")).to_be_visible()
-        await page.locator("summary", has_text="⋯").click()
+        await page.get_by_label("Menu", exact=True).click()
         await page.get_by_role("button", name="Log out").click()
         await expect(other).to_have_url(f"{cluster.url}/login#/agents")
         await page.get_by_label("The token of the cluster").fill(cluster.token)

@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from pistage.agent.capacity import architecture
 from pistage.agent.gpus import Gpu, GpuPool
@@ -33,11 +34,14 @@ from pistage.agent.runtimes.oci.runc import Runc
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish
 from pistage.agent.runtimes.oci.tools import find_programs
+from pistage.agent.runtimes.process.trees import remove_tree
+from pistage.background import run_in_thread
 from pistage.config import AgentConfig
 from pistage.core.model import Trait
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.wire import Assign, new_id
+from pistage.wire.clock import boot_id
 
 log = logging.getLogger(__name__)
 
@@ -102,14 +106,12 @@ class OciRuntime:
         await images.open(background)
         await networks.open(background)
         groups = ContainerGroups.find(is_rootless=privileges.is_rootless)
-        # A copy of this directory must not take the containers of the original for its own.
-        state = self._root / f"runc-{self._root.stat().st_ino}"
         machine = OciMachine(
             settings=self._settings,
             root=self._root,
             privileges=privileges,
             host=ContainerHost(architecture=architecture(), groups=groups, gids=privileges.gids),
-            runc=Runc(path=programs[0], state=state, privileges=privileges),
+            runc=Runc(path=programs[0], state=await self._state(), privileges=privileges),
             images=images,
             networks=networks,
             background=background,
@@ -119,6 +121,16 @@ class OciRuntime:
         log.info("program=%s", self.program)
         for lack in self.lacks if self._logs_lacks else ():
             log.warning("%s", lack)
+
+    async def _state(self) -> Path:
+        """runc's directory. Those of earlier boots go, and so does the original's if this directory is a copy.
+
+        runc does not sync its state, and cannot delete a container whose state a loss of power has left empty.
+        """
+        state = self._root / f"runc-{self._root.stat().st_ino}-{boot_id()}"
+        for other in set(self._root.glob("runc-*")) - {state}:
+            await run_in_thread(remove_tree, other)
+        return state
 
     async def close(self) -> None:
         """See `Runtime`: containers keep running."""

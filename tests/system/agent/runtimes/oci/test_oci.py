@@ -227,6 +227,20 @@ async def test_an_agent_that_can_start_no_container_says_why(tmp_path: Path, mon
     assert not containers_in(tmp_path)
 
 
+async def test_what_a_loss_of_power_has_left_of_a_container_is_removed(
+    start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as earlier:
+        earlier.setattr("pistage.agent.runtimes.oci.runtime.boot_id", lambda: "earlier", raising=False)
+        await stop_agent(await start_agent(**oci_settings()))
+    (state,), attempt_id = tmp_path.glob("agent/oci/runc-*"), new_id()
+    (tmp_path / "agent/oci/attempts" / attempt_id / "c1").mkdir(parents=True)
+    (state / f"{attempt_id}-c1").mkdir()
+    (state / f"{attempt_id}-c1/state.json").touch()
+    async with an_oci_agent(start_agent, tmp_path):
+        assert not state.exists()
+
+
 UNSEEN = """
 echo on; until [ -e /.pistage/go ]; do sleep 0.05; done
 head -c 300000 /dev/urandom | tee /tmp/copy; sha256sum </tmp/copy >&2; touch /.pistage/printed

@@ -97,7 +97,7 @@ class OciRuntime:
         """See `Runtime`. It starts an empty container: an agent that can start none would attract every task."""
         if not (programs := find_programs()):
             raise PistageError(Code.USAGE, "the runtime oci needs runc or crun", hint="install the package runc")
-        make_directory(self._root, 0o700)
+        make_directory(self._root, 0o700).chmod(0o700)  # also one that was there: steps leave setuid programs in it
         privileges = await Privileges.open(self._root)
         self._closing.push_async_callback(self._release, privileges)
         images, networks = ImageStore(self._settings, privileges), Networks(self._settings, self._root, privileges)

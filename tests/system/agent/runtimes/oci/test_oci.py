@@ -241,6 +241,14 @@ async def test_what_a_loss_of_power_has_left_of_a_container_is_removed(
         assert not state.exists()
 
 
+async def test_the_directory_of_containers_is_closed_whoever_has_made_it(
+    start_agent: StartAgent, tmp_path: Path
+) -> None:
+    (tmp_path / "agent/oci").mkdir(mode=0o755, parents=True)
+    async with an_oci_agent(start_agent, tmp_path):
+        assert (tmp_path / "agent/oci").stat().st_mode & 0o777 == 0o700
+
+
 UNSEEN = """
 echo on; until [ -e /.pistage/go ]; do sleep 0.05; done
 head -c 300000 /dev/urandom | tee /tmp/copy; sha256sum </tmp/copy >&2; touch /.pistage/printed

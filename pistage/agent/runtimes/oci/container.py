@@ -7,9 +7,10 @@ import hashlib
 import json
 import os
 import stat
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
@@ -18,7 +19,7 @@ from pistage.agent.runtimes.oci import runc
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.link import LinkBrokenError, SocketLink, is_listening, listen
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
-from pistage.agent.runtimes.oci.specification import ContainerWish, specification_of
+from pistage.agent.runtimes.oci.specification import HOME, ContainerWish, specification_of
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
@@ -56,6 +57,7 @@ class OciContainer:
         specification = specification_of(wish, self._machine.host, name=self.id, hostname=hostname)
         try:
             self._write_bundle(wish, json.dumps(specification))
+            _lay_out(self.bundle / "upper", image, wish.endpoint.files if wish.endpoint else ())
             with listen(self.bundle) as listener:
                 self._child = self._machine.runc.run(self.id, self.bundle, image, wish.mounts, listener.fileno())
         except OSError as error:
@@ -138,3 +140,19 @@ class OciContainer:
         """Stop it, and remove its files. ExecutionError if that fails."""
         await self.stop()
         await self._machine.remove(self.bundle)
+
+
+def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> None:
+    """Lay over the image what an engine does: mount points that are no links, and two files that programs look for."""
+    for point in ("/proc", "/sys", "/dev", HOME):
+        make_directory(upper / point.lstrip("/"))
+    (upper / ".dockerenv").touch()
+    # An overlay shows a directory with the owner and mode of its topmost layer, and the agent can give only root.
+    places = (image.directory / layer / "etc" for layer in image.layers)
+    etc = next((place.lstat() for place in places if os.path.lexists(place)), None)
+    if etc is None or (stat.S_ISDIR(etc.st_mode) and (etc.st_uid, etc.st_gid) == (os.geteuid(), os.getegid())):
+        (make_directory(upper / "etc") / "mtab").symlink_to("/proc/mounts")
+        for file in files_of_etc:
+            (upper / file.lstrip("/")).touch()
+        if etc is not None:
+            (upper / "etc").chmod(stat.S_IMODE(etc.st_mode))

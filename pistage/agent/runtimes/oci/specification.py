@@ -92,7 +92,7 @@ def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hos
         "root": {"path": "root"},
         "hostname": hostname,
         "process": _process({"PATH": _PATH, "HOSTNAME": hostname, **wish.env}, host),
-        "mounts": [*_own_mounts(host), *_wished_mounts(wish)],
+        "mounts": [*_own_mounts(host), *_wished_mounts(wish), _bind("home", HOME)],  # last: nothing covers it
         "linux": {
             "namespaces": [*({"type": kind} for kind in kinds), network],
             "sysctl": dict(wish.endpoint.sysctls) if wish.endpoint else {},
@@ -153,7 +153,6 @@ def _own_mounts(host: ContainerHost) -> list[dict[str, Any]]:
         _mount("mqueue", "/dev/mqueue", *_INERT),
         _mount("sysfs", "/sys", "ro", *_INERT),
         *([_mount("cgroup", "/sys/fs/cgroup", "ro", *_INERT)] if host.groups else []),
-        _bind("home", HOME),
     ]
 
 

@@ -52,6 +52,7 @@ def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
         except ExecutionError as refusal:
             assert refusal.failure is FailureClass.REFUSED, seed
             continue
+        assert made["mounts"].pop() == plain["mounts"].pop(), seed  # the supervisor's
         made["mounts"], wished = made["mounts"][: len(plain["mounts"])], made["mounts"][len(plain["mounts"]) :]
         for mount in wished:
             assert mount["type"] == "bind" and set(mount["options"]) <= {"rbind", "rprivate", "ro"}, seed

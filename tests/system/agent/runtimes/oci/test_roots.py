@@ -1,0 +1,55 @@
+"""The runtime oci: the root directory that a container gets from an image, whatever that has in it."""
+
+import tarfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.agent.runtimes.oci.tools import find_programs, find_tool
+from pistage.core.model import State
+from pistage.core.plans.plan import Mount, Volume
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent
+from tests.support.agent.runtimes.contexts import with_contexts
+from tests.support.agent.runtimes.oci import leaving_nothing
+from tests.support.oci_images import Entry, Layer, entry, write_archive
+
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.skipif(not (find_programs() and find_tool("busybox")), reason="needs `scripts/engine install`"),
+]
+
+
+def link(name: str, target: str) -> Entry:
+    return entry(name, kind=tarfile.SYMTYPE, linkname=target)
+
+
+def image_with(tmp_path: Path, name: str, *entries: Entry, **configuration: Any) -> Path:
+    shell = entry("bin/busybox", Path(str(find_tool("busybox"))).read_bytes(), mode=0o755)
+    base = Layer.of(shell, *(link(f"bin/{one}", "busybox") for one in ("sh", "stat", "readlink")), pack=bytes)
+    return write_archive(tmp_path / f"{name}.tar", f"{name}:1", [base, Layer.of(*entries)], **configuration)
+
+
+async def words_of(master: FakeMaster, image: str, text: str, *targets: str) -> list[str]:
+    mounts = tuple(Mount(kind="volume", source="v", target=target) for target in targets)
+    work = with_contexts(task(script(text), image=image), mounts=mounts)
+    end = await master.run(work, volumes=(Volume(name="v"),))
+    assert end.result.state is State.SUCCEEDED, (end.result, master.stderr(end.attempt_id))
+    return master.stdout(end.attempt_id).decode().split()
+
+
+async def test_links_of_an_image_move_no_mount_and_it_gets_the_files_of_an_engine(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path
+) -> None:
+    moved = [link(name, f"/elsewhere/{name}") for name in ("proc", "sys", "dev", ".pistage")]
+    etc = [entry("etc/", mode=0o775), link("etc/resolv.conf", "/proc/net/pnp")]
+    archives = [
+        image_with(tmp_path, "links", *moved, *etc, link("alias", "/.pistage")),
+        image_with(tmp_path, "owned", entry("etc/", uid=7)),
+    ]
+    looks = "stat -c %F /proc /sys /dev /.pistage; stat -c %a /etc; readlink /etc/mtab; test -f /.dockerenv"
+    async with leaving_nothing(tmp_path / "agent"):
+        await start_agent(runtime="oci", oci_outbound=False, image_archives=archives)
+        assert await words_of(master, "links:1", looks, "/alias") == [*["directory"] * 4, "775", "/proc/mounts"]
+        assert await words_of(master, "owned:1", "stat -c %u /etc") == ["7"]

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from pistage.agent.runtimes.common import output_files, programs
-from pistage.agent.runtimes.common.containers import WORKSPACE, owner_of, secret_paths, words_of
+from pistage.agent.runtimes.common.containers import WORKSPACE, DirectoryOwner, owner_of, secret_paths, words_of
 from pistage.agent.runtimes.common.contract import (
     ExecutionError,
     FetchLogin,
@@ -119,10 +119,11 @@ class OciExecutor:
         """The container of a context, with its directories."""
         container = await self._containers.opened(context.id, partial(self._make, context))
         if not self._containers.is_used(context.id):
-            user = (await self._image(context)).configuration.user
-            owner = owner_of(step.user or user for step in self._steps_of(context))
+            image = (await self._image(context)).configuration
+            owner = owner_of(step.user or image.user for step in self._steps_of(context))
             own = (*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context), WORKSPACE)
-            await container.carry_out(*directory_orders(self._assign.task, context, owner, own))
+            of_image = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
+            await container.carry_out(*directory_orders(self._assign.task, context, owner, own), of_image)
         return container
 
     async def _make(self, context: Context, container: OciContainer) -> None:

@@ -56,7 +56,7 @@ class OciService(SupervisedService):
     async def _started(self, key: str, words: Sequence[str]) -> OciCommand:
         image, command = await self.image(), self._containers.command(self._name, key)
         workdir, become = image.workdir or "/", self._containers.named(self._name).become(image.user)
-        before = [order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, workdir), become]
+        before = [order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, workdir, *image.volumes), become]
         self._containers.note_use(self._name)
         await command.start(words, service_environment(self._service), workdir=workdir, before=before)
         return command

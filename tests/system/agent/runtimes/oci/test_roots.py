@@ -1,6 +1,7 @@
 """The runtime oci: the root directory that a container gets from an image, whatever that has in it."""
 
 import tarfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,7 @@ import pytest
 
 from pistage.agent.runtimes.oci.tools import find_programs, find_tool
 from pistage.core.model import State
-from pistage.core.plans.plan import Mount, Volume
+from pistage.core.plans.plan import HealthCheck, Mount, Service, Volume
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.contexts import with_contexts
@@ -53,3 +54,15 @@ async def test_links_of_an_image_move_no_mount_and_it_gets_the_files_of_an_engin
         await start_agent(runtime="oci", oci_outbound=False, image_archives=archives)
         assert await words_of(master, "links:1", looks, "/alias") == [*["directory"] * 4, "775", "/proc/mounts"]
         assert await words_of(master, "owned:1", "stat -c %u /etc") == ["7"]
+
+
+async def test_a_volume_that_an_image_only_declares_is_a_directory_for_steps_and_services(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path
+) -> None:
+    archive = image_with(tmp_path, "store", Volumes={"/var/lib/store": {}})
+    health = HealthCheck(command="test -d /var/lib/store", interval_s=0.01, retries=1)
+    service = Service(name="store", image="store:1", command=("busybox", "sleep", "600"), health=health)
+    async with leaving_nothing(tmp_path / "agent"):
+        await start_agent(runtime="oci", oci_outbound=False, image_archives=[archive])
+        end = await master.run(replace(task(script(health.command), image="store:1"), services=(service,)))
+        assert end.result.state is State.SUCCEEDED, end.result

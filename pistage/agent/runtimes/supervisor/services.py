@@ -60,7 +60,8 @@ class SupervisedService(ABC):
                     kind, *test = (
                         image.health.test if image.health and not check.command else ("CMD-SHELL", check.command)
                     )
-                    await self._wait_until_healthy(check, ["/bin/sh", "-c", *test] if kind == "CMD-SHELL" else test)
+                    words = ["/bin/sh", "-c", *test] if kind == "CMD-SHELL" else test
+                    await self._wait_until_healthy(check, words, image.health.start_period_s if image.health else 0)
                 else:
                     await self._refuse_if_ended()
         except TimeoutError:
@@ -68,9 +69,10 @@ class SupervisedService(ABC):
             raise ExecutionError(FailureClass.FAILURE, reason + _last_words((await self.look())[1])) from None
         self._notebook.write(self._note, True)
 
-    async def _wait_until_healthy(self, check: HealthCheck, words: list[str]) -> None:
-        said = OutputTail()
-        for _ in range(max(1, check.retries)):
+    async def _wait_until_healthy(self, check: HealthCheck, words: list[str], start_period_s: float) -> None:
+        """As in an engine, failures in the image's start period do not count, whoever has written the check."""
+        said, uncounted = OutputTail(), int(start_period_s / check.interval_s) if check.interval_s else 0
+        for _ in range(uncounted + max(1, check.retries)):
             await asyncio.sleep(check.interval_s)
             if await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail()) == 0:
                 return

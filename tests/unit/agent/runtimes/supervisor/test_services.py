@@ -1,0 +1,44 @@
+"""When a service that the supervisor runs is ready."""
+
+from collections.abc import Sequence
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import pytest
+
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink
+from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, ImageHealthCheck
+from pistage.agent.runtimes.supervisor.services import SupervisedService
+from pistage.core.plans.plan import HealthCheck, Service
+
+
+class SlowService(SupervisedService):
+    """Its tenth check succeeds."""
+
+    start_period_s, checks = 0.0, 0
+
+    async def image(self) -> ImageConfiguration:
+        health = ImageHealthCheck(test=("CMD", "ask"), interval_s=0.001, retries=3, start_period_s=self.start_period_s)
+        return ImageConfiguration(digest="", command=("serve",), health=health)
+
+    async def launch(self, words: Sequence[str]) -> None:
+        pass
+
+    async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+        self.checks += 1
+        return int(self.checks < 10)
+
+    async def look(self) -> tuple[Exit | None, bytes]:
+        return None, b""
+
+
+@pytest.mark.parametrize("health", [None, HealthCheck(command="ask", interval_s=0.001, retries=3)])
+@pytest.mark.parametrize("start_period_s", [0, 60])
+async def test_failed_checks_do_not_count_in_the_start_period_of_the_image(
+    health: HealthCheck | None, start_period_s: float
+) -> None:
+    service = SlowService(Service(name="db", image="db", health=health), "s0", Mock(read=lambda _: None))
+    service.start_period_s = start_period_s
+    with nullcontext() if start_period_s else pytest.raises(ExecutionError, match="is not healthy"):
+        await service.start()
+    assert (service.checks == 10) == bool(start_period_s)

@@ -32,7 +32,7 @@ from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.runc import Runc
 from pistage.agent.runtimes.oci.scripts import OciPackages
-from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish
+from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish, throttle_counters
 from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.background import run_in_thread
@@ -110,7 +110,9 @@ class OciRuntime:
             settings=self._settings,
             root=self._root,
             privileges=privileges,
-            host=ContainerHost(architecture=architecture(), groups=groups, gids=privileges.gids),
+            host=ContainerHost(
+                architecture=architecture(), groups=groups, gids=privileges.gids, masked=throttle_counters()
+            ),
             runc=Runc(path=programs[0], state=await self._state(), privileges=privileges),
             images=images,
             networks=networks,

@@ -78,6 +78,7 @@ class ContainerHost:
     architecture: str
     groups: ContainerGroups | None
     gids: int
+    masked: tuple[str, ...] = ()  # besides the paths that every machine has
 
 
 def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hostname: str) -> dict[str, Any]:
@@ -86,7 +87,7 @@ def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hos
     Its bundle has the directories `root` and `home`, and as `binds/N` each mount with a descriptor.
     """
     network = {"type": "network"} | ({"path": wish.endpoint.namespace} if wish.endpoint else {})
-    kinds = ["pid", "mount", "ipc", "uts", *(["cgroup"] if host.groups and host.groups.is_unified else [])]
+    kinds = ["pid", "mount", "ipc", "uts", *(["cgroup"] if host.groups is None or host.groups.is_unified else [])]
     return {
         "ociVersion": "1.0.2",
         "root": {"path": "root"},
@@ -96,12 +97,18 @@ def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hos
         "linux": {
             "namespaces": [*({"type": kind} for kind in kinds), network],
             "sysctl": dict(wish.endpoint.sysctls) if wish.endpoint else {},
-            "maskedPaths": _MASKED,
+            "maskedPaths": [*_MASKED, *host.masked],
             "readonlyPaths": _READ_ONLY,
             "seccomp": seccomp_profile(host.architecture),
             **_limits(wish.resources, host.groups, name),
         },
     }
+
+
+def throttle_counters(root: Path = Path("/")) -> tuple[str, ...]:
+    """Where the machine counts how often its processors were too hot. Engines mask it: it tells of others' work."""
+    found = root.glob("sys/devices/system/cpu/cpu[0-9]*/thermal_throttle")
+    return tuple(sorted(f"/{path.relative_to(root)}" for path in found))
 
 
 def _process(env: Mapping[str, str], host: ContainerHost) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """No wish gives a container more than an empty one has, but for the mounts and limits that it names."""
 
 import json
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from random import Random
 from typing import Any
@@ -11,7 +12,13 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.oci.cgroups import ContainerGroups
 from pistage.agent.runtimes.oci.seccomp import seccomp_profile
-from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish, DirectoryMount, specification_of
+from pistage.agent.runtimes.oci.specification import (
+    ContainerHost,
+    ContainerWish,
+    DirectoryMount,
+    specification_of,
+    throttle_counters,
+)
 from pistage.core import demand, limits
 from pistage.core.model import AgentInfo, Capacity, Trait
 from pistage.core.plans.plan import FailureClass, Resources
@@ -153,3 +160,11 @@ def test_kills_for_memory_are_read_in_both_versions(tmp_path: Path, file: str) -
         groups = ContainerGroups.find(is_rootless=False, root=root)
         assert groups is not None
         assert (groups.has_killed("c"), groups.has_killed("other")) == (bool(count), False)
+
+
+def test_a_container_sees_neither_the_heat_of_processors_nor_the_agents_control_group(tmp_path: Path) -> None:
+    counters = "sys/devices/system/cpu/cpu12/thermal_throttle"
+    root = a_machine(tmp_path, {f"{counters}/core_throttle_count": "3", "sys/devices/system/cpu/cpu0/online": "1"})
+    made = written(ContainerWish(), replace(USER, masked=throttle_counters(root)))["linux"]
+    assert [path for path in made["maskedPaths"] if "/cpu/" in path] == [f"/{counters}"]
+    assert {"type": "cgroup"} in made["namespaces"]

@@ -22,12 +22,14 @@ _ALLOWED: Final = {
     "properties of files": """stat stat64 lstat lstat64 fstat fstat64 fstatat64 newfstatat statx statfs statfs64 fstatfs
         fstatfs64 access faccessat faccessat2 umask chmod fchmod fchmodat fchmodat2 chown chown32 lchown lchown32 fchown
         fchown32 fchownat utime utimes futimesat utimensat utimensat_time64 getxattr lgetxattr fgetxattr setxattr
-        lsetxattr fsetxattr listxattr llistxattr flistxattr removexattr lremovexattr fremovexattr""",
+        lsetxattr fsetxattr listxattr llistxattr flistxattr removexattr lremovexattr fremovexattr getxattrat
+        setxattrat listxattrat removexattrat name_to_handle_at statmount listmount""",
     "waiting": """poll ppoll ppoll_time64 select _newselect pselect6 pselect6_time64 epoll_create epoll_create1
         epoll_ctl epoll_wait epoll_pwait epoll_pwait2 inotify_init inotify_init1 inotify_add_watch inotify_rm_watch
-        futex futex_time64 futex_waitv get_robust_list set_robust_list""",
+        futex futex_time64 futex_wait futex_waitv futex_wake futex_requeue get_robust_list set_robust_list""",
     "memory": """brk mmap mmap2 munmap mremap mprotect madvise msync mincore mlock mlock2 mlockall munlock munlockall
-        membarrier remap_file_pages pkey_alloc pkey_free pkey_mprotect memfd_secret process_mrelease""",
+        membarrier remap_file_pages pkey_alloc pkey_free pkey_mprotect memfd_secret process_mrelease mseal
+        map_shadow_stack""",
     "processes": """fork vfork execve execveat exit exit_group wait4 waitid waitpid getpid getppid gettid getpgid
         getpgrp setpgid getsid setsid set_tid_address get_thread_area set_thread_area rseq prctl pidfd_open ptrace
         process_vm_readv process_vm_writev""",
@@ -56,12 +58,12 @@ _ALLOWED: Final = {
 _ARM: Final = "arm_fadvise64_64 arm_sync_file_range sync_file_range2 breakpoint cacheflush set_tls"
 #: For each architecture of images: libseccomp's names of the programs that run there, and the calls of its own.
 _ARCHITECTURES: Final = {
-    "amd64": ("X86_64 X86", "arch_prctl modify_ldt"),
+    "amd64": ("X86_64 X86", "arch_prctl modify_ldt uretprobe"),
     "386": ("X86", "modify_ldt"),
     "arm64": ("AARCH64 ARM", _ARM),
     "arm": ("ARM", _ARM),
     "ppc64le": ("PPC64LE", "sync_file_range2 swapcontext"),
-    "riscv64": ("RISCV64", "riscv_flush_icache"),
+    "riscv64": ("RISCV64", "riscv_flush_icache riscv_hwprobe"),
     "s390x": ("S390X", "s390_runtime_instr"),
 }
 _NEW_NAMESPACES: Final = 0x7E02_0000  # the flags CLONE_NEW… of `clone`

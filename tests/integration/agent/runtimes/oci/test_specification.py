@@ -85,6 +85,7 @@ def test_each_architecture_has_a_profile_that_keeps_the_kernel_closed(architectu
     assert profile["defaultAction"] == "SCMP_ACT_ERRNO"
     assert not set(free) & set(closed.split())
     assert len(free) == len(set(free))
+    assert {"fchmodat2", "mseal", "map_shadow_stack", "futex_wait", "getxattrat", "statmount"} <= set(free)
 
 
 def test_limits_are_those_of_an_engine() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pistage.agent.runtimes.oci.holders import Holder
 from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint, Networks
-from pistage.agent.runtimes.oci.network.router import Router
+from pistage.agent.runtimes.oci.network.router import TABLE_OUT, Router
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.config import AgentConfig
@@ -108,6 +108,11 @@ async def reach(directory: Path) -> None:
         for address in ("127.0.0.1", "10.213.0.2", forwarder_of(client)):
             assert not await site.reaches(client, address)
         assert OUTSIDE in await site.run(client, "nslookup", "-type=a", "server.example.test", forwarder_of(client))
+        router = Holder.find(directory / "a/network/router.pid")
+        assert router is not None
+        inside = ("nsenter", f"--net=/proc/{router.pid}/ns/net")
+        routes = await site.root.call(*inside, "ip", "route", "show", "table", "all")
+        assert f"unreachable 169.254.0.0/16 table {TABLE_OUT}" in routes.decode()
         assert [name for _, name in socket.if_nameindex() if name.startswith(("v", "tap"))] == []
 
 

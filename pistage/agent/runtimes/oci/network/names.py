@@ -47,7 +47,7 @@ def resolver_settings(of_machine: str, forwarder: str) -> str:
         with contextlib.suppress(ValueError):
             if len(words) > 1 and words[0] == "nameserver":
                 servers.append(IPv4Address(words[1]))
-    others = [str(server) for server in servers[1:] if not (server.is_loopback or server.is_unspecified)]
+    others = [str(one) for one in servers[1:] if not (one.is_loopback or one.is_unspecified or one.is_link_local)]
     kept = [" ".join(words) for words in lines if len(words) > 1 and words[0] in ("search", "domain", "options")]
     return "\n".join([*(f"nameserver {server}" for server in [forwarder, *others][:_SERVERS_MAX]), *kept, ""])
 

@@ -3,7 +3,8 @@ reaches whom. The machine's own interfaces, routes and firewall stay as they are
 
 A container is a number: its place in the subnet, its namespace and the router's end of its pair. A network is a routing
 table with the addresses of its members, which the packets of each member look up. All other packets take the way out,
-where the subnet is unreachable.
+where the subnet is unreachable. So are link-local addresses: slirp4netns would be taken for the machine there, also by
+a cloud's metadata service that keeps containers out by a limit of hops.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ rule add priority 200 iif tap0 lookup main
 rule add priority 300 lookup {out}
 rule add priority 400 unreachable
 route add unreachable {subnet} table {out}
+route add unreachable 169.254.0.0/16 table {out}
 END
 """
 #: It ends with the router, whose standard output it watches. It has a root directory of its own, and few system calls.

@@ -77,7 +77,7 @@ async def test_an_alias_cannot_write_a_line_of_its_own(tmp_path: Path) -> None:
 
 
 def test_the_forwarder_stands_for_the_first_server_and_others_stay_if_they_can_be_reached() -> None:
-    servers = "".join(f"nameserver {one}\n" for one in ("::1", "127.0.0.53", "127.0.0.1", "192.0.2.7"))
+    servers = "".join(f"nameserver {one}\n" for one in ("::1", "127.0.0.53", "127.0.0.1", "169.254.7.7", "192.0.2.7"))
     made = resolver_settings(f"# text\n{servers}search a.test  b.test\noptions ndots:2\nsortlist x\n", "10.0.0.3")
     assert made == "nameserver 10.0.0.3\nnameserver 192.0.2.7\nsearch a.test b.test\noptions ndots:2\n"
 

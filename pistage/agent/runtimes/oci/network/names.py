@@ -39,7 +39,7 @@ def resolver_settings(of_machine: str, forwarder: str) -> str:
     """A container's resolv.conf from the machine's.
 
     The forwarder stands for the machine's first IPv4 server, which may be on loopback and may change. Of the others
-    those remain that a container can reach.
+    those remain that a container can reach. With "" for the forwarder that holds for the first one, too.
     """
     lines = [line.split() for line in of_machine.splitlines()]
     servers = []
@@ -47,14 +47,21 @@ def resolver_settings(of_machine: str, forwarder: str) -> str:
         with contextlib.suppress(ValueError):
             if len(words) > 1 and words[0] == "nameserver":
                 servers.append(IPv4Address(words[1]))
-    others = [str(one) for one in servers[1:] if not (one.is_loopback or one.is_unspecified or one.is_link_local)]
+    servers = servers[1:] if forwarder else servers
+    others = [str(one) for one in servers if not (one.is_loopback or one.is_unspecified or one.is_link_local)]
     kept = [" ".join(words) for words in lines if len(words) > 1 and words[0] in ("search", "domain", "options")]
-    return "\n".join([*(f"nameserver {server}" for server in [forwarder, *others][:_SERVERS_MAX]), *kept, ""])
+    asked = [forwarder, *others] if forwarder else others
+    return "\n".join([*(f"nameserver {server}" for server in asked[:_SERVERS_MAX]), *kept, ""])
 
 
-def machine_resolver_settings() -> str:
-    """The machine's resolv.conf; "" if it has none."""
+def container_resolver_settings(forwarder: str, root: Path = Path("/")) -> str:
+    """The same from the files of the machine, which are below `root`.
+
+    slirp4netns sees only /etc and /run. So it cannot forward if resolv.conf is a link to elsewhere, as in WSL.
+    """
     try:
-        return Path("/etc/resolv.conf").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return ""
+        file = (root / "etc/resolv.conf").resolve()
+        is_seen = any(file.is_relative_to(root / top) for top in ("etc", "run"))
+        return resolver_settings(file.read_text(encoding="utf-8", errors="replace"), forwarder if is_seen else "")
+    except (OSError, RuntimeError):  # the second for a loop of links, before Python 3.13
+        return resolver_settings("", forwarder)

@@ -175,8 +175,7 @@ class Networks:
             aliases=aliases,
         )
         try:
-            resolver = names.resolver_settings(names.machine_resolver_settings(), str(router.subnet[RESOLVER]))
-            self._members.add(member, resolver)
+            self._members.add(member, names.container_resolver_settings(str(router.subnet[RESOLVER])))
             if member.tables:
                 await router.join(number, member.tables.values())
             self._members.record(member)

@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.oci.network.members import NetworkMember, NetworkMembers
-from pistage.agent.runtimes.oci.network.names import resolver_settings
+from pistage.agent.runtimes.oci.network.names import container_resolver_settings, resolver_settings
 from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.config import AgentConfig
@@ -80,6 +80,15 @@ def test_the_forwarder_stands_for_the_first_server_and_others_stay_if_they_can_b
     servers = "".join(f"nameserver {one}\n" for one in ("::1", "127.0.0.53", "127.0.0.1", "169.254.7.7", "192.0.2.7"))
     made = resolver_settings(f"# text\n{servers}search a.test  b.test\noptions ndots:2\nsortlist x\n", "10.0.0.3")
     assert made == "nameserver 10.0.0.3\nnameserver 192.0.2.7\nsearch a.test b.test\noptions ndots:2\n"
+
+
+@pytest.mark.parametrize(("place", "server"), [("run/resolve", "10.0.0.3"), ("mnt/wsl", "192.0.2.7")])
+def test_a_server_that_the_forwarder_cannot_learn_of_is_asked_directly(tmp_path: Path, place: str, server: str) -> None:
+    for directory in ("etc", place):
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / place / "resolv.conf").write_text("nameserver 192.0.2.7\n")
+    (tmp_path / "etc/resolv.conf").symlink_to(f"../{place}/resolv.conf")
+    assert container_resolver_settings("10.0.0.3", tmp_path) == f"nameserver {server}\n"
 
 
 def test_any_settings_of_the_machine_give_the_forwarder_first_and_no_loopback() -> None:

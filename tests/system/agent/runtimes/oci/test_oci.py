@@ -35,7 +35,7 @@ grep -E '^(Cap...|Seccomp|NoNewPrivs|Groups|Umask):' /proc/self/status | tr -d :
 find /dev \( -type b -o -type c \) | sed 's/^/device /'
 awk '$2 ~ /^\/(proc|sys)/ && ($4 ~ /^ro/ || $3 ~ /tmpfs/) { print "closed", $2 }' /proc/mounts
 for kind in cgroup ipc mnt net pid uts; do echo namespace $(readlink /proc/self/ns/$kind); done
-echo descriptors $(ls /proc/$$/fd)
+ls /proc/self/fd | sed 's/^/descriptors /'
 unshare -U true 2>/dev/null && echo may unshare
 mount -t tmpfs none /tmp 2>/dev/null && echo may mount
 hostname other 2>/dev/null && echo may rename
@@ -66,7 +66,7 @@ def bundle_of(tmp_path: Path, assign: Assign) -> Path:
 
 
 async def rights_of(master: FakeMaster) -> list[dict[str, set[str]]]:
-    end = await master.run(task(script(RIGHTS), script(RIGHTS, id="2", user="1000")))
+    end = await master.run(task(script(RIGHTS), script(RIGHTS, id="2", user="1000:1000")))
     assert end.result.state is State.SUCCEEDED, end.result
     found: list[dict[str, set[str]]] = [{}, {}]
     for step, rights in zip("12", found, strict=True):

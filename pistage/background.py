@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
@@ -43,6 +43,13 @@ async def together(*jobs: Coroutine[Any, Any, object]) -> None:
                 await asyncio.wait(tasks)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
+
+
+async def all_of(jobs: Iterable[Awaitable[Any]]) -> None:
+    """Run jobs at one time, each to its end whatever the others do; then raise the first error."""
+    for outcome in await asyncio.gather(*jobs, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
 
 
 def begin_in(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

@@ -67,3 +67,12 @@ def sync_names(directory: Path) -> None:
         os.fsync(names)
     finally:
         os.close(names)
+
+
+def has_locked(descriptor: int) -> bool:
+    """Lock an open file or directory until it is closed; False if somebody else has it."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import hashlib
 import logging
 import os
@@ -15,6 +14,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from pistage.agent.checkout.mirror import Mirror, MirrorLimits, size_of
+from pistage.agent.directory import has_locked
 from pistage.background import run_in_thread
 from pistage.errors import PistageError
 from pistage.wire.git import CheckoutAccess
@@ -66,7 +66,7 @@ class Mirrors:
             directory.mkdir(exist_ok=True)
             opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                while not _has_locked(opened):  # noqa: ASYNC110 - the Git of a killed agent has it, and tells nobody
+                while not has_locked(opened):  # noqa: ASYNC110 - the Git of a killed agent has it, and tells nobody
                     await asyncio.sleep(_LOCK_RETRY_S)
                 yield Mirror(directory, opened, self._bounds)
             finally:
@@ -111,11 +111,3 @@ class Mirrors:
 def _name_of(access: CheckoutAccess, stranger: str) -> str:
     digest = hashlib.sha256(ascii((access.repository_id, access.remote.url, stranger)).encode()).hexdigest()
     return (_UNTRUSTED if stranger else "") + digest[:32]
-
-
-def _has_locked(descriptor: int) -> bool:
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

@@ -39,6 +39,7 @@ from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step
 from pistage.core.plans.users import is_root
@@ -436,10 +437,7 @@ class DockerExecutor:
         """See `Executor`: kills whole containers, so that nothing in a shared one survives."""
         with translated_errors():
             names = await self._names()
-            kills = (self._engine.kill(name, "SIGKILL") for name in names)
-            for outcome in await asyncio.gather(*kills, return_exceptions=True):
-                if isinstance(outcome, BaseException):
-                    raise outcome
+            await all_of(self._engine.kill(name, "SIGKILL") for name in names)
 
     async def _names(self) -> set[str]:
         """All containers of the attempt, including those of an earlier agent process."""

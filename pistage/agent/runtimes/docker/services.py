@@ -14,6 +14,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage, retry_during_shortage
+from pistage.background import all_of
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service
 from pistage.core.values.text import beginning_of, end_of
@@ -43,12 +44,7 @@ class Services:
 
     async def start(self) -> None:
         """Start all services at the same time, and wait until each is ready."""
-        results = await asyncio.gather(
-            *(self._start(name, service) for name, service in self._services.items()), return_exceptions=True
-        )
-        for result in results:
-            if isinstance(result, BaseException):
-                raise result
+        await all_of(self._start(name, service) for name, service in self._services.items())
 
     async def complaints(self) -> Sequence[str]:
         """Failures of services since they were ready."""

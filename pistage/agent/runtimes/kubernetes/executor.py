@@ -38,6 +38,7 @@ from pistage.agent.runtimes.kubernetes.shell_link import ShellLink
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_orders, secret_removals
+from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
 from pistage.wire import Assign
@@ -109,9 +110,7 @@ class KubernetesExecutor:
     async def prepare(self) -> None:
         """See `Executor`: starts the services."""
         await self.wait_for_place(None)
-        for outcome in await asyncio.gather(*(one.start() for one in self._services()), return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
+        await all_of(one.start() for one in self._services())
 
     def _services(self) -> list[PodService]:
         containers = [one for one in self._containers.values() if one.context is None]

@@ -8,15 +8,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
-from pistage.background import begin_in
+from pistage.background import all_of, begin_in
 from pistage.core import ids
 from pistage.core.plans.plan import FailureClass
 
@@ -109,10 +109,3 @@ async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[
     machine.networks.detach_attempt(attempt_id)
     await machine.remove(machine.attempts / attempt_id)
     machine.images.release(attempt_id)
-
-
-async def all_of(jobs: Iterable[Awaitable[Any]]) -> None:
-    """Run jobs at one time, each to its end whatever the others do; then raise the first error."""
-    for outcome in await asyncio.gather(*jobs, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome

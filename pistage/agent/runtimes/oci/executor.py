@@ -23,7 +23,7 @@ from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.volumes import OURS, declared, own_volumes
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import Joined, OciContainer
-from pistage.agent.runtimes.oci.containers import AttemptContainers, all_of
+from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.files import OciTree
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.link import SocketLink
@@ -35,6 +35,7 @@ from pistage.agent.runtimes.oci.specification import ContainerWish
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, program_orders, secret_orders, secret_removals
 from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
+from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.wire import Assign

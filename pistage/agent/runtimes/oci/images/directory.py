@@ -12,7 +12,6 @@ Nothing is synced while a step waits. A record names the boot in which it was ma
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import hashlib
 import os
 import time
@@ -23,9 +22,11 @@ from typing import Final, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from pistage.agent.directory import has_locked
 from pistage.agent.runtimes.common.registry.documents import ImageContents, ImageLayer
 from pistage.agent.runtimes.common.registry.references import ImageReference
 from pistage.wire import new_id
+from pistage.wire.clock import boot_id
 
 Record = TypeVar("Record", bound=BaseModel)
 
@@ -63,7 +64,7 @@ class ImageDirectory:
     def __init__(self, root: Path, holds: Path) -> None:
         self.layers, self._names = root / "layers", root / "names"
         self._root, self._holders, self._work, self._holds = root, root / "holders", root / "work", holds
-        self._boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        self._boot = boot_id()
 
     def create(self) -> None:
         """Make what is missing. Layers have setuid programs of strangers, so nobody else may enter."""
@@ -81,7 +82,7 @@ class ImageDirectory:
         """Keep other tasks and processes from changing anything. TimeoutError if one of them is stuck."""
         with _opened(self._root) as fd:
             async with asyncio.timeout(_LOCK_WAIT_MAX_S):
-                while not _try_lock(fd):  # noqa: ASYNC110 -- another process sets no event
+                while not has_locked(fd):  # noqa: ASYNC110 -- another process sets no event
                     await asyncio.sleep(_LOCK_AGAIN_S)
             yield
 
@@ -119,7 +120,7 @@ class ImageDirectory:
         async with self.locked():
             place.mkdir()
             fd = os.open(place, os.O_RDONLY)
-            _try_lock(fd)
+            has_locked(fd)
         try:
             (place / "files").mkdir()
             yield place / "files"
@@ -174,7 +175,7 @@ class ImageDirectory:
         found = []
         for place in _listed(self._work):
             with suppress(FileNotFoundError), _opened(place) as fd:  # another process may be removing it
-                if _try_lock(fd):
+                if has_locked(fd):
                     found.append(place)
         return found
 
@@ -267,11 +268,3 @@ def _opened(directory: Path) -> Iterator[int]:
         yield fd
     finally:
         os.close(fd)
-
-
-def _try_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

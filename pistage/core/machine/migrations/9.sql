@@ -26,7 +26,6 @@ CREATE INDEX run_by_repository ON run (project, repository, git_event, state, id
 CREATE INDEX run_by_ref ON run (project, repository, git_ref, git_event, state, id) WHERE repository IS NOT NULL;
 CREATE INDEX run_by_ref_alone ON run (project, git_ref, git_event, state, id) WHERE git_ref IS NOT NULL;
 CREATE INDEX run_by_file ON run (project, repository, git_ref, git_file, id) WHERE repository IS NOT NULL;
-CREATE INDEX run_by_name_and_ref ON run (project, name, git_ref, id) WHERE repository_id IS NOT NULL;
 CREATE INDEX run_by_commit ON run (project, git_commit, git_file, id) WHERE git_commit IS NOT NULL;
 CREATE INDEX run_by_pull_request ON run (project, pull_request, repository, id) WHERE pull_request IS NOT NULL;
 ALTER TABLE schedule ADD COLUMN repository_id TEXT;
@@ -156,6 +155,7 @@ ALTER TABLE run ADD COLUMN stranger TEXT;
 ALTER TABLE run ADD COLUMN earlier_owners TEXT;
 ALTER TABLE run ADD COLUMN needs_approval INTEGER;
 ALTER TABLE run ADD COLUMN repository_id TEXT;
+CREATE INDEX run_by_name_and_ref ON run (project, name, git_ref, id) WHERE repository_id IS NOT NULL;
 ALTER TABLE delivery ADD COLUMN approval INTEGER;
 CREATE TABLE approval (
   run_id TEXT NOT NULL,

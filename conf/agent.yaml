@@ -21,6 +21,8 @@ runtime: docker
 # With oci: whether containers reach servers outside their networks, and their addresses, which nothing else may have.
 # oci_outbound: true
 # oci_subnet: 10.213.0.0/20
+# Whether a task runs without what the machine cannot give, such as limits, instead of going to another agent.
+# oci_best_effort: false
 
 # Labels that tasks may ask for, beside os, arch, host, and gpu and gpu_vendor where there are GPUs.
 labels: {}

@@ -360,6 +360,11 @@ class AgentConfig(_Section):
     allow_untrusted: bool = Field(True, description="take tasks of untrusted runs, such as those of forks")
     ignore_images: bool = Field(False, description="sandbox and host only: run steps that name an image without it")
     engine: str = Field("", description="engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set")
+    oci_best_effort: bool = Field(
+        False,
+        description="oci only: run tasks without the limits, the image's user and the drivers that the machine cannot"
+        " give, with a note, instead of refusing them",
+    )
     oci_outbound: bool = Field(
         True,
         description="oci only: let containers reach servers outside their networks, but for the machine's loopback",

@@ -199,7 +199,7 @@ class Runner:
                         attempt_id=self.attempt_id,
                         fence=self.fence,
                         runtime=self._runtime.name,
-                        notes=(*self._runtime.notes(), *environment.notes_of(self._assign.task)),
+                        notes=(*self._runtime.notes(self._assign), *environment.notes_of(self._assign.task)),
                     )
                 )
             result = results.with_complaints(await self._execute(), await self._executor.complaints())

@@ -39,6 +39,7 @@ class RuntimeChoice:
 
     runtime: RuntimeName
     ignores_images: bool
+    is_best_effort: bool = False  # nobody asked for this runtime, so it must not refuse what a sandbox would run
     note: str = ""
     open_paths: tuple[str, ...] = ()  # host directories that steps may mount
 
@@ -130,8 +131,9 @@ def _kubernetes_settings() -> dict[str, Any]:
     return known.settings.model_dump(exclude_unset=True)
 
 
-def _oci_settings(home: Home) -> dict[str, Any]:
-    return oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
+def _oci_settings(home: Home, choice: RuntimeChoice) -> dict[str, Any]:
+    told = oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
+    return {"oci_best_effort": choice.is_best_effort, **told}
 
 
 @asynccontextmanager
@@ -150,7 +152,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
         allow_host_runtime=choice.runtime == "host",
         bind_paths=choice.open_paths,
         **(_kubernetes_settings() if choice.runtime == "kubernetes" else {}),
-        **(_oci_settings(home) if choice.runtime == "oci" else {}),
+        **(_oci_settings(home, choice) if choice.runtime == "oci" else {}),
     )
     agent = AgentService(settings, token=token)
     failure: Exception | None = None
@@ -171,18 +173,18 @@ async def choose_runtime(
 ) -> RuntimeChoice:
     """The requested runtime; by default docker if an engine answers, else oci, else the sandbox.
 
-    oci is chosen where it works and the default image can be had in `home`, whose lock the caller holds. Steps may
-    mount what is below `open_paths` and PISTAGE_BIND_PATHS.
+    Steps may mount what is below `open_paths` and PISTAGE_BIND_PATHS. oci is chosen where it works, can mount those,
+    and the default image can be had in `home`, whose lock the caller holds.
 
     PistageError `unavailable` says what to do if none works, or if docker was requested and no engine answers,
     unless the cluster `may_wait` for one.
     """
-    choice = await _chosen(asked, home, may_wait=may_wait)
     known = load(AgentConfig, environ={key: os.environ[key] for key in ("PISTAGE_BIND_PATHS",) if key in os.environ})
-    return replace(choice, open_paths=(*known.settings.bind_paths, *open_paths))
+    opened = (*known.settings.bind_paths, *open_paths)
+    return replace(await _chosen(asked, home, opened, may_wait=may_wait), open_paths=opened)
 
 
-async def _chosen(asked: str | None, home: Home | None, *, may_wait: bool) -> RuntimeChoice:
+async def _chosen(asked: str | None, home: Home | None, open_paths: Sequence[str], *, may_wait: bool) -> RuntimeChoice:
     if asked == "docker" and not may_wait and not (engine := await probes.probe_engine()).is_usable:
         raise PistageError(
             Code.UNAVAILABLE,
@@ -198,11 +200,13 @@ async def _chosen(asked: str | None, home: Home | None, *, may_wait: bool) -> Ru
     why = engine.reason
     if home is not None:
         image = _settings_in(os.environ).default_image or DEFAULT_IMAGE
-        oci = await oci_probes.probe_oci_for_runs(oci_probes.oci_settings(home.agent_dir), image, home.oci_probe_file)
+        settings = oci_probes.oci_settings(home.agent_dir)
+        oci = oci_probes.probe_oci_mounts(settings, open_paths)
+        oci = await oci_probes.probe_oci_for_runs(settings, image, home.oci_probe_file) if oci.is_usable else oci
         if oci.is_usable:
-            return RuntimeChoice(
-                runtime="oci", ignores_images=False, note=f"{why}: steps run in containers without one (runtime oci)"
-            )
+            other = "with --runtime sandbox they use this machine's programs, and need no image"
+            note = f"{why}: steps run in containers without one (runtime oci); {other}"
+            return RuntimeChoice(runtime="oci", ignores_images=False, is_best_effort=True, note=note)
         why = f"{why}; oci: {oci.reason}"
     sandbox = await probes.probe_sandbox()
     if sandbox.is_usable:

@@ -9,7 +9,7 @@ import json
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -74,6 +74,15 @@ async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool =
     except (PistageError, ExecutionError, RegistryError, OSError) as error:
         return Probe(is_usable=False, reason=str(error))
     return Probe(is_usable=True, reason="pulled" if may_pull else "its registry answers")
+
+
+def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
+    """Whether steps can mount these directories. They get none that has the runtime's own, such as a user's home."""
+    own = [one.resolve() for one in (settings.data_dir, settings.images_dir or settings.data_dir)]
+    for path in paths:
+        if inside := next((one for one in own if one.is_relative_to(os.path.realpath(path))), None):
+            return Probe(is_usable=False, reason=f"it cannot mount {path}, which has its own files in {inside}")
+    return Probe(is_usable=True, reason="")
 
 
 async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) -> Probe:

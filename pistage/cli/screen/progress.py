@@ -77,7 +77,8 @@ class TaskProgress(Work):
 class RunProgress:
     """The run as far as it is known; `apply` takes each event once, in order.
 
-    With `is_runtime_known` it has no notes on how the agent runs steps: they were told before.
+    With `is_runtime_known` it has no notes on how the agent runs steps: they were told before. Those of oci
+    depend on the task, so it has these.
     """
 
     def __init__(self, run: Run, plan: Mapping[str, Any], *, is_runtime_known: bool = False) -> None:
@@ -138,7 +139,8 @@ class RunProgress:
             case "task_assigned":
                 self._assign(task, at)
             case "attempt_accepted" | "attempt_noted":
-                is_known = self._is_runtime_known and event.kind == "attempt_accepted"
+                is_of_runtime = event.kind == "attempt_accepted" and fields.get("runtime") != "oci"
+                is_known = self._is_runtime_known and is_of_runtime
                 self._note([] if is_known else fields.get("notes") or [])
             case "attempt_waits":
                 task.reason = waits(str(fields["reason"])) if fields["reason"] else ""

@@ -316,8 +316,8 @@ class Runtime(Protocol):
     async def close(self) -> None:
         """Close connections. Only what cannot outlive the agent is stopped."""
 
-    def notes(self) -> tuple[str, ...]:
-        """Notes to show with every attempt here, such as that images are ignored."""
+    def notes(self, assign: Assign) -> tuple[str, ...]:
+        """Notes to show with an attempt here, such as that images are ignored."""
 
     def languages(self) -> tuple[str, ...]:
         """The languages of scripts that run here without an image."""

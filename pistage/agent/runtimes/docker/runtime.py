@@ -68,7 +68,7 @@ class DockerRuntime(DockerResources):
         """See `Runtime`: containers keep running."""
         await self.engine.close()
 
-    def notes(self) -> tuple[str, ...]:
+    def notes(self, assign: Assign) -> tuple[str, ...]:
         """See `Runtime`."""
         return ()
 

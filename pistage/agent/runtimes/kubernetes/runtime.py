@@ -141,7 +141,7 @@ class KubernetesRuntime:
             await self._registries.close()
             await self._api.close()
 
-    def notes(self) -> tuple[str, ...]:
+    def notes(self, assign: Assign) -> tuple[str, ...]:
         """See `Runtime`: what is different in a pod, and cannot be known of an image beforehand."""
         note = f"on Kubernetes, {WORKSPACE} hides what an image has there"
         if self._settings.kubernetes_security == "restricted":

@@ -104,7 +104,7 @@ class OciContainer:
     def become(self, user: str) -> bytes:
         """The order after which a link acts as a user of the image; ExecutionError `refused` if there is only root."""
         privileges = self._machine.privileges
-        if min(privileges.uids, privileges.gids) > 1:
+        if not privileges.has_only_root:
             return order(SupervisorOrder.USER, user or "0")
         if not is_root(user):
             reason = f"this agent cannot run as the user {user}: {'; '.join(privileges.lacks)}"

@@ -21,6 +21,7 @@ from pistage.agent.runtimes.common.contract import (
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.volumes import OURS, declared, own_volumes
+from pistage.agent.runtimes.oci.best_effort import possible_resources, with_possible_user
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import Joined, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
@@ -113,7 +114,8 @@ class OciExecutor:
 
     async def _image(self, context: Context) -> StoredImage:
         if context.id not in self._known_images:
-            self._known_images[context.id] = await self._images.ensure(context.image, context.auth)
+            image = await self._images.ensure(context.image, context.auth)
+            self._known_images[context.id] = with_possible_user(image, self._machine)
         return self._known_images[context.id]
 
     async def _opened(self, context: Context) -> OciContainer:
@@ -135,7 +137,8 @@ class OciExecutor:
             if step.program is not None and step.program.requirements
         ]
         with mounts_of(self._machine, self._assign, context) as mounts:
-            wish = ContainerWish(mounts=[*mounts, *packages], resources=context.resources)
+            resources = possible_resources(context.resources, self._machine)
+            wish = ContainerWish(mounts=[*mounts, *packages], resources=resources)
             await container.start(image, wish, self._networks(context))
 
     def _steps_of(self, context: Context) -> list[Step]:

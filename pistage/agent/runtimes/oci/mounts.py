@@ -73,7 +73,8 @@ def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount
     # Who can write a bundle or a layer decides what runc and other runs are given.
     for own in (machine.root, settings.images_dir or settings.data_dir / "images"):
         if binds.contains(descriptor, own) or found.is_relative_to(own.resolve()):
-            raise _refused(f"{mount.source} has the agent's own containers or images ({own}), which no step may reach")
+            what = f"{mount.source} has the agent's own containers or images ({own}), which no step may reach"
+            raise _refused(f"{what}: mount another directory, or move the data directory")
     return DirectoryMount(source=found, target=mount.target, is_read_only=mount.is_read_only, descriptor=descriptor)
 
 

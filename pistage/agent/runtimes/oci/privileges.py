@@ -66,6 +66,11 @@ class Privileges:
         return self.holder is not None or self.uids < 2**32 - 1
 
     @property
+    def has_only_root(self) -> bool:
+        """Whether containers can have no other user."""
+        return min(self.uids, self.gids) == 1
+
+    @property
     def prefix(self) -> tuple[str, ...]:
         """The words before a command that make it root. It begins in `/`, and no process stays in between."""
         if self.holder is None:

@@ -22,6 +22,7 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.volumes import OURS
+from pistage.agent.runtimes.oci.best_effort import notes_of_effort, with_possible_drivers
 from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerGroups
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.containers import remove_attempt
@@ -53,7 +54,8 @@ class OciRuntime:
     is_lasting = True
 
     def __init__(self, settings: AgentConfig, *, logs_lacks: bool = True) -> None:
-        self._settings, self._logs_lacks = settings, logs_lacks
+        self._settings = settings
+        self._logs_lacks = logs_lacks and not settings.oci_best_effort  # then the attempts that it concerns say it
         self._root = settings.data_dir.absolute() / "oci"
         self._opened: tuple[OciMachine, OciPackages] | None = None
         self._closing = AsyncExitStack()
@@ -75,10 +77,9 @@ class OciRuntime:
         """See `Runtime`."""
         if self._opened is None:
             return RuntimeOffer()
-        privileges = self._machine.privileges
         lacks = {
-            Trait.LIMITS: self._machine.host.groups is None,
-            Trait.OTHER_USERS: min(privileges.uids, privileges.gids) == 1,
+            Trait.LIMITS: self._machine.host.groups is None and not self._settings.oci_best_effort,
+            Trait.OTHER_USERS: self._machine.privileges.has_only_root,
         }
         return RuntimeOffer(refuses=tuple(trait for trait, is_lacking in lacks.items() if is_lacking))
 
@@ -142,9 +143,9 @@ class OciRuntime:
         if not any((self._root / "attempts").glob("*")):
             await privileges.release()
 
-    def notes(self) -> tuple[str, ...]:
+    def notes(self, assign: Assign) -> tuple[str, ...]:
         """See `Runtime`."""
-        return self._machine.networks.lacks
+        return (*self._machine.networks.lacks, *notes_of_effort(assign, self._machine))
 
     def languages(self) -> tuple[str, ...]:
         """See `Runtime`: images provide them."""
@@ -163,7 +164,7 @@ class OciRuntime:
     ) -> Executor:
         """See `Runtime`."""
         assert self._opened is not None, "work comes after `open`"
-        return OciExecutor(*self._opened, assign, notebook, fetch_login)
+        return OciExecutor(*self._opened, with_possible_drivers(assign, self._machine), notebook, fetch_login)
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
         """See `Runtime`."""

@@ -33,7 +33,7 @@ class HostRuntime(ProcessRuntime):
     def __init__(self, settings: AgentConfig) -> None:
         super().__init__(settings, Interpreters(settings, path=_path()), is_sandboxed=False)
 
-    def notes(self) -> tuple[str, ...]:
+    def notes(self, assign: Assign) -> tuple[str, ...]:
         """See `Runtime`."""
         return ("runs as plain processes of the agent's user, not in a container",) + (
             ("images are ignored",) if self._settings.ignore_images else ()

@@ -59,7 +59,7 @@ class SandboxRuntime(ProcessRuntime):
         await super().open(background)
         self._wrapper = await find_wrapper(self._root)
 
-    def notes(self) -> tuple[str, ...]:
+    def notes(self, assign: Assign) -> tuple[str, ...]:
         """See `Runtime`."""
         if not self._settings.ignore_images:
             return ()

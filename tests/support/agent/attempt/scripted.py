@@ -30,7 +30,7 @@ class Machine:
         self.codes: dict[str, int] = {}
         self.start_s = 0.0  # that a container takes
 
-    def notes(self) -> tuple[str, ...]:
+    def notes(self, _: object) -> tuple[str, ...]:
         return ()
 
     def executor(self, *_: object) -> "Machine":

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.cli.local import probes
 from pistage.cli.local.embedded import RuntimeChoice, choose_runtime
 from pistage.cli.local.home import Home
-from tests.support.oci_images import FakeRegistry, Layer, entry
+from tests.support.oci_images import FakeRegistry, Layer, engine_images, entry
 from tests.support.ordinary_user import as_ordinary_user
 from tests.support.ports import no_registry
 from tests.support.program import PISTAGE
@@ -28,6 +28,12 @@ async def no_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.skip("no sandbox here")
     for name, value in {"DOCKER_HOST": f"unix://{tmp_path}/none.sock", **no_registry()}.items():
         monkeypatch.setenv(name, value)
+
+
+@pytest.fixture(scope="module")
+def archives() -> str:
+    """Of a wider scope than `no_engine`, since they come from the engine."""
+    return ",".join(engine_images()["image_archives"])
 
 
 async def chosen(directory: Path) -> RuntimeChoice:
@@ -65,6 +71,31 @@ async def test_it_is_oci_once_the_image_can_be_had_and_stays_so_without_the_regi
     assert "no engine answers at" in choice.note
     Home(tmp_path).oci_probe_file.write_text("damaged")
     assert await chosen(tmp_path) == choice
+
+
+async def test_it_is_the_sandbox_for_a_mount_that_has_the_data_directory(tmp_path: Path) -> None:
+    choice = await choose_runtime(None, home=Home(tmp_path / "data"), open_paths=[str(tmp_path)])
+    assert choice.runtime == "sandbox"
+    assert f"oci: it cannot mount {tmp_path}, which has its own files" in choice.note
+
+
+@pytest.mark.engine
+def test_a_user_who_names_no_runtime_is_refused_nothing_that_the_sandbox_runs(tmp_path: Path, archives: str) -> None:
+    text = """
+name: Modest
+image: 'nonroot:1'
+retry: 0
+resources: {cpus: 0.5, memory: 64Mi}
+networks: [{name: shared, external: true}]
+run: echo "I am $(id -u)"
+"""
+    words = [*as_ordinary_user(tmp_path / "home", has_subordinate_ids=False), *PISTAGE, "run", "-"]
+    environ = {name: os.environ[name] for name in ("PATH", "DOCKER_HOST", *no_registry())}
+    environ["PISTAGE_IMAGE_ARCHIVES"] = archives
+    done = subprocess.run(words, env=environ, input=text, capture_output=True, text=True, timeout=240, check=False)
+    assert (done.returncode, "I am 0" in done.stdout) == (0, True), done.stderr
+    for said in ("(runtime oci)", "NOT enforced", "whatever user an image names", "external networks and drivers"):
+        assert said in done.stderr
 
 
 def test_doctor_tells_a_user_what_oci_lacks_and_leaves_nothing(tmp_path: Path) -> None:

@@ -1,0 +1,48 @@
+"""`oci_best_effort`: a task runs without what the machine cannot give, as in a sandbox, and its notes say so."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from pistage.agent.runtimes.oci.images.store import StoredImage
+from pistage.agent.runtimes.oci.machine import OciMachine
+from pistage.core.plans.plan import Network, Resources, Volume
+from pistage.wire import Assign
+
+_NO_LIMITS: Final = (
+    "`cpus` and `memory` are reserved, but NOT enforced: that takes root, or a delegated control group of version 2"
+    " (`systemd-run --user --scope pistage …`)"
+)
+_ONLY_ROOT: Final = "steps run as root of their containers, whatever user an image names: `pistage doctor` says why"
+_NO_DRIVERS: Final = "external networks and drivers need an engine: the run has plain networks and volumes instead"
+
+
+def notes_of_effort(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
+    """What an attempt goes without."""
+    lacks = {
+        _NO_LIMITS: any(possible_resources(one.resources, machine) != one.resources for one in assign.task.contexts),
+        _ONLY_ROOT: machine.settings.oci_best_effort and machine.privileges.has_only_root,
+        _NO_DRIVERS: with_possible_drivers(assign, machine) != assign,
+    }
+    return tuple(note for note, is_lacking in lacks.items() if is_lacking)
+
+
+def possible_resources(wanted: Resources, machine: OciMachine) -> Resources:
+    """The limits that a container gets."""
+    return Resources(gpus=wanted.gpus) if machine.settings.oci_best_effort and machine.host.groups is None else wanted
+
+
+def with_possible_user(image: StoredImage, machine: OciMachine) -> StoredImage:
+    """The image as steps run in it."""
+    if machine.settings.oci_best_effort and machine.privileges.has_only_root:
+        return replace(image, configuration=replace(image.configuration, user=""))
+    return image
+
+
+def with_possible_drivers(assign: Assign, machine: OciMachine) -> Assign:
+    """The assignment with the networks and volumes that it gets."""
+    if not machine.settings.oci_best_effort:
+        return assign
+    volumes = tuple(one if one.is_external else Volume(name=one.name) for one in assign.volumes)
+    return replace(assign, networks=tuple(Network(name=one.name) for one in assign.networks), volumes=volumes)

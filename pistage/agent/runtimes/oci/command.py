@@ -117,7 +117,8 @@ class OciCommand:
             raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
         room = os.statvfs(container.home)
         if room.f_bavail * room.f_frsize < _FULL_BYTES:
-            raise ExecutionError(FailureClass.LOST, "the agent's disk has no room for its output", is_cut_off=True)
+            reason = "the agent's disk has no room for its output: make room in data_dir, or let the step write less"
+            raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
         return Exit(code=_KILLED)
 
     def last_words(self, count: int) -> tuple[Exit | None, bytes]:

@@ -18,6 +18,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, Sink
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.link import LinkBrokenError, SocketLink
+from pistage.agent.runtimes.oci.machine import is_full
 from pistage.agent.runtimes.oci.specification import HOME
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import start_words
@@ -30,7 +31,6 @@ _KILLED: Final = 137
 _SIGNAL_S: Final = 5.0
 _AGAIN_S: Final = 0.2
 _TAIL_BYTES: Final = 4_096
-_FULL_BYTES: Final = 16 * limits.MIB
 
 
 class OciCommand:
@@ -115,8 +115,7 @@ class OciCommand:
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
         if not runs:
             raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
-        room = os.statvfs(container.home)
-        if room.f_bavail * room.f_frsize < _FULL_BYTES:
+        if is_full(container.home):
             reason = "the agent's disk has no room for its output: make room in data_dir, or let the step write less"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
         return Exit(code=_KILLED)

@@ -6,6 +6,7 @@ import asyncio
 import os
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
 from pistage.agent.runtimes.oci.images.store import ImageStore
@@ -17,7 +18,10 @@ from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.background import run_in_thread
 from pistage.config import AgentConfig
+from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
+
+_FULL_BYTES: Final = 16 * limits.MIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +72,12 @@ def make_directory(path: Path, mode: int = 0o755) -> Path:
         return path
     path.chmod(mode)
     return path
+
+
+def is_full(directory: Path) -> bool:
+    """Whether its disk has so little room that this explains a failure."""
+    room = os.statvfs(directory)
+    return room.f_bavail * room.f_frsize < _FULL_BYTES
 
 
 def no_room(error: OSError) -> ExecutionError:

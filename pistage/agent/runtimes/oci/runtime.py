@@ -28,7 +28,7 @@ from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.containers import remove_attempt
 from pistage.agent.runtimes.oci.executor import OciExecutor
 from pistage.agent.runtimes.oci.images.store import ImageStore, StoredImage
-from pistage.agent.runtimes.oci.machine import OciMachine, make_directory
+from pistage.agent.runtimes.oci.machine import OciMachine, is_full, make_directory
 from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.runc import Runc
@@ -96,6 +96,15 @@ class OciRuntime:
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """See `Runtime`. It starts an empty container: an agent that can start none would attract every task."""
+        try:
+            await self._open(background)
+        except PistageError as error:
+            if error.code is not Code.USAGE or not self._root.exists() or not is_full(self._root):
+                raise
+            hint = "make room there, or choose another data directory"
+            raise PistageError(Code.STORAGE, f"the disk of {self._root} is full: {error.message}", hint=hint) from None
+
+    async def _open(self, background: asyncio.TaskGroup) -> None:
         if not (programs := find_programs()):
             raise PistageError(Code.USAGE, "the runtime oci needs runc or crun", hint="install the package runc")
         make_directory(self._root, 0o700).chmod(0o700)  # also one that was there: steps leave setuid programs in it

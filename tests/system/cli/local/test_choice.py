@@ -98,6 +98,18 @@ run: echo "I am $(id -u)"
         assert said in done.stderr
 
 
+def test_a_full_disk_is_named_as_the_reason_why_oci_does_not_start(tmp_path: Path) -> None:
+    fill = 'mount -t tmpfs -o size=1m small "$0"; head -c 2000000 /dev/zero >"$0/ballast" || exec "$@"'
+    (agent := Home(tmp_path).agent_dir).mkdir()
+    (agent / "oci").mkdir()
+    words = ["unshare", "--mount", "sh", "-ec", fill, str(agent / "oci"), *PISTAGE, "run", "--runtime", "oci", "-"]
+    environ = {"PISTAGE_DATA_DIR": str(tmp_path), "HOME": str(tmp_path), "PATH": os.environ["PATH"], **no_registry()}
+    text = "{name: Any, run: 'true'}"
+    done = subprocess.run(words, env=environ, input=text, capture_output=True, text=True, timeout=240, check=False)
+    assert f"the disk of {agent}/oci is full" in done.stderr
+    assert "hint: make room there" in done.stderr
+
+
 def test_doctor_tells_a_user_what_oci_lacks_and_leaves_nothing(tmp_path: Path) -> None:
     home = tmp_path / "home"
     words = [*as_ordinary_user(home, has_subordinate_ids=False, has_tun=False), *PISTAGE, "doctor", "-o", "json"]

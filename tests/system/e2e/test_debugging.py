@@ -126,6 +126,14 @@ async def test_from_a_second_terminal_without_a_server(tmp_path: Path, runtime: 
         await mend_and_resume(call, running, tmp_path / "run.log")
 
 
+async def test_a_shell_in_a_run_whose_process_was_killed_says_how_to_go_on(tmp_path: Path) -> None:
+    environ = {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
+    async with run_and_hold(environ, tmp_path, "--runtime", "host") as running:
+        await said(running, tmp_path / "run.log", f"pistage resume '{TASK}'")
+    code, _, err = await program.call(["debug", TASK, "--", "true"], environ)
+    assert (code, b"pistage watch 'Build#1'" in err) == (7, True), err
+
+
 @pytest.mark.engine
 @BY_NIGHT
 async def test_in_a_container_without_a_daemon(tmp_path: Path) -> None:

@@ -54,6 +54,9 @@ async def _debug(
         run, named = await references.find_task(connection.client, what)
         task = named or _only_task(run)
         title = f"{references.title_of(run)}/{task}"
+        if connection.is_embedded and run["state"] == "running":  # this cluster has no agent
+            hint = f"go on with it in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
+            raise PistageError(Code.UNAVAILABLE, f"the process that ran {title} has ended", hint=hint)
         attachment = ShellAttachment(title, has_terminal=has_terminal)
         return attachment.run(connection.client, run["id"], task, command, step)
 

@@ -223,8 +223,9 @@ class Planner:
             planned, text = self._make_plan(asked, noted.catalogue)
             return noted, (planned, text), len(text) + len(codec.to_json(Plan, planned.plan))
 
-        noted, made, size_bytes = await self._with_actions(project, work, size=submission.size)
-        self._recent.keep(project, key, made, noted, size_bytes + len(key[0]))
+        with self._recent.making(project, key):
+            noted, made, size_bytes = await self._with_actions(project, work, size=submission.size)
+            self._recent.keep(project, key, made, noted, size_bytes + len(key[0]))
         return made
 
     def _make_plan(self, asked: _Asked, actions: Actions) -> tuple[Planned, str]:

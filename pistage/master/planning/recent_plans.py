@@ -6,7 +6,9 @@ a change: it repeats those look-ups each time.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping
+import asyncio
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from pistage.core import limits
@@ -52,9 +54,26 @@ class RecentPlans:
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._kept: Recent[_Kept] = Recent(limits.RECENT_PLANS_BYTES_MAX)
+        self._under_way: dict[tuple[str, Hashable], asyncio.Event] = {}
 
     async def find(self, project: str, key: Hashable) -> tuple[Planned, str] | None:
-        """What was kept under this key, if planning would give the same now."""
+        """What was kept under this key, if planning would give the same now. Waits for one that is being made."""
+        found = await self._look_up(project, key)
+        if found is None and (has_ended := self._under_way.get((project, key))) is not None:
+            await has_ended.wait()  # only once: plans that are not kept are made side by side
+            return await self._look_up(project, key)
+        return found
+
+    @contextmanager
+    def making(self, project: str, key: Hashable) -> Iterator[None]:
+        """While the block makes and keeps a plan, others who ask for the same wait for it."""
+        has_ended = self._under_way.setdefault((project, key), asyncio.Event())
+        try:
+            yield
+        finally:
+            self._under_way.pop((project, key), has_ended).set()
+
+    async def _look_up(self, project: str, key: Hashable) -> tuple[Planned, str] | None:
         if (kept := self._kept.get((project, key))) is None:
             return None
         for name, mark in kept.marks.items():

@@ -47,7 +47,7 @@ def run_head(row: Row) -> dict[str, Any]:
         "reason": row["reason"],
         "is_cancelling": row["cancel_reason"] is not None and not State(row["state"]).is_terminal,
         "awaits_approval": json.loads(row["awaits_approval"]),
-        "held": json.loads(row["held"]),
+        "held": list(dict.fromkeys(json.loads(row["held"]))),
         "priority": row["priority"],
         "queue": row["queue"],
         "concurrency": _concurrency(row),

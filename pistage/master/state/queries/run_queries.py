@@ -190,7 +190,7 @@ notes, cancel_reason, is_pinned, output_bytes, output_dropped_at, output_dropped
 finished_at, is_untrusted, debugged,
 CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$.git') END AS git,
 (SELECT json_group_array(task) FROM approval WHERE run_id = run.id AND +state = 'waiting') AS awaits_approval,
-(SELECT json_group_array(DISTINCT task) FROM hold WHERE run_id = run.id AND outcome IS NULL) AS held,
+(SELECT json_group_array(task) FROM hold WHERE run_id = run.id AND outcome IS NULL) AS held,
 json_object({_COUNTED}) AS task_counts
 """
 _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_index') AS applied_index"

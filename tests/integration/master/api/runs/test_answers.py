@@ -1,5 +1,6 @@
 """The short way of a submission gives what the long one does: the answer without a read, and a plan that was kept."""
 
+import asyncio
 import json
 from typing import Any
 
@@ -107,3 +108,10 @@ async def test_warnings_of_what_is_missing_are_not_kept_with_a_plan(api: Api, pl
     assert status in {200, 201}, answer
     assert (await api.submit(text))["warnings"] == []
     assert len(planned) == 1
+
+
+async def test_a_text_that_many_submit_at_once_is_planned_once(api: Api, planned: list[object]) -> None:
+    made = await asyncio.gather(*(api.submit() for _ in range(20)))
+    assert (len({run["id"] for run in made}), len(planned)) == (20, 1)
+    wrong = [api.call("POST", "/api/v1/runs", data=HELLO_YAML + "needs: nobody\n") for _ in range(5)]
+    assert [status for status, _ in await asyncio.gather(*wrong)] == [422] * 5

@@ -42,11 +42,14 @@ NAMES |= {"repositories": "Hello", "statistics": "Hello"}
 NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/priority": {"json": {"priority": 1}},
     f"{API}/runs/{{id}}/approve": {"json": {"task": "main"}},
+    f"{API}/runs/{{id}}/resume": {"json": {"task": "main"}},
+    f"{API}/runs/{{id}}/shells": {"json": {"task": "main"}},
     f"{API}/logs": {"params": {"grep": "hello"}},
     f"{API}/pipelines": {"params": {"name": "Hello"}},
 }
 AUDIT = f"GET {API}/audit"
 ENDLESS = f"{API}/events"
+SOCKET = f"{API}/runs/{{id}}/shells/{{shell}}"  # only the credential that asked for a shell gets it
 WITH_EXTERNALS = f"""{HELLO_YAML}
 volumes: [{{name: deps, external: true}}, 'deps:/deps', 'own:/own']
 networks: [{{name: db, external: true}}, {{name: db, aliases: [a]}}]
@@ -90,7 +93,7 @@ async def ask_everything(api: Api, run_id: str, methods: set[str]) -> dict[str, 
     answers = {}
     for route in declared_routes():
         template = route.template
-        if route.permission in LEAST_ROLE and route.method in methods and template != ENDLESS:
+        if route.permission in LEAST_ROLE and route.method in methods and template not in {ENDLESS, SOCKET}:
             name = NAMES.get(template.split("/")[3])
             path = template.format(id=run_id, name=name, task="main", artifact="report", path="index.html")
             status, said = await api.call(route.method, path, **NEEDED.get(template, {}))

@@ -96,7 +96,7 @@ async def test_a_step_sees_only_its_own_processes_and_files(master: FakeMaster, 
     other = await master.assign(task(script("touch /mine /tmp/mine /dev/shm/mine; echo on; sleep 600")))
     await master.until(lambda: b"on" in master.stdout(other.attempt_id))
     looks = f"""
-        ps -o comm | sort -u | grep -vE '^(COMMAND|sh|ps|sort|grep)$'
+        ps -o comm >seen; sort -u seen | grep -vE '^(COMMAND|sh|ps)$'
         ls -d /mine /tmp/mine /dev/shm/mine {tmp_path} /proc/1/fd/3/. 2>/dev/null || readlink /proc/1/fd/3 || echo none
     """
     assert (await said_by(master, task(script(looks)))).split() == ["supervisor", "none"]

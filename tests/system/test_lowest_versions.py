@@ -11,15 +11,15 @@ import pytest
 
 from tests.support.paths import ROOT
 
-DOCKER, HOSTILE = (
-    "tests/system/agent/runtimes/docker/test_docker.py::test_",
+CONTAINERS, HOSTILE = (
+    "tests/system/agent/runtimes/common/test_containers.py::test_",
     "tests/integration/master/web/test_hostile_clients.py::test_",
 )
 #: Of each dependency a few tests that use it in the ways in which the program does.
 TELLING = {
     "aiodocker": [
         "tests/integration/agent/runtimes/docker/engine/test_aiodocker_adapter.py",
-        DOCKER + "a_command_of_the_step_takes_the_place_of_the_images",
+        CONTAINERS + "a_command_of_the_step_takes_the_place_of_the_images",
     ],
     "aiohttp": ["tests/integration/master/api/test_api.py", HOSTILE + "a_connection_without_a_whole_request_is_closed"],
     "aiosqlite": ["tests/integration/master/api/test_api.py"],

@@ -4,12 +4,13 @@ import pytest
 from playwright.async_api import Page, Route, expect
 
 from tests.support.console.pages import Served
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.browser]
 
 #: Until the page is loaded again, the rules of a sheet that did not come may not be read.
-HAS_ALL_STYLES = """() => {
-  try { return [...document.styleSheets].filter((one) => one.cssRules.length).length === 4 } catch { return false }
+HAS_ALL_STYLES = """(count) => {
+  try { return [...document.styleSheets].filter((one) => one.cssRules.length).length === count } catch { return false }
 }"""
 
 
@@ -31,7 +32,7 @@ async def test_a_page_is_loaded_again_after_connections_of_its_files_broke(page:
     await page.goto("/masters", wait_until="commit")
     await expect(page.locator("body")).to_have_css("margin", "0px")
     await expect(page.get_by_role("heading", name="Masters")).to_be_visible()
-    await page.wait_for_function(HAS_ALL_STYLES)
+    await page.wait_for_function(HAS_ALL_STYLES, arg=len(list(ROOT.glob("pistage/console/*.css"))))
     assert not unbroken
 
 

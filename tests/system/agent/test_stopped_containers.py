@@ -1,6 +1,7 @@
 """What a step printed while its agent was away is kept though its container has stopped, or said to be missing."""
 
 import hashlib
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -50,13 +51,14 @@ class Scene:
         finally:
             self.agent.start()
 
-    async def spooled(self, container: str, key: str, **texts: bytes) -> None:
+    async def spooled(self, container: str, key: str, **patterns: bytes) -> None:
         async def is_there(name: str) -> bool:
             with suppress(EngineError):
-                return texts[name] in await self.engine.pack(container, f"/.pistage/{key}/{name}", bytes_max=1 << 20)
+                packed = await self.engine.pack(container, f"/.pistage/{key}/{name}", bytes_max=1 << 20)
+                return re.search(patterns[name], packed) is not None
             return False
 
-        for name in texts:
+        for name in patterns:
             await until(lambda name=name: is_there(name))
 
     async def stop(self, container: str) -> None:
@@ -96,7 +98,8 @@ async def test_a_step_that_was_stopped_with_its_container_is_lost_and_its_output
 async def test_a_step_that_ended_before_its_container_has_its_own_result_and_all_its_tries(scene: Scene) -> None:
     step = script("mkdir /tried 2>/dev/null && { echo first; exit 1; }" + UNSEEN + "exit 255", retries=1)
     async with scene.without_agent(step, key="1-retry1") as (assign, container):
-        await scene.spooled(container, "1-retry1", out=b":255\n\0\0\0", err=b":255\n")
+        trailer = rb"\x01[0-9a-f]+:255(:[0-9,]+)?\n"  # with its usage, if it took long enough
+        await scene.spooled(container, "1-retry1", out=trailer, err=trailer)
         await scene.stop(container)
     end = await scene.master.finished(assign)
     scene.check_whole(assign, before=b"first\non\n")

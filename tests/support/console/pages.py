@@ -79,6 +79,8 @@ class Settling:
 
     async def open(self, path: str, *, sign: str = "h1") -> None:
         """Open a page, which has begun to show something once there is a `sign` of it."""
+        await self._page.goto("about:blank")
+        self._asked.clear()  # the end of what the last page asked for as it was left may never be reported
         await self._page.goto(path)
         await expect(self._page.locator(sign).first).to_be_visible()
         while self._asked:

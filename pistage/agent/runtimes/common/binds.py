@@ -9,8 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import SETS_BIND_PATHS, ExecutionError
-from pistage.core.plans.plan import FailureClass
+from pistage.agent.runtimes.common.contract import SETS_BIND_PATHS, refused
 
 _SOCKETS: Final = frozenset({"docker.sock", "podman.sock", "containerd.sock"})
 _WITHOUT_ENGINE: Final = "the action 'Build and Push Image' needs no engine, and tests have 'services'"
@@ -21,9 +20,9 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
     path = posixpath.normpath(source)
     root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)
     if posixpath.basename(path) in _SOCKETS:
-        raise _refused(f"{source} opens the whole machine, so no step gets it: {_WITHOUT_ENGINE}")
+        raise refused(f"{source} opens the whole machine, so no step gets it: {_WITHOUT_ENGINE}")
     if not path.startswith("/") or root is None:
-        raise _refused(
+        raise refused(
             f"{source} of the host is not open to tasks: list it, or a directory above it, in bind_paths of the"
             f" agent ({SETS_BIND_PATHS})"
         )
@@ -35,14 +34,14 @@ def open_bind(root: str, path: str, source: str) -> int:
     descriptor = _open_beneath(root, posixpath.relpath(path, root), source)
     if stat.S_IFMT(os.fstat(descriptor).st_mode) not in {stat.S_IFDIR, stat.S_IFREG}:
         os.close(descriptor)
-        raise _refused(f"{source} is neither a directory nor a file: sockets and devices cannot be mounted")
+        raise refused(f"{source} is neither a directory nor a file: sockets and devices cannot be mounted")
     return descriptor
 
 
 def refuse_engine_socket(descriptor: int, source: str, socket_path: str) -> None:
     """ExecutionError `refused` if the open directory contains the socket of an engine."""
     if contains(descriptor, Path(socket_path)):
-        raise _refused(f"{source} contains the engine's own socket, which gives access to the whole machine")
+        raise refused(f"{source} contains the engine's own socket, which gives access to the whole machine")
 
 
 def contains(descriptor: int, path: Path) -> bool:
@@ -66,11 +65,7 @@ def _open_beneath(root: str, below: str, source: str) -> int:
             # With O_PATH the link itself is opened; it is refused here, whether it is the last part or not.
             if stat.S_ISLNK(os.fstat(descriptor).st_mode):
                 os.close(descriptor)
-                raise _refused(f"{source} leads through a symbolic link ({part}), which is not followed")
+                raise refused(f"{source} leads through a symbolic link ({part}), which is not followed")
     except OSError as error:
-        raise _refused(f"{source} cannot be mounted: {error.strerror}") from None
+        raise refused(f"{source} cannot be mounted: {error.strerror}") from None
     return descriptor
-
-
-def _refused(reason: str) -> ExecutionError:
-    return ExecutionError(FailureClass.REFUSED, reason)

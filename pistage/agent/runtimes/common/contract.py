@@ -63,6 +63,11 @@ class FileChangedError(ExecutionError):
         super().__init__(FailureClass.FAILURE, f"{shown(path)} changed while it was read")
 
 
+def refused(reason: str) -> ExecutionError:
+    """The error for what a task asks and this agent does not give."""
+    return ExecutionError(FailureClass.REFUSED, reason)
+
+
 def refuse_too_many(count: int) -> None:
     """ExecutionError for more files than one set can have."""
     if count > limits.BUNDLE_FILES_MAX:

@@ -17,10 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pistage.agent.runtimes.common.binds import allowed_bind, open_bind, refuse_engine_socket
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.docker import mounts
 from pistage.core import ids
-from pistage.core.plans.plan import FailureClass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +53,7 @@ class BindPolicy:
         """A path that the engine can mount for `source`; ExecutionError `refused` if the policy forbids it."""
         root, path = allowed_bind(source, [*self._allowed, *self._opened()])
         if self._engine_socket is None:
-            raise _refused("the engine is on another machine, whose directories this agent cannot check")
+            raise refused("the engine is on another machine, whose directories this agent cannot check")
         wish = _BindRequest(attempt_id=attempt_id, source=source, root=root, path=path, is_read_only=is_read_only)
         home = self._home()
         try:
@@ -63,7 +62,7 @@ class BindPolicy:
             if path == root and mounts.is_given(Path(path)):
                 return path
             cause = f"the engine sees other directories than this agent, and they are out of reach ({error.strerror})"
-            raise _refused(f"{source} cannot be mounted: {cause}") from None
+            raise refused(f"{source} cannot be mounted: {cause}") from None
 
     def _home(self) -> tuple[int, int] | None:
         """The identity (device, inode) of the directory with the mounts, whatever its name."""
@@ -83,7 +82,7 @@ class BindPolicy:
                 return str(Path(f"/proc/self/fd/{descriptor}").readlink())
             if self._home() != home:
                 where = self._pins.parent
-                raise _refused(f"{wish.source} cannot be held still: the engine does not see {where}, see data_dir")
+                raise refused(f"{wish.source} cannot be held still: the engine does not see {where}, see data_dir")
             return self._mount(descriptor, wish)
         finally:
             os.close(descriptor)
@@ -103,7 +102,7 @@ class BindPolicy:
                 mounts.close_for_writing(target)
         except OSError as error:
             hint = "bind the directory of bind_paths itself instead"
-            raise _refused(f"{wish.source} cannot be held still ({error.strerror}): {hint}") from None
+            raise refused(f"{wish.source} cannot be held still ({error.strerror}): {hint}") from None
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:
@@ -132,7 +131,3 @@ class BindPolicy:
 def _remove_empty(file: Path) -> None:
     if file.stat().st_size == 0:
         file.unlink()
-
-
-def _refused(reason: str) -> ExecutionError:
-    return ExecutionError(FailureClass.REFUSED, reason)

@@ -16,10 +16,10 @@ from typing import Any
 
 from pistage.agent.gpus import DESCRIBED, KFD, Gpu, device_request
 from pistage.agent.runtimes.common import volumes
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.volumes import NAME, OURS
 from pistage.core import limits
-from pistage.core.plans.plan import FailureClass, HealthCheck, Network, Resources
+from pistage.core.plans.plan import HealthCheck, Network, Resources
 
 #: Network drivers that stay within the engine; others reach the host's interfaces.
 NETWORK_DRIVERS = ("bridge", "overlay")
@@ -165,7 +165,7 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
     host = body.get("HostConfig", {})
     stray = [key for key in body if key not in _TOP_LEVEL] + [key for key in host if key not in _HOST_CONFIG]
     if stray:
-        raise _refused(f"a container may not be given {', '.join(sorted(stray))}")
+        raise refused(f"a container may not be given {', '.join(sorted(stray))}")
     names = list(body.get("NetworkingConfig", {}).get("EndpointsConfig", {}))
     names += [host["NetworkMode"]] if names or host.get("NetworkMode", _NO_NETWORK) != _NO_NETWORK else []
     for name in names:
@@ -176,42 +176,42 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
         is_gpu = set(request) - {"Driver"} == {"DeviceIDs", "Capabilities"} and request["Capabilities"] == [["gpu"]]
         is_gpu = is_gpu and request.get("Driver", "cdi") == "cdi"
         if not is_gpu or not all(_GPU_ID.fullmatch(gpu_id) for gpu_id in request["DeviceIDs"]):
-            raise _refused("devices other than GPUs cannot be asked for")
+            raise refused("devices other than GPUs cannot be asked for")
     for device in host.get("Devices", ()):
         path = str(device.get("PathOnHost"))
         if path != device.get("PathInContainer") or not (path == KFD or _RENDER_NODE.fullmatch(path)):
-            raise _refused("devices other than GPUs cannot be asked for")
+            raise refused("devices other than GPUs cannot be asked for")
     if host.get("LogConfig", {}).get("Type", "local") not in _LOG_DRIVERS:
-        raise _refused("the engine's log must stay with the engine")
+        raise refused("the engine's log must stay with the engine")
 
 
 def _check_network_name(name: str) -> None:
     if name in {"host", "none"} or not NAME.fullmatch(name):
-        raise _refused(f"the network {name!r} is not one that a task may join")
+        raise refused(f"the network {name!r} is not one that a task may join")
 
 
 def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:
     if set(mount) - _MOUNT:
-        raise _refused("a mount has options that no task may set")
+        raise refused("a mount has options that no task may set")
     if not str(mount["Target"]).startswith("/"):
-        raise _refused(f"a mount needs an absolute path in the container, not {mount['Target']!r}")
+        raise refused(f"a mount needs an absolute path in the container, not {mount['Target']!r}")
     match mount["Type"]:
         case "volume" if NAME.fullmatch(mount["Source"]):
             return
         case "bind" if mount["Source"] in vetted_binds:
             return
-    raise _refused(f"{mount['Source']!r} cannot be mounted")
+    raise refused(f"{mount['Source']!r} cannot be mounted")
 
 
 def physical_network(network: Network, run_id: str, index: int) -> str:
     """The engine's name of a plan's network; ExecutionError `refused` for one that no task may use."""
     if network.is_external:
         if network.name.startswith(OURS):
-            raise _refused(f"the network {network.name} belongs to another run")
+            raise refused(f"the network {network.name} belongs to another run")
         _check_network_name(network.name)
         return network.name
     if network.driver not in NETWORK_DRIVERS:
-        raise _refused(f"network driver {network.driver!r} is not allowed, only {' and '.join(NETWORK_DRIVERS)}")
+        raise refused(f"network driver {network.driver!r} is not allowed, only {' and '.join(NETWORK_DRIVERS)}")
     return f"{OURS}{run_id}-{index}"
 
 
@@ -223,8 +223,4 @@ def may_be_id(network: str) -> bool:
 def refuse_unless_name(network: str, names: Collection[str]) -> None:
     """ExecutionError `refused` unless the engine, whose networks have these `names`, has this one by name."""
     if network not in names:
-        raise _refused(f"the engine has no network with the name {network!r}, and an id does not count")
-
-
-def _refused(reason: str) -> ExecutionError:
-    return ExecutionError(FailureClass.REFUSED, reason)
+        raise refused(f"the engine has no network with the name {network!r}, and an id does not count")

@@ -18,7 +18,7 @@ from typing import Final
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.containers import SECRETS, WORKSPACE
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.quotas import amount_of
@@ -27,7 +27,7 @@ from pistage.config import AgentConfig
 from pistage.core import limits
 from pistage.core.demand import REFUSALS, traits_of
 from pistage.core.model import Trait
-from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Resources, Task
+from pistage.core.plans.plan import Context, RegistryAuth, Resources, Task
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.plans.users import numbers_of
 from pistage.wire import Assign
@@ -121,12 +121,12 @@ def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
     """ExecutionError `refused` for what a pod cannot have. The masters know most of it, and do not send such tasks."""
     task = assign.task
     if trait := next((one for one in traits_of(task) if one in refused_by(settings)), None):
-        raise _refused(f"an agent on Kubernetes {REFUSALS[trait]}")
+        raise refused(f"an agent on Kubernetes {REFUSALS[trait]}")
     joined = {one.network for context in task.contexts for one in context.networks}
     if external := next((one.name for one in assign.networks if one.is_external and one.name in joined), None):
-        raise _refused(f"an agent on Kubernetes has no network {external}: the containers of a task share their pod's")
+        raise refused(f"an agent on Kubernetes has no network {external}: the containers of a task share their pod's")
     if not all(one.image for one in containers_of(task, settings)):
-        raise _refused("this agent runs steps in containers, and the step names no image")
+        raise refused("this agent runs steps in containers, and the step names no image")
 
 
 def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
@@ -162,12 +162,12 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
         if volume.name not in mounted:
             continue
         if volume.is_external and volume.name.startswith(_OURS):
-            raise _refused(f"the volume {volume.name} belongs to another run")
+            raise refused(f"the volume {volume.name} belongs to another run")
         if volume.is_external and not _CLAIM.fullmatch(volume.name):
-            raise _refused(f"{volume.name!r} is not the name of a claim")
+            raise refused(f"{volume.name!r} is not the name of a claim")
         claims[volume.name] = volume.name if volume.is_external else f"{own}-{at}"
     if undeclared := mounted - claims.keys():
-        raise _refused(f"the plan declares no volume {min(undeclared)!r}")
+        raise refused(f"the plan declares no volume {min(undeclared)!r}")
     return claims
 
 
@@ -311,7 +311,7 @@ def _volumes(mounted: set[str], sources: dict[str, Manifest]) -> list[Manifest]:
 
 def _program(config_map: str, architecture: str) -> Manifest:
     if architecture not in supervisor.programs():
-        raise _refused(f"there is no Pistage for steps on machines of type {architecture}")
+        raise refused(f"there is no Pistage for steps on machines of type {architecture}")
     items = [{"key": architecture, "path": PROGRAM.rpartition("/")[2]}]
     return {"name": "pistage-program", "configMap": {"name": config_map, "defaultMode": 0o555, "items": items}}
 
@@ -342,7 +342,3 @@ def _resources(
             requests[name] = f"{math.floor(share * 1000)}m" if name == "cpu" else str(math.floor(share))
         found[container.name] = model | {"requests": requests, "limits": bounds}
     return found
-
-
-def _refused(reason: str) -> ExecutionError:
-    return ExecutionError(FailureClass.REFUSED, reason)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from pistage.agent.runtimes.common import binds
 from pistage.agent.runtimes.common.containers import WORKSPACE
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.volumes import declared, volume_names
 from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
 from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.config.opened import opened_paths
-from pistage.core.plans.plan import Context, FailureClass, Mount
+from pistage.core.plans.plan import Context, Mount
 from pistage.wire import Assign
 
 #: Its name in the directory of an attempt, beside those of containers.
@@ -56,7 +56,7 @@ def _volume(machine: OciMachine, assign: Assign, mount: Mount) -> DirectoryMount
     name = declared(volume_names(assign), mount.source, "volume")
     volume = next(one for one in assign.volumes if one.name == mount.source)
     if volume.driver != "local" and not volume.is_external:
-        raise _refused(f"volume driver {volume.driver!r} needs an engine: the runtime oci has only local")
+        raise refused(f"volume driver {volume.driver!r} needs an engine: the runtime oci has only local")
     source = make_directory(machine.volumes / name)
     return DirectoryMount(source=source, target=mount.target, is_read_only=mount.is_read_only)
 
@@ -74,9 +74,5 @@ def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount
     for own in (machine.root, settings.images_dir or settings.data_dir / "images"):
         if binds.contains(descriptor, own) or found.is_relative_to(own.resolve()):
             what = f"{mount.source} has the agent's own containers or images ({own}), which no step may reach"
-            raise _refused(f"{what}: mount another directory, or move the data directory")
+            raise refused(f"{what}: mount another directory, or move the data directory")
     return DirectoryMount(source=found, target=mount.target, is_read_only=mount.is_read_only, descriptor=descriptor)
-
-
-def _refused(reason: str) -> ExecutionError:
-    return ExecutionError(FailureClass.REFUSED, reason)

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerGroups
 from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint
 from pistage.agent.runtimes.oci.seccomp import seccomp_profile
 from pistage.core import limits
-from pistage.core.plans.plan import FailureClass, Resources
+from pistage.core.plans.plan import Resources
 
 #: The supervisor's directory in a container.
 HOME: Final = posixpath.dirname(supervisor.PATH)
@@ -132,13 +132,13 @@ def _rlimit(kind: str, wanted: int) -> dict[str, Any]:
 
 def _limits(wanted: Resources, groups: ContainerGroups | None, name: str) -> dict[str, Any]:
     if wanted.gpus:
-        raise _refused("the runtime oci gives no GPUs to containers: use an agent with `runtime: docker`")
+        raise refused("the runtime oci gives no GPUs to containers: use an agent with `runtime: docker`")
     if groups is None:
         if wanted.cpus_milli or wanted.memory_bytes:
-            raise _refused(f"on this agent {NO_CGROUPS}")
+            raise refused(f"on this agent {NO_CGROUPS}")
         return {}
     if wanted.memory_bytes and wanted.memory_bytes < _MEMORY_MIN:
-        raise _refused(f"a container needs a `memory` of at least {_MEMORY_MIN // limits.MIB}Mi")
+        raise refused(f"a container needs a `memory` of at least {_MEMORY_MIN // limits.MIB}Mi")
     # runc adds the devices that every container has: null, zero, full, random, urandom and terminals.
     held: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}], "pids": {"limit": limits.PIDS_MAX}}
     if wanted.cpus_milli:  # an agent may offer more cores than there are
@@ -177,10 +177,10 @@ def _wished_mounts(wish: ContainerWish) -> list[dict[str, Any]]:
 
 def _checked_target(target: str) -> str:
     if not target.startswith("/"):
-        raise _refused(f"a mount needs an absolute path in the container, not {target!r}")
+        raise refused(f"a mount needs an absolute path in the container, not {target!r}")
     path = posixpath.normpath("/" + target.lstrip("/"))
     if path == "/" or any(f"{path}/".startswith(f"{closed}/") for closed in ("/proc", HOME)):
-        raise _refused(f"nothing can be mounted at {path}")
+        raise refused(f"nothing can be mounted at {path}")
     return path
 
 
@@ -191,7 +191,3 @@ def _mount(kind: str, target: str, *options: str) -> dict[str, Any]:
 def _bind(source: str, target: str, *, is_read_only: bool = False) -> dict[str, Any]:
     options = ["rbind", "rprivate", *(["ro"] if is_read_only else [])]
     return {"type": "bind", "source": source, "destination": target, "options": options}
-
-
-def _refused(reason: str) -> ExecutionError:
-    return ExecutionError(FailureClass.REFUSED, reason)

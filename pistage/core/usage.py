@@ -33,24 +33,24 @@ class StepUsage:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Appetite:
+class StepLoad:
     """What a step needed while it ran: its peak memory, and its mean number of processors; 0 if it was short."""
 
     memory_bytes: int = 0
     cpus: float = 0.0
 
     @classmethod
-    def of(cls, usage: StepUsage, elapsed_ms: int) -> Appetite:
+    def of(cls, usage: StepUsage, elapsed_ms: int) -> StepLoad:
         """That of a step which took so long."""
         cpus = usage.cpu_ms / elapsed_ms if elapsed_ms >= _TELLING_MS else 0.0
         return cls(memory_bytes=usage.memory_bytes, cpus=cpus)
 
-    def or_more(self, other: Appetite) -> Appetite:
+    def or_more(self, other: StepLoad) -> StepLoad:
         """What is enough for both."""
-        return Appetite(memory_bytes=max(self.memory_bytes, other.memory_bytes), cpus=max(self.cpus, other.cpus))
+        return StepLoad(memory_bytes=max(self.memory_bytes, other.memory_bytes), cpus=max(self.cpus, other.cpus))
 
 
-def usage_hint(own: Appetite, reserved: Resources, most: Appetite | None) -> str:
+def usage_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str:
     """A sentence if the step came near its limits, or needed far less; else "".
 
     `most` is what the task's steps with the same reservation needed, if all of them ran. Only the one that needed most

@@ -2,13 +2,13 @@
 
 from pistage.core.limits import GIB, MIB
 from pistage.core.plans.plan import Resources
-from pistage.core.usage import Appetite, StepUsage, usage_hint
+from pistage.core.usage import StepLoad, StepUsage, usage_hint
 
 LARGE = Resources(cpus_milli=4_000, memory_bytes=4 * GIB)
 
 
 def hint(cpu_s: float, memory: int, reserved: Resources = LARGE, *, took_s: float = 60) -> str:
-    own = Appetite.of(StepUsage(cpu_ms=int(cpu_s * 1000), memory_bytes=memory), int(took_s * 1000))
+    own = StepLoad.of(StepUsage(cpu_ms=int(cpu_s * 1000), memory_bytes=memory), int(took_s * 1000))
     return usage_hint(own, reserved, own)
 
 
@@ -32,6 +32,6 @@ def test_small_reservations_and_short_steps_are_not_worth_a_hint() -> None:
 
 
 def test_nobody_is_told_to_take_away_what_another_step_needs_or_may_need() -> None:
-    modest = Appetite(memory_bytes=MIB, cpus=0.1)
-    assert usage_hint(modest, LARGE, modest.or_more(Appetite(memory_bytes=3 * GIB, cpus=3))) == ""
+    modest = StepLoad(memory_bytes=MIB, cpus=0.1)
+    assert usage_hint(modest, LARGE, modest.or_more(StepLoad(memory_bytes=3 * GIB, cpus=3))) == ""
     assert usage_hint(modest, LARGE, None) == ""

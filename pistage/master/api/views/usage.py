@@ -9,7 +9,7 @@ from typing import Any
 
 from pistage.core.model import State
 from pistage.core.plans.plan import Resources, Task
-from pistage.core.usage import Appetite, StepUsage, usage_hint
+from pistage.core.usage import StepLoad, StepUsage, usage_hint
 
 
 def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> dict[str, dict[str, Any]]:
@@ -23,10 +23,10 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
         return {}
     of_context = {context.id: context.resources for context in spec.contexts}
     reserved = {step.id: of_context[step.context] for step in spec.steps() if step.id in measured}
-    appetites = {step_id: Appetite.of(measured[step_id], _ran_ms(steps[step_id])) for step_id in reserved}
-    most: dict[Resources, Appetite] = defaultdict(Appetite)
+    loads = {step_id: StepLoad.of(measured[step_id], _ran_ms(steps[step_id])) for step_id in reserved}
+    most: dict[Resources, StepLoad] = defaultdict(StepLoad)
     for step_id, resources in reserved.items():
-        most[resources] = most[resources].or_more(appetites[step_id])
+        most[resources] = most[resources].or_more(loads[step_id])
     is_whole = attempt_state == State.SUCCEEDED  # else a step that needs more may not have run
     return {
         step_id: {
@@ -34,7 +34,7 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
             "memory_bytes": measured[step_id].memory_bytes,
             "cpus_reserved": resources.cpus_milli and resources.cpus_milli / 1000,
             "memory_reserved_bytes": resources.memory_bytes,
-            "hint": usage_hint(appetites[step_id], resources, most[resources] if is_whole else None),
+            "hint": usage_hint(loads[step_id], resources, most[resources] if is_whole else None),
         }
         for step_id, resources in reserved.items()
     }

@@ -1,4 +1,7 @@
-"""A machine of a test's own: a network namespace with loopback, one more address, and no way to anything else."""
+"""A machine of a test's own: a network namespace with loopback, one more address, and no way to anything else.
+
+Its mounts are shared, as systemd makes them: what a program unmounts in a copy of them is gone on this machine, too.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ ip link set lo up
 ip address add {OUTSIDE}/32 dev lo
 echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
 mount --bind "$1" /etc/resolv.conf
+mount --make-rshared /
 shift
 exec "$@"
 """

@@ -16,7 +16,7 @@ from pistage.agent.runtimes.oci.holders import Holder
 from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint, Networks
 from pistage.agent.runtimes.oci.network.router import TABLE_OUT, Router
 from pistage.agent.runtimes.oci.privileges import Privileges
-from pistage.agent.runtimes.oci.tools import ToolError
+from pistage.agent.runtimes.oci.tools import ToolError, call_tool
 from pistage.config import AgentConfig
 from tests.support.own_machine import OUTSIDE, RESOLVER
 
@@ -161,10 +161,21 @@ async def crowd(directory: Path) -> None:
         assert all(await asyncio.gather(*(site.reaches(endpoint, OUTSIDE) for endpoint in endpoints)))
 
 
+async def mounts(directory: Path) -> None:
+    """The sandbox of slirp4netns unmounts all that it was started with."""
+    outer = directory / "outer"
+    for point in (outer, outer / "inner"):
+        point.mkdir(parents=True)
+        await call_tool(["mount", "-t", "tmpfs", "disk", str(point)])
+    async with agent(directory) as site:
+        assert await site.reaches(await site.attach("web"), OUTSIDE)
+    assert (outer / "inner").is_mount()
+
+
 async def main(story: str, directory: Path) -> None:
     await serve_machine()
     async with asyncio.timeout(100):
-        await {one.__name__: one for one in (reach, restart, closed, crowd)}[story](directory)
+        await {one.__name__: one for one in (reach, restart, closed, crowd, mounts)}[story](directory)
 
 
 if __name__ == "__main__":

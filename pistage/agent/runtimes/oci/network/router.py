@@ -54,9 +54,11 @@ route add unreachable 169.254.0.0/16 table {out}
 END
 """
 #: It ends with the router, whose standard output it watches. It has a root directory of its own, and few system calls.
+#: To get that root it unmounts all else, which would reach the machine through shared mounts: so none is shared.
 _SLIRP: Final = """
 ulimit -n "$(ulimit -Hn)"
-exec slirp4netns --mtu={mtu} --cidr={subnet} --disable-host-loopback --enable-sandbox --enable-seccomp \
+exec unshare --mount --propagation slave \
+  slirp4netns --mtu={mtu} --cidr={subnet} --disable-host-loopback --enable-sandbox --enable-seccomp \
   --ready-fd=3 --exit-fd=4 --netns-type=path /proc/{pid}/ns/net tap0 3>&1 4</proc/{pid}/fd/1 >/dev/null
 """
 _TAP: Final = """

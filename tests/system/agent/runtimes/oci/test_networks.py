@@ -50,3 +50,7 @@ def test_without_a_way_out_networks_work_and_the_agent_says_what_it_lacks(home: 
 
 def test_many_containers_at_once_have_addresses_of_their_own_and_the_way_out(home: Path) -> None:
     assert not went_wrong("crowd", home)
+
+
+def test_the_way_out_leaves_the_mounts_of_the_machine_alone(home: Path) -> None:
+    assert not went_wrong("mounts", home)

@@ -58,6 +58,8 @@ class Resumption:
 
     @asynccontextmanager
     async def open(self, request: Request) -> AsyncIterator[AsyncIterator[bytes]]:
+        if self._is_of_use:  # the last one ended without a break, which is also how a master stops
+            self._renew()
         async with self._transport.open(request, patience=self._patience) as answer:
             self._opened_at = time.monotonic()
             yield answer.pieces()
@@ -69,7 +71,7 @@ class Resumption:
     async def pause(self, error: BaseException | None = None) -> None:
         """Wait before reopening the stream; PistageError `unavailable` once patience is over."""
         if self._is_of_use or time.monotonic() - self._opened_at > _OF_USE_S:
-            self._patience, self._is_of_use = self._transport.patience(RESUME_S), False
+            self._renew()
             if error is not None and not isinstance(error, TimeoutError):  # a silent stream is not worth a message
                 self._transport.tell_of_loss()
         elif self._patience.is_over():
@@ -80,6 +82,9 @@ class Resumption:
                 hint="the run continues; `pistage watch` follows it again",
             ) from None
         await self._patience.pause()
+
+    def _renew(self) -> None:
+        self._patience, self._is_of_use = self._transport.patience(RESUME_S), False
 
 
 async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

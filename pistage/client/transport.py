@@ -182,6 +182,9 @@ class Transport:
             answer.close()
 
     async def _answered(self, request: Request, patience: Patience, silence_s: float) -> Response:
+        # Only known addresses are certain to be reachable from here. Only the first try: the leader may be gone.
+        if request.is_for_leader and self._leader in self._servers:
+            self._prefer(self._leader)
         tries = 0
         while True:
             asked_s, tries = 0.0, tries + 1
@@ -205,9 +208,6 @@ class Transport:
 
     async def _send(self, request: Request, silence_s: float) -> Response:
         """Send a request to the preferred master, following redirects."""
-        # Only known addresses are certain to be reachable from here.
-        if request.is_for_leader and self._leader in self._servers:
-            self._prefer(self._leader)
         parameters = {**self._in_project, **request.parameters}
         path = f"{request.path}?{urlencode(parameters, errors='surrogateescape')}" if parameters else request.path
         headers = {**self._headers, **request.headers}

@@ -57,6 +57,10 @@ def over(is_over: bool = True) -> Handler:
     return run
 
 
+async def hello(request: web.Request) -> web.Response:
+    return web.Response(body=b"hello"[int(request.query.get("offset", "0")) :])
+
+
 @on_each_network
 async def test_the_token_travels_in_a_header_and_never_in_the_url(serve: Serve) -> None:
     seen: list[web.Request] = []
@@ -147,6 +151,27 @@ async def test_output_is_asked_of_the_leader_where_it_is_one_of_the_servers(serv
         await client.fetch_run("r")
         assert await collect(client.follow_bytes("r")) == b"hello"
     assert asked[:2] == ["other", "leader" if is_known else "other"]
+
+
+async def test_output_is_asked_of_the_others_if_the_leader_is_gone(serve: Serve) -> None:
+    dead = f"http://127.0.0.1:{unused_port()}"
+
+    async def run(request: web.Request) -> web.Response:
+        return web.json_response({"id": "r", "finished_at": "2024-01-01T00:00:00Z"}, headers={"Pistage-Leader": dead})
+
+    async with Client([await serve({"GET /runs/r": run, "GET /runs/r/logs": hello}), dead]) as client:
+        await client.fetch_run("r")
+        assert await collect(client.follow_bytes("r")) == b"hello"
+
+
+async def test_output_goes_on_elsewhere_if_a_master_ends_a_long_stream_and_stops(serve: Serve) -> None:
+    async def stopping(request: web.Request) -> web.Response:
+        is_first = request.query.get("offset", "0") == "0"
+        return web.Response(body=b"hel") if is_first else problem(PistageError(Code.UNAVAILABLE, "it stops"))
+
+    servers = [await serve({"GET /runs/r/logs": logs, "GET /runs/r": over()}) for logs in (stopping, hello)]
+    async with Client(servers, first_patience_s=0) as client:  # any stream outlasts that
+        assert await collect(client.follow_bytes("r")) == b"hello"
 
 
 @on_each_network

@@ -34,7 +34,7 @@ from pistage.background import begin_in
 from pistage.client.shells.line import ShellLine
 from pistage.config import AgentConfig
 from pistage.core import ids
-from pistage.core.commands import Finished
+from pistage.core.attempt_events import Finished
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, OnPartition
 from pistage.errors import Code, PistageError

@@ -1,7 +1,7 @@
 """All values that leave a process: messages between agents and masters, between masters, and commands in the Raft log.
 
-`session` has the protocol of agents, `peers` and `copies` those between masters. Field order, names and `kind` strings
-are fixed: other versions of the program read them.
+`session` has the protocol of agents, `peers` and `copies` those between masters, `entries` the commands. Field order,
+names and `kind` strings are fixed: other versions of the program read them.
 """
 
 from importlib import import_module
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from pistage.wire.clock import now_ms
 from pistage.wire.codecs import Codec
 from pistage.wire.codecs import available as available_codecs
-from pistage.wire.packing import new_id, pack_command, pack_value, unpack_command, unpack_entry, unpack_value
+from pistage.wire.packing import new_id, pack_value, unpack_value
 from pistage.wire.session import (
     PROTOCOL,
     AgentHeartbeat,
@@ -125,7 +125,6 @@ __all__ = [
     "pack_accepted",
     "pack_clock_answer",
     "pack_clock_question",
-    "pack_command",
     "pack_copy_answer",
     "pack_copy_question",
     "pack_hello",
@@ -134,10 +133,8 @@ __all__ = [
     "pack_value",
     "unpack_accepted",
     "unpack_clock_answer",
-    "unpack_command",
     "unpack_copy_answer",
     "unpack_copy_question",
-    "unpack_entry",
     "unpack_hello",
     "unpack_message",
     "unpack_peer_message",

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from pistage.core import codec, limits
-from pistage.core.commands import AttemptEvent
+from pistage.core.attempt_events import AttemptEvent
 from pistage.core.model import INSTANT_MAX, AgentInfo, HoldOutcome, Instant
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Network, Task, Volume

@@ -19,7 +19,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, Piece
 from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by
-from pistage.core.commands import AttemptEvent, CacheStored
+from pistage.core.attempt_events import AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.kept_files import Cache
 from pistage.core.plans.plan import Step

@@ -13,7 +13,7 @@ from pistage.agent.attempt.output import OutputPlace
 from pistage.agent.attempt.stop import Brake, StoppedError
 from pistage.agent.journal.entries import JournalEntry
 from pistage.core import codec, limits
-from pistage.core.commands import AttemptEvent, HoldEnded, StepFinished, StepHeld
+from pistage.core.attempt_events import AttemptEvent, HoldEnded, StepFinished, StepHeld
 from pistage.core.model import HoldOutcome, Result
 from pistage.core.plans.plan import Block, Step
 from pistage.wire import EndHold, now_ms

@@ -8,8 +8,9 @@ from typing import Any, assert_never
 
 from pistage.agent.attempt import results
 from pistage.agent.output.masking import Masks
-from pistage.core import commands, limits
-from pistage.core.commands import AttemptEvent
+from pistage.core import attempt_events as events
+from pistage.core import limits
+from pistage.core.attempt_events import AttemptEvent
 
 
 def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 - one arm an event
@@ -17,19 +18,19 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
     if not masks:
         return event
     match event:
-        case commands.Accepted():
+        case events.Accepted():
             return replace(event, notes=_notes(event.notes, masks))
-        case commands.AttemptWaits():
+        case events.AttemptWaits():
             return replace(event, reason=_notes((event.reason,), masks)[0])
-        case commands.StepFinished() | commands.StepHeld():
+        case events.StepFinished() | events.StepHeld():
             return replace(event, result=results.masked(event.result, masks))
-        case commands.Finished():
+        case events.Finished():
             reports = masked_summary(event.reports, masks)
             result = results.masked(event.result, masks)
             return replace(event, result=result, reports=reports, notes=_notes(event.notes, masks))
-        case commands.StepStarted():
+        case events.StepStarted():
             return replace(event, note=masks.in_text(event.note))
-        case commands.ArtifactStored() | commands.CacheStored() | commands.HoldEnded() | commands.ShellOpened():
+        case events.ArtifactStored() | events.CacheStored() | events.HoldEnded() | events.ShellOpened():
             return event  # their texts are of the plan or the masters, or hashes
         case _:
             assert_never(event)

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, shown
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
 from pistage.core import limits
-from pistage.core.commands import StepStarted
+from pistage.core.attempt_events import StepStarted
 from pistage.core.model import Result, State
 from pistage.core.paths.selection import Selection
 from pistage.core.reports import CoverageReport, JUnitResults, ReportError, summary_of

@@ -29,7 +29,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FetchLogin, Runtime, no_login
 from pistage.core import limits
-from pistage.core.commands import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
+from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
 from pistage.wire import now_ms

@@ -22,7 +22,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, Running, StepCommand
 from pistage.core import codec
-from pistage.core.commands import AttemptEvent, StepFinished, StepStarted
+from pistage.core.attempt_events import AttemptEvent, StepFinished, StepStarted
 from pistage.core.inner_secrets import with_inner_secrets
 from pistage.core.model import HoldOutcome, Result, State, StreamEnd
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When

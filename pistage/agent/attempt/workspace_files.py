@@ -21,7 +21,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, shown
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
 from pistage.background import running
-from pistage.core.commands import ArtifactStored, AttemptEvent, StepStarted
+from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarted
 from pistage.core.model import Result, State
 from pistage.core.paths.containment import stays_inside
 from pistage.core.paths.selection import Selection, root_of

@@ -22,7 +22,7 @@ from typing import Any
 
 from pistage.agent.journal.segment import Segment
 from pistage.core import codec, ids, limits
-from pistage.core.commands import AttemptEvent, Finished, StepFinished
+from pistage.core.attempt_events import AttemptEvent, Finished, StepFinished
 from pistage.wire import Assign, pack_message, unpack_message
 from pistage.wire.clock import boot_id
 

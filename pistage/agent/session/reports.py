@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice
 
 from pistage.core import limits
-from pistage.core.commands import AttemptEvent, Finished
+from pistage.core.attempt_events import AttemptEvent, Finished
 from pistage.wire import EventReport
 
 #: Each report costs the masters one commit, so events are batched: while a report is unanswered, new events wait for

@@ -10,6 +10,21 @@ from typing import Annotated
 
 from pydantic import Discriminator
 
+from pistage.core.attempt_events import (
+    Accepted,
+    ArtifactStored,
+    AttemptEnded,
+    AttemptEvent,
+    AttemptWaits,
+    CacheStored,
+    Ended,
+    Finished,
+    HoldEnded,
+    ShellOpened,
+    StepFinished,
+    StepHeld,
+    StepStarted,
+)
 from pistage.core.commands.accounts import (
     AccountCommand,
     AddUser,
@@ -43,22 +58,7 @@ from pistage.core.commands.agents import (
     SetAgentDrain,
 )
 from pistage.core.commands.approvals import ApprovalCommand, DecideApproval, ExpireApprovals
-from pistage.core.commands.attempts import (
-    Accepted,
-    ArtifactStored,
-    Assignment,
-    AssignTasks,
-    AttemptCommand,
-    AttemptEnded,
-    AttemptEvent,
-    AttemptWaits,
-    CacheStored,
-    Ended,
-    Finished,
-    RecordEvents,
-    StepFinished,
-    StepStarted,
-)
+from pistage.core.commands.attempts import Assignment, AssignTasks, AttemptCommand, RecordEvents
 from pistage.core.commands.audit import AuditCommand, AuditEntry, AuditOutcome, ForgetAudit, RecordAudit
 from pistage.core.commands.files import (
     ArtifactKey,
@@ -68,7 +68,7 @@ from pistage.core.commands.files import (
     RemoveCaches,
     UseCaches,
 )
-from pistage.core.commands.holds import HoldEnded, ResumeTask, ShellOpened, StepHeld
+from pistage.core.commands.holds import ResumeTask
 from pistage.core.commands.logins import (
     LogIn,
     LoginCommand,

@@ -1,57 +1,9 @@
-"""Holds: what agents report of a failed step that waits for a person and of shells, and the command that answers it."""
+"""The command that answers a hold: a failed step that waits for a person."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
-
-from pydantic import Field
-
-from pistage.core.limits import HOLDS_MAX
-from pistage.core.model import HoldOutcome, Instant, Result
-
-#: The holds of an attempt are counted from 1, over all its steps.
-HoldNumber = Annotated[int, Field(ge=1, le=HOLDS_MAX)]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepHeld:
-    """A step has failed with `result`. It does not end, and its container stays, at most `until` then."""
-
-    kind: Literal["step_held"] = "step_held"
-    at: Instant
-    attempt_id: str
-    fence: int
-    number: HoldNumber
-    step: str
-    step_name: str
-    until: Instant
-    result: Result
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HoldEnded:
-    """The step of a hold runs again, or goes on to its end. `by` is the person who said so, "" if nobody did."""
-
-    kind: Literal["hold_ended"] = "hold_ended"
-    at: Instant
-    attempt_id: str
-    fence: int
-    number: HoldNumber
-    outcome: HoldOutcome
-    by: str = ""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShellOpened:
-    """`by` gets a first shell in the attempt. That is news only to masters that went back to before `MarkDebugged`."""
-
-    kind: Literal["shell_opened"] = "shell_opened"
-    at: Instant
-    attempt_id: str
-    fence: int
-    step: str
-    by: str
+from typing import Literal
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

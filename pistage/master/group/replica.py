@@ -27,6 +27,7 @@ from pistage.master.group.pending import PendingRequests, Proposal, outcome_unkn
 from pistage.master.group.raft_log import RaftLog
 from pistage.master.state.database import Reader
 from pistage.master.state.directories import disk_full
+from pistage.wire.entries import pack_command
 
 log = logging.getLogger(__name__)
 
@@ -287,7 +288,7 @@ class Replica:
         audited = (
             witness.entry_for(command) if witness and self.command_version >= versions.SINCE[RecordAudit] else None
         )
-        payload = wire.pack_command(command, audited)
+        payload = pack_command(command, audited)
         if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:  # it would not fit into a message to a follower
             raise PistageError(Code.TOO_LARGE, f"a change of {len(payload) / limits.MIB:.0f} MiB is too large")
         if self._waiting_bytes + len(payload) > limits.UNCOMMITTED_BYTES_MAX:

@@ -16,7 +16,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-from pistage import raft, wire
+from pistage import raft
 from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
 from pistage.core.machine import Outcome, Subject
@@ -25,6 +25,7 @@ from pistage.master.state.checksums import PageSums, damaged, is_disk_full, open
 from pistage.master.state.directories import disk_full, sync_directory
 from pistage.master.state.read_connection import LoopTurn, ReadConnection
 from pistage.master.state.step_budget import StepBudget
+from pistage.wire.entries import unpack_entry
 
 log = logging.getLogger(__name__)
 
@@ -240,7 +241,7 @@ def _damage_path(path: Path) -> Path:
 
 def _command_in(entry: raft.Entry) -> tuple[Command, AuditEntry | None]:
     try:
-        return wire.unpack_entry(entry.payload)
+        return unpack_entry(entry.payload)
     except PistageError as error:
         # Skipping the command would make this state differ from the others': the master must stop and be upgraded.
         raise RuntimeError(f"entry {entry.index} holds a command that this version does not know: {error}") from None

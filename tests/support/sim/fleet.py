@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from pistage import raft, wire
+from pistage import raft
 from pistage.core import commands as c
 from pistage.core.machine import Outcome
 from pistage.core.model import AgentInfo, Capacity, Result, State
 from pistage.core.plans.plan import FailureClass
+from pistage.wire.entries import pack_command
 from tests.support.sim.host import TICK, Host
 from tests.support.sim.records import Records
 from tests.support.sim.sqlite_machine import SqliteMachine
@@ -153,7 +154,7 @@ class Desk:
             else:
                 self.in_flight -= 1
 
-        self.host.propose((wire.pack_command(command),), replied)
+        self.host.propose((pack_command(command),), replied)
 
     # --- what agents say -----------------------------------------------------------------------------------------
 

@@ -6,10 +6,11 @@ import json
 from collections.abc import Mapping
 from hashlib import blake2b, sha256
 
-from pistage import raft, wire
+from pistage import raft
 from pistage.core import commands as c
 from pistage.core import machine
 from pistage.core.plans.plan import Backoff, FailureClass, Plan, Retry
+from pistage.wire.entries import unpack_command
 from tests.support.core.plans import a_plan, a_task
 from tests.support.databases import open_database
 from tests.support.sim.machine import KNOWS, RAISE, words_of
@@ -94,7 +95,7 @@ class SqliteMachine:
 def commands_in(entry: raft.Entry) -> list[c.Command]:
     """What one payload does: a command as it is, or what stands for the words of a client."""
     if entry.payload[0] >= 0x80:  # a map of msgpack, and no text
-        return [wire.unpack_command(entry.payload)]
+        return [unpack_command(entry.payload)]
     words = words_of(entry.payload)
     if words[0] == KNOWS:
         name, version = words[1], int(words[2])

@@ -93,6 +93,7 @@ OF_MASTERS = {
     "aiohttp.web",
     "aiosqlite",
     "sqlite3",
+    "pistage.core.commands",
     "pistage.core.definition",
     "pistage.core.machine",
     "pistage.core.scheduler",

@@ -9,7 +9,8 @@ from pistage.core import codec
 from pistage.core.commands import AuditEntry, PutAfter, SubmitRun
 from pistage.core.trigger_settings import AfterRule
 from pistage.errors import PistageError
-from pistage.wire.packing import pack_command, pack_value, pack_with_bytes, unpack_entry, unpack_value
+from pistage.wire.entries import pack_command, unpack_entry
+from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 from tests.support.core.plans import a_plan, a_task
 
 

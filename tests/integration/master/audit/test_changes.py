@@ -17,6 +17,7 @@ from pistage.master.api.routes import declared_routes
 from pistage.master.audit.texts import NAMED_ACTIONS, SECRET_GIVEN_ACTION, action_of
 from pistage.master.group.replica import Replica
 from pistage.master.secrets.cluster_key import make_key_file
+from pistage.wire.entries import unpack_entry
 from pistage.wire.secrets import (
     REGISTRY_LOGIN_PATH,
     SECRETS_OF_MANY_PATH,
@@ -69,7 +70,7 @@ async def test_a_submission_and_its_row_are_one_entry_of_the_log(tmp_path: Path)
         "details": {"run": run["id"], "pipeline": "Hello"},
     }
     log = a_log(tmp_path)
-    entries = [wire.unpack_entry(one.payload) for one in log.entries if one.kind is raft.EntryKind.NORMAL]
+    entries = [unpack_entry(one.payload) for one in log.entries if one.kind is raft.EntryKind.NORMAL]
     log.close()
     assert [row.user for command, row in entries if row and getattr(command, "run_id", "") == run["id"]] == ["ada"]
     assert not any(isinstance(command, c.RecordAudit) for command, _ in entries)

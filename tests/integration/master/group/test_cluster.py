@@ -23,6 +23,7 @@ from pistage.master.group.replica import Replica
 from pistage.master.state import snapshots
 from pistage.master.state.checksums import PageSums
 from pistage.master.state.snapshots import read_position
+from pistage.wire.entries import pack_command
 from tests.support.claims import each
 from tests.support.core.plans import a_plan
 from tests.support.master.fakes import TOKEN, Api, a_log, a_master, a_replica, write
@@ -174,7 +175,7 @@ async def a_master_of_three(data: Path) -> int:
             await replica.propose(a_run(n))
     log = a_log(data)
     after = log.last_index + 1
-    tail = [raft.Entry(index=after + n, term=1, payload=wire.pack_command(a_run(10 + n))) for n in range(3)]
+    tail = [raft.Entry(index=after + n, term=1, payload=pack_command(a_run(10 + n))) for n in range(3)]
     config = raft.Membership(voters=("m1", "m2", "m3"))
     write(log, [*tail, raft.Entry(index=after + 3, term=1, kind=raft.EntryKind.CONFIG, payload=config.encode())])
     log.close()

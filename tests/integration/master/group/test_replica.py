@@ -16,6 +16,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.group.raft_log import RaftLog
 from pistage.master.group.replica import LogClock, Replica
 from pistage.master.state.database import StateDatabase
+from pistage.wire.entries import pack_command
 from tests.support.core.plans import a_plan
 from tests.support.master.fakes import a_replica, write
 
@@ -43,7 +44,7 @@ async def test_entries_ahead_of_the_state_are_applied_once_they_are_committed(tm
         await replica.propose(a_run("r1"))
         index, term = replica.applied_index, replica.term
     store = RaftLog(tmp_path / "raft.db")
-    write(store, [raft.Entry(index=index + 1, term=term, payload=wire.pack_command(a_run("r2")))])
+    write(store, [raft.Entry(index=index + 1, term=term, payload=pack_command(a_run("r2")))])
     store.close()
     async with a_replica(tmp_path) as replica:
         assert await run_ids(replica) == ["r1", "r2"]
@@ -86,9 +87,7 @@ def test_applying_waits_while_the_disk_of_the_state_is_full(tmp_path: Path, monk
     monkeypatch.setattr(state._is_stopping, "wait", make_space)
     pages = state._db.execute("PRAGMA page_count").fetchone()[0]
     state._db.execute(f"PRAGMA max_page_count = {pages + 2}")
-    applied = state.apply(
-        [raft.Entry(index=n, term=1, payload=wire.pack_command(a_run(f"r{n:03}"))) for n in range(1, 101)]
-    )
+    applied = state.apply([raft.Entry(index=n, term=1, payload=pack_command(a_run(f"r{n:03}"))) for n in range(1, 101)])
     assert [outcome.value["number"] for outcome in applied.outcomes] == list(range(1, 101))
     assert state.position.index == 100
     state.close()
@@ -137,9 +136,7 @@ async def test_a_command_too_large_for_a_peer_message_is_refused(
 async def test_an_abandoned_proposal_counts_against_the_limit_until_it_is_answered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        limits, "UNCOMMITTED_BYTES_MAX", 3 * len(wire.pack_command(replace(a_run("r0"), at=wire.now_ms())))
-    )
+    monkeypatch.setattr(limits, "UNCOMMITTED_BYTES_MAX", 3 * len(pack_command(replace(a_run("r0"), at=wire.now_ms()))))
     made: list[object] = []
     async with a_replica(tmp_path) as replica:
         replica.on_applied(lambda outcome: made.extend([outcome.value["run_id"]] if "run_id" in outcome.value else []))

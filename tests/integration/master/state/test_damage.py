@@ -12,13 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from pistage import raft, wire
+from pistage import raft
 from pistage.core import commands as c
 from pistage.errors import PistageError
 from pistage.master.group.raft_log import RaftLog
 from pistage.master.state.checksums import DamagedError, PageSums, is_disk_full
 from pistage.master.state.database import StateDatabase
 from pistage.master.state.snapshots import Snapshots, copy_state
+from pistage.wire.entries import pack_command
 from tests.support.core.plans import a_plan
 from tests.support.master.fakes import a_log
 
@@ -40,7 +41,7 @@ def flip(path: Path, at: int) -> None:
 
 def submitted(index: int) -> raft.Entry:
     run = c.SubmitRun(at=index, run_id=f"r{index:04}", project="default", owner="o", plan=a_plan(), source="x" * 300)
-    return raft.Entry(index=index, term=1, payload=wire.pack_command(run))
+    return raft.Entry(index=index, term=1, payload=pack_command(run))
 
 
 def crashed(directory: Path, name: str) -> Path:

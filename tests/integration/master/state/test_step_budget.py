@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from pistage import raft, wire
+from pistage import raft
 from pistage.core import commands as c
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import StateDatabase
+from pistage.wire.entries import pack_command
 from tests.support.core.plans import a_plan, a_task
 from tests.support.master.costs import costs_of, without_clocks
 from tests.support.master.fakes import a_replica
@@ -107,7 +108,7 @@ def test_a_batch_gives_the_same_state_however_much_of_it_is_prepared(
 ) -> None:
     commands = [a_run("r1", key="k"), a_run("r2", key="k"), a_run("r3", 8), a_run("r4")]  # the second is refused
     entries = [
-        raft.Entry(index=n, term=1, kind=raft.EntryKind.NORMAL, payload=wire.pack_command(one))
+        raft.Entry(index=n, term=1, kind=raft.EntryKind.NORMAL, payload=pack_command(one))
         for n, one in enumerate(commands, 1)
     ]
     monkeypatch.setattr("pistage.master.state.step_budget._CHECK_EVERY", 1)
@@ -125,7 +126,7 @@ def test_a_batch_gives_the_same_state_however_much_of_it_is_prepared(
 
 
 def test_what_is_prepared_and_not_committed_is_gone_after_the_end(tmp_path: Path) -> None:
-    entry = raft.Entry(index=1, term=1, kind=raft.EntryKind.NORMAL, payload=wire.pack_command(a_run("r1")))
+    entry = raft.Entry(index=1, term=1, kind=raft.EntryKind.NORMAL, payload=pack_command(a_run("r1")))
     with closing(StateDatabase(tmp_path / "state.db")) as state:
         state.prepare([entry], slice_s=1.0)
         assert state.position.index == 0

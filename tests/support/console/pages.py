@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -83,5 +84,7 @@ class Settling:
         self._asked.clear()  # the end of what the last page asked for as it was left may never be reported
         await self._page.goto(path)
         await expect(self._page.locator(sign).first).to_be_visible()
+        deadline = time.monotonic() + PATIENCE_MS / 1000
         while self._asked:
+            assert time.monotonic() < deadline, f"{path} still waits for {[request.url for request in self._asked]}"
             await self._page.evaluate("() => new Promise(requestAnimationFrame)")

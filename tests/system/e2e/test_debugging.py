@@ -1,10 +1,9 @@
 """A step fails for want of a file; `debug` creates it; `resume` goes on from there."""
 
-import asyncio
 import os
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from tests.support import program
 from tests.support.agent.runtimes.oci import no_containers_left, oci_settings
 from tests.support.e2e.processes import a_cluster, until
 from tests.support.e2e.secure_masters import SecureMasters
+from tests.support.e2e.terminals import in_a_terminal, said
 from tests.support.e2e.watching import Engine
 from tests.support.kubernetes.agents import flags_in
 from tests.support.kubernetes.cluster import Namespace
@@ -33,23 +33,6 @@ uses:
 """
 TASK = "Build#1/test"
 BY_NIGHT = pytest.mark.nightly("tests/system/agent/runtimes/common/test_contract.py")
-
-
-@asynccontextmanager
-async def in_a_terminal(environ: Mapping[str, str], log: Path, *words: str) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """A verb that goes on during the block, and writes to `log`."""
-    with log.open("wb") as file:
-        process = program.start(words, environ, file)
-    try:
-        yield process
-    finally:
-        process.kill()
-        await asyncio.to_thread(process.wait)
-
-
-async def said(process: subprocess.Popen[bytes], log: Path, text: str) -> None:
-    await until(lambda: process.poll() is not None or text in log.read_text())
-    assert text in log.read_text()
 
 
 def run_and_hold(

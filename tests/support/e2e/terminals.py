@@ -1,0 +1,27 @@
+"""Verbs that go on beside a test, as in a second terminal."""
+
+import asyncio
+import subprocess
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from tests.support import program
+from tests.support.e2e.processes import until
+
+
+@asynccontextmanager
+async def in_a_terminal(environ: Mapping[str, str], log: Path, *words: str) -> AsyncIterator[subprocess.Popen[bytes]]:
+    """A verb that goes on during the block, and writes to `log`."""
+    with log.open("wb") as file:
+        process = program.start(words, environ, file)
+    try:
+        yield process
+    finally:
+        process.kill()
+        await asyncio.to_thread(process.wait)
+
+
+async def said(process: subprocess.Popen[bytes], log: Path, text: str) -> None:
+    await until(lambda: process.poll() is not None or text in log.read_text())
+    assert text in log.read_text()

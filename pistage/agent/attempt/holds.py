@@ -15,7 +15,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.core import codec, limits
 from pistage.core.attempt_events import AttemptEvent, HoldEnded, StepFinished, StepHeld
 from pistage.core.model import HoldOutcome, Result
-from pistage.core.plans.plan import Block, Step
+from pistage.core.plans.plan import Block, Node, Step
 from pistage.wire import EndHold, now_ms
 
 _NOTE = "hold:"  # journal key, before the number of a hold: the tries of its step so far, and the place of its output
@@ -80,6 +80,12 @@ class AttemptHolds:
     def last_of(self, step: Step) -> StepHold | None:
         """The newest hold of a step, whether it has ended or not."""
         return next((hold for hold in reversed(self._holds) if hold.event.step == step.id), None)
+
+    def is_left_to_fail(self, node: Node) -> bool:
+        """Whether the hold of a step of `node` has ended without a resume."""
+        own = {step.id for step in node.steps()} if isinstance(node, Block) else {node.id}
+        ends = (self._ends.get(hold.event.number) for hold in self._holds if hold.event.step in own)
+        return any(end is not None and not _is_resume(end) for end in ends)
 
     def may_hold(self, step: Step) -> bool:
         """Whether `step` is held if it fails now."""

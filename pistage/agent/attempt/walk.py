@@ -40,7 +40,7 @@ class AttemptWalk:
             for place, child in enumerate(children):
                 if background and not has_failed and all(later.when is When.FAILURE for later in children[place:]):
                     await asyncio.wait(background)
-                await self._wait_for_holds(children, place)
+                has_failed |= await self._wait_for_holds(children, place)
                 has_failed = has_failed or any(task.done() and not task.result() for task in background)
                 # Cleanup comes after other work: a first step with `when: always` is stopped like any other.
                 node = self._node(child, cases | {child.when} if has_begun else cases, has_failed=has_failed)
@@ -51,12 +51,17 @@ class AttemptWalk:
                 has_begun = has_begun or self._steps.has_begun(child)
         return not has_failed and all(task.result() for task in background)
 
-    async def _wait_for_holds(self, children: Sequence[Node], place: int) -> None:
-        """Wait before a child while a step is held, unless an earlier agent process had passed it."""
+    async def _wait_for_holds(self, children: Sequence[Node], place: int) -> bool:
+        """Wait before a child while a step is held, unless an earlier agent process had passed it.
+
+        Returns whether one before it was left to fail meanwhile: if that is `async`, it may not have ended yet.
+        """
         if self._holds is None or not self._holds.is_pausing:
-            return
-        if not self._steps.has_ended(children[place]) and not any(map(self._steps.has_begun, children[place:])):
-            await self._holds.wait_unpaused()
+            return False
+        if self._steps.has_ended(children[place]) or any(map(self._steps.has_begun, children[place:])):
+            return False
+        await self._holds.wait_unpaused()
+        return any(map(self._holds.is_left_to_fail, children[:place]))
 
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)

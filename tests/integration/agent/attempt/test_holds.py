@@ -148,6 +148,22 @@ async def test_later_steps_wait_for_a_held_async_step_and_see_its_failure(tmp_pa
     assert attempt.states() == {"1": "failed", "2": "succeeded", "3": "skipped", "9": "succeeded"}
 
 
+@pytest.mark.parametrize(("outcome", "state"), [(HoldOutcome.FAILED, "skipped"), (HoldOutcome.RESUMED, "succeeded")])
+async def test_later_steps_see_the_end_of_a_hold_before_its_async_block_has_ended(
+    tmp_path: Path, outcome: HoldOutcome, state: str
+) -> None:
+    block = Block(kind="sequence", children=(script("make"), script("tidy", id="2", when=When.ALWAYS)), is_async=True)
+    attempt = await an_attempt(tmp_path, block, script("wait", id="3"), script("deploy", id="4"))
+    attempt.machine.does["wait"] = lambda: held(attempt)
+    async with running(attempt) as work:
+        while "3" not in attempt.states():  # noqa: ASYNC110 - events are a list
+            await asyncio.sleep(0)
+        attempt.machine.codes.clear()
+        order(attempt, 1, outcome)
+        await work
+    assert attempt.states()["4"] == state
+
+
 async def test_the_next_agent_process_finds_a_hold_behind_steps_that_never_began(tmp_path: Path) -> None:
     attempt = await an_attempt(tmp_path, script("no", skip_reason="not today"), script("make", id="2"))
     async with running(attempt):

@@ -191,6 +191,7 @@ class Runner:
             except ExecutionError as failure:
                 await self.give_up(failure.reason)
                 return
+            self.shells.note_secrets()
             await self._begin_masking()
             if not any(isinstance(event, Accepted) for event in self._entry.events):
                 await self._report(

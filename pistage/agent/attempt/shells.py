@@ -40,9 +40,17 @@ class AttemptShells:
         self._executor, self._command_of = executor, command_of
         self._open: set[_Open] = set()
         self._ended: set[str | None] = set()  # contexts; None for all
+        self._has_secrets = asyncio.Event()
+
+    def note_secrets(self) -> None:
+        """The attempt has its secrets. An agent that has started again may be asked for a shell before that."""
+        self._has_secrets.set()
 
     async def serve(self, asked: OpenShell, line: ShellLine) -> ShellFrame:
         """Run a shell to its end; returns its last frame, unsent. PistageError if it does not end by itself."""
+        with suppress(TimeoutError):  # then `command_of` refuses a step that has some
+            async with asyncio.timeout(_START_S):
+                await self._has_secrets.wait()
         try:
             found = self._command_of(asked.step, f"{asked.step}-shell-{asked.shell_id}")
             if found is None or not self._ended.isdisjoint({None, found[0].id}):
@@ -80,6 +88,7 @@ class AttemptShells:
     async def end(self, context_id: str | None = None) -> None:
         """End the shells of a context that is over, else all, and open no more there."""
         self._ended.add(context_id)
+        self._has_secrets.set()  # or will never have them
         shells = [one for one in self._open if context_id in {None, one.context_id}]
         if not shells:
             return

@@ -10,14 +10,15 @@ from typing import Any
 import pytest
 
 from pistage.agent.attempt.secrets import FetchSecrets
-from pistage.agent.runtimes.common.contract import StepCommand
+from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
+from pistage.background import running
 from pistage.cli.process.diagnostics import SafeFormatter
 from pistage.core.model import HoldOutcome, State
 from pistage.core.plans.late_values import Output
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step, StepSecret, Task
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
-from pistage.wire import Assign, EndHold
+from pistage.wire import Assign, EndHold, OpenShell, new_id
 from tests.support.agent.attempt.scripted import Attempt, Process
 from tests.support.agent.fake_master import script, task
 
@@ -80,6 +81,23 @@ async def test_files_are_removed_while_a_step_is_held_and_given_again_when_it_is
         attempt.runner.holds.take(EndHold(attempt_id=attempt.assign.attempt_id, number=1, outcome=HoldOutcome.RESUMED))
     assert [command.secret_files for command in attempt.commands] == [{"B": "open sesame"}] * 2
     assert attempt.forgotten == ["1", "1-retry1"]
+
+
+async def test_a_shell_waits_until_the_next_agent_process_has_the_secrets_of_a_held_step(tmp_path: Path) -> None:
+    async def refuse(_: Context, command: StepCommand) -> None:
+        raise ExecutionError(FailureClass.REFUSED, f"it would have had {command.env['A']}")
+
+    attempt = Using(tmp_path, task(using("use"), hold_s=600), given)
+    attempt.machine.codes["use"], attempt.machine.shell = 1, refuse
+    await attempt.begin()
+    async with asyncio.timeout(60):
+        async with running(attempt.taken_up().run()):
+            while not attempt.runner.is_held:  # noqa: ASYNC110 - it has no event for that
+                await asyncio.sleep(0)
+        asked = OpenShell(shell_id=new_id(), attempt_id=attempt.assign.attempt_id, step="1", by="ada")
+        with pytest.raises(PistageError, match=f"it would have had {VALUES['one']}"):
+            async with running(attempt.taken_up().run()):
+                await attempt.runner.shells.serve(asked, line=None)
 
 
 async def test_a_step_gets_variables_and_files_and_others_do_not(tmp_path: Path) -> None:

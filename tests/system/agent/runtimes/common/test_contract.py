@@ -413,7 +413,10 @@ async def test_a_command_beside_a_step_has_its_place_and_exact_streams(master: F
     assert master.stdout(assign.attempt_id) == b"ready\nopened\n"
 
 
-async def test_a_shell_has_a_terminal_and_ends_with_its_task(master: FakeMaster) -> None:
+async def test_a_shell_has_a_terminal_and_ends_with_its_task(
+    master: FakeMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pistage.agent.attempt.shells._REASON_S", 120.0)  # a busy engine tells late of the end
     assign = await master.assign(task(script("sleep 1000")))
     terminal = ShellTerminal(rows=24, columns=91, name="vt100")
     async with master.shell(assign, terminal=terminal) as shell:

@@ -265,7 +265,6 @@ class PipelineRuns(TypedDict, total=False):
     """The last runs of a pipeline, the newest first."""
 
     name: str
-    like: NotRequired[str]  # the run of a commit that was asked for
     runs: list[TimedRun]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Sequence
 from typing import Any, Final
@@ -80,12 +79,6 @@ async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], coun
     """The last runs of each of these pipelines, the newest first, with what a bar of their duration needs."""
     by_name = await run_list_queries.last_runs(snapshot, project, names, count)
     return [{"name": name, "runs": _timed(runs)} for name, runs in by_name.items()]
-
-
-async def last_runs_like(snapshot: Snapshot, project: str, run_ids: Sequence[str], count: int) -> list[dict[str, Any]]:
-    """As `last_runs`, for runs of commits: those of the same file on the same branch, tag or pull request."""
-    rows = await run_list_queries.last_runs_like(snapshot, project, run_ids, count)
-    return [{"name": name, "like": run_id, "runs": _timed(json.loads(runs))} for run_id, name, runs in rows]
 
 
 def _timed(runs: Sequence[Any]) -> list[dict[str, Any]]:

@@ -38,7 +38,7 @@ from pistage.master.api.masters import Masters
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.request_keys import idempotency_key
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, without_missing_secrets
-from pistage.master.api.runs.lists import last_runs, last_runs_like, list_runs, run_filter_in
+from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
 from pistage.master.api.runs.retries import parse_retry, tasks_to_keep
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.runs.sources import load_scheduled_submission
@@ -311,23 +311,16 @@ class RunHandlers:
         return http.answer(page)
 
     @Route(
-        "GET",
-        "/api/v1/pipelines",
-        Permission.VISITOR,
-        By.READ,
-        query="name like last",
-        answers={200: PageOf(PipelineRuns)},
+        "GET", "/api/v1/pipelines", Permission.VISITOR, By.READ, query="name last", answers={200: PageOf(PipelineRuns)}
     )
-    @summary("""Show the last runs of up to 100 pipelines, with their times; ?name= for each, &last= &project=. &like=
-    is the id of a run of a commit, and gives those of its file on its branch, tag or pull request.""")
+    @summary("Show the last runs of up to 100 pipelines, with their times; ?name= for each, &last= &project=.")
     async def pipelines(self, request: web.Request) -> web.Response:
-        names, likes = (list(dict.fromkeys(request.query.getall(key, []))) for key in ("name", "like"))
-        if not 0 < (count := len(names) + len(likes)) <= _PIPELINES_MAX:
-            raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} of them, got {count}")
+        names = list(dict.fromkeys(request.query.getall("name", [])))
+        if not 0 < len(names) <= _PIPELINES_MAX:
+            raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} of them, got {len(names)}")
         last = http.number_in(request, "last", _LAST_RUNS, least=1, most=_LAST_RUNS_MAX)
         async with self.replica.reader.snapshot() as snapshot:
             items = await last_runs(snapshot, self.callers.project_of(request), names, last)
-            items += await last_runs_like(snapshot, self.callers.project_of(request), likes, last)
             applied_index = await snapshot.applied_index()
         return http.answer({"items": items, "next": None, "applied_index": applied_index})
 

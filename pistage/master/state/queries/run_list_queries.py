@@ -187,20 +187,6 @@ async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], coun
     return {name: json.loads(runs) for name, runs in rows}
 
 
-async def last_runs_like(snapshot: Snapshot, project: str, run_ids: Sequence[str], count: int) -> list[Row]:
-    """For those of the runs that are of commits: id, name, and as JSON the last runs of that file on that head."""
-    return await snapshot.rows(_LAST_RUNS_LIKE, (project, count, json.dumps(run_ids)))
-
-
-_LAST_RUNS_LIKE: Final = """
-SELECT one.id, one.name, (
-  SELECT json_group_array(json_array(id, number, state, created_at, started_at, finished_at)) FROM (
-    SELECT id, number, state, created_at, started_at, finished_at FROM run INDEXED BY run_by_file
-    WHERE project = ?1 AND repository = one.repository AND git_ref = one.git_ref AND git_file = one.git_file
-    ORDER BY id DESC LIMIT ?2)) AS runs
-FROM json_each(?3) AS asked CROSS JOIN run AS one ON one.id = asked.value
-WHERE +one.project = ?1 AND one.git_ref IS NOT NULL ORDER BY asked.key
-"""
 _LAST_RUNS: Final = """
 SELECT asked.value AS name, (
   SELECT json_group_array(json_array(id, number, state, created_at, started_at, finished_at)) FROM (

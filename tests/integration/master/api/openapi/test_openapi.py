@@ -256,7 +256,7 @@ async def look_at_a_repository(api: CheckedApi, plain: Api) -> None:
     await ask(api, "GET", shown["head"]["badge"]["path"])
     for path in ("", "/seen/heads", "/seen/heads?kind=pull_request", "/seen/deliveries?limit=1"):
         await ask(api, "GET", f"/api/v1/repositories{path}")
-    for path in ("runs?repository=seen&event=push", f"runs/{run_id}/source", f"pipelines?like={run_id}"):
+    for path in ("runs?repository=seen&event=push", f"runs/{run_id}/source"):
         await ask(api, "GET", f"/api/v1/{path}")
 
 

@@ -111,17 +111,6 @@ async def test_runs_are_found_by_their_facts(api: Api) -> None:
         assert (await api.call("GET", f"/api/v1/runs?{wrong}"))[1]["code"] == "usage", wrong
 
 
-async def test_the_history_of_a_run_is_that_of_its_file_on_its_head(api: Api) -> None:
-    main = [await queued(api, a_push()), await queued(api, a_push(commit=NEXT))]
-    fork = await queued(api, a_pull_request(is_fork=True, branch="main"))
-    await queued(api, a_push("topic"))
-    await queued(api, a_push(commit=NEXT, file=".pistage/docs.yaml"))
-    found = (await read(api, f"/api/v1/pipelines?like={main[0]}&like={fork}&like=none"))["items"]
-    assert {one["like"]: {run["id"] for run in one["runs"]} for one in found} == {main[0]: set(main), fork: {fork}}
-    await a_project(api, "lab")
-    assert (await read(api, f"/api/v1/pipelines?like={fork}&project=lab"))["items"] == []
-
-
 async def test_a_branch_has_the_newest_run_of_each_file_that_it_still_has(api: Api) -> None:
     async def shown() -> tuple[str, list[str]]:
         [one] = (await read(api, "/api/v1/repositories"))["items"]

@@ -12,6 +12,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
+from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ def _only_task(run: Run) -> str:
     tasks: list[Any] = [task for task in run.get("tasks") or [] if task["state"] == "running" and task.get("attempts")]
     names = [task["name"] for task in tasks if task.get("holds")] or [task["name"] for task in tasks]
     if not names:
-        hint = "`pistage run --hold 30m` and `pistage retry --hold 30m` keep a step that fails"
+        hint = hint_without_hold(title, run["state"])
         raise PistageError(Code.CONFLICT, f"no task of {title} is held or runs", hint=hint)
     if len(names) > 1:
         message = f"several tasks of {title} are held or run: {', '.join(names[:_NAMED_MAX])}"

@@ -12,6 +12,7 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
+from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -53,9 +54,7 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
 def _only_held(run: Run) -> str:
     title, names = references.title_of(run), run.get("held") or []
     if not names:
-        again = f"pistage retry --failed --hold 30m {shlex.quote(title)} holds a step that fails"
-        hint = again if run["state"] in {"failed", "lost"} else f"see pistage why {shlex.quote(title)}"
-        raise PistageError(Code.CONFLICT, f"no task of {title} is held", hint=hint)
+        raise PistageError(Code.CONFLICT, f"no task of {title} is held", hint=hint_without_hold(title, run["state"]))
     if len(names) > 1:
         message = f"several tasks of {title} are held: {', '.join(names)}"
         raise PistageError(Code.USAGE, message, hint=f"name one: pistage resume {shlex.quote(f'{title}/{names[0]}')}")

@@ -11,9 +11,10 @@ from typing import Final, NamedTuple
 
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.holds import hint_without_hold
 from pistage.core.machine.outcome import SendHoldOutcome, Transaction
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
-from pistage.core.model import HoldOutcome, State
+from pistage.core.model import HoldOutcome
 from pistage.errors import Code, PistageError
 
 _HOLDS: Final = """
@@ -120,9 +121,7 @@ def _hint(tx: Transaction, run_id: str, title: str, state: str) -> str:
     """What to do about a task that is not held. It may be a matrix, whose legs are."""
     if (other := tx.db.execute(_FIRST_HELD, (run_id,)).fetchone()) is not None:
         return f"name one that is: pistage resume {shlex.quote(f'{title}/{other[0]}')}"
-    if state in {State.FAILED, State.LOST}:
-        return f"pistage retry --failed --hold 30m {shlex.quote(title)} holds a step that fails"
-    return f"see pistage why {shlex.quote(title)}"
+    return hint_without_hold(title, state)
 
 
 def _holds(tx: Transaction, sql: str, *values: str) -> list[_Hold]:

@@ -19,6 +19,7 @@ from pistage.background import running
 from pistage.client.shells.line import CLOSE_S, ShellLine
 from pistage.core import codec, limits
 from pistage.core.commands import MarkDebugged
+from pistage.core.holds import hint_without_hold
 from pistage.core.model import Feature
 from pistage.core.plans.plan import Step, Task
 from pistage.errors import Code, PistageError
@@ -98,7 +99,7 @@ class ShellHandlers:
         await run_queries.refuse_unless_task(snapshot, run_id, task)
         attempt = await shell_queries.running_attempt(snapshot, run_id, task)
         if attempt is None:
-            hint = "`pistage run --hold 30m` and `pistage retry --hold 30m` keep a step that fails"
+            hint = hint_without_hold(*await shell_queries.title_and_state(snapshot, run_id, task))
             raise PistageError(Code.CONFLICT, f"the task {task!r} is not held, and does not run", hint=hint)
         if Feature.SHELLS not in json.loads(attempt["info"]).get("features", ()):
             message = f"the agent {attempt['agent_name']} opens no shells"

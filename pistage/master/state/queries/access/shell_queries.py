@@ -15,6 +15,9 @@ FROM task JOIN attempt ON attempt.run_id = task.run_id AND attempt.position = ta
 JOIN run ON run.id = task.run_id JOIN agent ON agent.id = attempt.agent_id
 WHERE task.run_id = ? AND task.name = ? AND attempt.state = 'running'
 """
+_TITLE_AND_STATE: Final = """
+SELECT run.name, run.number, task.state FROM run JOIN task ON task.run_id = run.id WHERE run.id = ? AND task.name = ?
+"""
 _OPEN_STEPS: Final = """
 SELECT id, EXISTS (SELECT 1 FROM hold WHERE attempt_id = ?1 AND hold.step = step.id AND outcome IS NULL) AS is_held
 FROM step WHERE attempt_id = ?1 AND state = 'running' ORDER BY CAST(id AS INTEGER)
@@ -33,6 +36,12 @@ ORDER BY task.position <> ?2, task.position
 async def running_attempt(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
     """The attempt of a task that its agent works on, with its run and that agent."""
     return await snapshot.row(_RUNNING, (run_id, task))
+
+
+async def title_and_state(snapshot: Snapshot, run_id: str, task: str) -> tuple[str, str]:
+    """The title of a run, and the state of a task that it has."""
+    [(name, number, state)] = await snapshot.rows(_TITLE_AND_STATE, (run_id, task))
+    return f"{name}#{number}", state
 
 
 async def open_steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:

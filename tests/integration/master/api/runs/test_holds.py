@@ -134,6 +134,18 @@ async def test_legs_are_held_and_not_their_matrix(api: Api) -> None:
         assert (await resume(api, assign.run_id, task="main:1"))[0] == 202
 
 
+async def test_a_task_without_a_shell_is_told_to_hold_only_if_it_has_failed(api: Api) -> None:
+    async def hint() -> str:
+        return str((await api.call("POST", f"/api/v1/runs/{run['id']}/shells", json={"task": "main"}))[1]["hint"])
+
+    run = await api.submit()
+    assert await hint() == "see pistage why 'Hello#1'"
+    async with an_agent(api, **NEW) as (agent, _):
+        await work(agent, b"no\n", exit_code=1)
+        await api.ended(run["id"])
+    assert await hint() == "pistage retry --failed --hold 30m 'Hello#1' holds a step that fails"
+
+
 async def test_only_editors_hold_and_for_a_limited_time(api: Api) -> None:
     bob = await a_user(api, "bob", default="runner")
     await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)

@@ -52,6 +52,7 @@ class Running(TypedDict, total=False):
     agent_name: str | None
     attempt: int
     is_accepted: bool
+    is_connected: bool  # whether the agent has a session with the leader
     since: str | None
     background_steps: list[str]  # `async` steps that it still waits for, once all others have ended
 

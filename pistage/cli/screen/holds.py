@@ -8,6 +8,8 @@ from typing import Any, Final
 
 from pistage.cli.screen import stdio, terminal
 
+#: Follows `absent_agent`.
+UNLESS_BACK: Final = "unless it is back within its lease, the attempt is lost"
 _OUTCOMES: Final = {
     "resumed": "resumed",
     "failed": "left to fail",
@@ -35,6 +37,14 @@ def held_text(hold: Mapping[str, Any]) -> str:
     """ "held for 29m10s more: the command ended with exit code 1" """
     left_s = -(stdio.elapsed_s({"started_at": hold["until"]}) or 0.0)
     return terminal.one_line(f"held for {stdio.duration(left_s)} more: {hold['reason']}")
+
+
+def absent_agent(task: Mapping[str, Any]) -> str:
+    """That the agent of a task, as `why` explains it, is not connected; "" if it is, or if the task does not run."""
+    running = task.get("running") or {}
+    if running.get("is_connected", True):  # older masters do not say
+        return ""
+    return terminal.one_line(f"the agent {running['agent_name'] or running['agent_id']} is not connected")
 
 
 def notes_of_step(holds: Sequence[Mapping[str, Any]], step: str) -> Iterator[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import time
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -12,14 +13,18 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
+from pistage.cli.screen import stdio
+from pistage.cli.screen.holds import UNLESS_BACK, absent_agent
 from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.client import Run
+    from pistage.client import Client, Run
     from pistage.config import ClientConfig, Config
 
 _NAMED_MAX: Final = 10
+_AGENT_WAIT_S: Final = 60.0
+_LOOK_EVERY_S: Final = 0.5
 
 
 @click.command(
@@ -58,8 +63,29 @@ async def _debug(
         if connection.is_embedded and run["state"] == "running":  # this cluster has no agent
             hint = f"go on with it in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
             raise PistageError(Code.UNAVAILABLE, f"the process that ran {title} has ended", hint=hint)
+        await _wait_for_agent(connection.client, run, task)
         attachment = ShellAttachment(title, has_terminal=has_terminal)
         return attachment.run(connection.client, run["id"], task, command, step)
+
+
+async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
+    """Wait until the agent of a task is connected. PistageError if the attempt ends first: no other is meant."""
+    told: Any = (await client.fetch_why(run["id"], task=task))["tasks"][0]
+    if not (absent := absent_agent(told)):
+        return
+    stdio.say(f"note: {absent}; waiting for it (Ctrl-C: do not wait)", fg="yellow")
+    title, number = references.title_of(run), told["running"]["attempt"]
+    deadline = time.monotonic() + _AGENT_WAIT_S
+    while absent_agent(told):
+        if time.monotonic() >= deadline:
+            raise PistageError(Code.UNAVAILABLE, absent, hint=f"start it, or see what its log says: {UNLESS_BACK}")
+        await client.pause(_LOOK_EVERY_S)
+        told = (await client.fetch_why(run["id"], task=task))["tasks"][0]
+        attempt: Any = next((one for one in told["attempts"] if one["number"] == number), {})
+        if attempt.get("finished_at"):
+            message = f"attempt {number} of {title}/{task} has ended: {attempt['reason'] or attempt['state']}"
+            again = "the task is tried again from its first step; " if attempt["retried_at"] else ""
+            raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, told["state"]))
 
 
 def _only_task(run: Run) -> str:

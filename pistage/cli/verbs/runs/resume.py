@@ -12,6 +12,7 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.holds import UNLESS_BACK, absent_agent
 from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
 
@@ -44,10 +45,13 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         run, named = await references.find_task(connection.client, what)
         task, title = named or _only_held(run), references.title_of(run)
         step_id = None if step is None else _id_of(run, task, step)
+        absent = absent_agent((await connection.client.fetch_why(run["id"], task=task))["tasks"][0])
         run = await connection.client.resume_task(run["id"], task, step=step_id, is_failed=is_failed)
         how = "no agent runs here now; to go on" if connection.is_embedded else "to follow it"
         done = "is left to fail" if is_failed else "is resumed"
         stdio.say(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
+        if absent and not connection.is_embedded:
+            stdio.say(f"note: {absent}, so nothing happens yet; {UNLESS_BACK}", fg="yellow")
         return run
 
 

@@ -13,7 +13,7 @@ from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
-from pistage.cli.screen.holds import command_lines, held_text
+from pistage.cli.screen.holds import UNLESS_BACK, absent_agent, command_lines, held_text
 from pistage.cli.screen.progress import RETRIES, awaited, ended, is_retried_unasked, shortened
 
 if TYPE_CHECKING:
@@ -107,6 +107,8 @@ def _holds(task: Any, title: str) -> Iterator[str]:
 
 def _ways(task: Any) -> Iterator[str]:
     """What a waiting task lacks: first on all agents, then on each; agents with the same reasons share a line."""
+    if absent := absent_agent(task):
+        yield f"{absent}: {UNLESS_BACK}"
     if steps := (task.get("running") or {}).get("background_steps"):
         yield awaited(steps)
     waiting = task.get("waiting")

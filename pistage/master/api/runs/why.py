@@ -15,6 +15,7 @@ from pistage.api_types.runs import Why
 from pistage.core.model import State
 from pistage.core.scheduler import Explanation
 from pistage.master.agents.dispatch import Dispatcher
+from pistage.master.agents.sessions import Sessions
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.views import runs
@@ -36,6 +37,7 @@ class WhyHandlers:
     replica: Replica
     callers: Callers
     dispatcher: Dispatcher
+    sessions: Sessions
 
     @Route("GET", "/api/v1/runs/{id}/why", Permission.VIEWER, By.LEADER_READ, query="task", answers={200: Why})
     @summary("Explain the state of each task that has not succeeded, or of ?task=; for waiting tasks, agent by agent.")
@@ -72,10 +74,21 @@ class WhyHandlers:
             "needs": [{"task": need, "state": facts.states[need]} for need in json.loads(row["needs"])],
             "waiting": None if explanation is None else _waiting(row, explanation),
             "approval": approval,
-            "running": _running(attempts[-1], in_background) if state is State.RUNNING and attempts else None,
+            "running": self._running(attempts[-1], in_background) if state is State.RUNNING and attempts else None,
             "holds": hold_queries.held_now(facts.holds.get(attempts[-1]["id"], [])) if attempts else [],
             "cancelled": facts.cancelled_tasks.get(row["name"]) or _cancelled_with_run(row, facts),
             "attempts": [_attempt(attempt, facts.retries.get(attempt["id"], {})) for attempt in attempts],
+        }
+
+    def _running(self, attempt: Row, in_background: list[str]) -> dict[str, Any]:
+        return {
+            "agent_id": attempt["agent_id"],
+            "agent_name": attempt["agent_name"],
+            "attempt": attempt["number"],
+            "is_accepted": attempt["state"] == State.RUNNING,
+            "is_connected": self.sessions.is_connected(attempt["agent_id"]),
+            "since": rfc3339(attempt["started_at"] or attempt["assigned_at"]),
+            "background_steps": in_background,
         }
 
 
@@ -108,17 +121,6 @@ def _waiting(row: Row, explanation: Explanation) -> dict[str, Any]:
         ],
         "other_agents": explanation.other_agents,
         "brief": explanation.brief,
-    }
-
-
-def _running(attempt: Row, in_background: list[str]) -> dict[str, Any]:
-    return {
-        "agent_id": attempt["agent_id"],
-        "agent_name": attempt["agent_name"],
-        "attempt": attempt["number"],
-        "is_accepted": attempt["state"] == State.RUNNING,
-        "since": rfc3339(attempt["started_at"] or attempt["assigned_at"]),
-        "background_steps": in_background,
     }
 
 

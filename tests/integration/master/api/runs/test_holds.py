@@ -1,5 +1,6 @@
 """Holds by the API: who may ask for them, what people see, and what agents are told."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -71,6 +72,18 @@ async def test_an_order_is_sent_in_each_session_until_the_agent_has_ended_the_ho
     for _ in range(2):
         async with an_agent(api, agent_id=agent.id, held=held, **NEW) as (again, _):
             assert (await again.receive(wire.EndHold)).outcome is HoldOutcome.FAILED
+
+
+async def test_why_says_whether_the_agent_of_a_held_task_is_connected(api: Api) -> None:
+    async def is_connected() -> bool:
+        return bool((await shown(api, assign.run_id, "/why"))["tasks"][0]["running"]["is_connected"])
+
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent)
+        assert await is_connected()
+    async with asyncio.timeout(120):
+        while await is_connected():
+            pass
 
 
 async def test_the_agents_word_counts_if_the_time_was_over_before_an_order_came(api: Api) -> None:

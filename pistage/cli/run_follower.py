@@ -126,19 +126,36 @@ async def wait_until_over(
     """
     events = workers.start(lambda client, tell: _tell_events(client, run["id"], tell))
     workers.start(lambda client, tell: _watch_for_unplaceable(client, run, is_alone=is_alone))
-    decided = {task["name"] for task in run.get("tasks") or [] if (task.get("approval") or {}).get("decided_at")}
     for told in workers.told_until(events, timeout_s=timeout_s):
-        if isinstance(told, Event) and told.kind == "approval_asked" and told.fields["task"] not in decided:
-            for line in request_lines(told.fields):
-                stdio.say(line, fg="yellow")
-        elif isinstance(told, Event) and told.kind == "step_held" and not _is_past(run, told):
-            task = told.fields["task"]
-            stdio.say(terminal.one_line(f"task {task}: held: {told.fields['reason']}"), fg="yellow")
-            for line in command_lines(f"{run['name']}#{run['number']}", task, server_hint):
-                stdio.say(f"  {line}", fg="yellow")
+        if isinstance(told, Event):
+            _say_request(run, told, server_hint)
     if not events.is_over:
         raise TimeoutError
     return await workers.client.fetch_run(run["id"])
+
+
+async def say_requests(client: Client, run: Run) -> None:
+    """Tell of what waits for a person, until the run is over."""
+    async with aclosing(client.follow_events(run["id"])) as events:
+        async for event in events:
+            _say_request(run, event)
+
+
+def _say_request(run: Run, event: Event, server_hint: str = "") -> None:
+    """Tell of an approval that is asked for or a step that is held, unless that was over when `run` was fetched."""
+    task = event.fields.get("task")
+    if event.kind == "approval_asked" and not _is_decided(run, event):
+        for line in request_lines(event.fields):
+            stdio.say(line, fg="yellow")
+    elif event.kind == "step_held" and not _is_past(run, event):
+        stdio.say(terminal.one_line(f"task {task}: held: {event.fields['reason']}"), fg="yellow")
+        for line in command_lines(f"{run['name']}#{run['number']}", str(task), server_hint):
+            stdio.say(f"  {line}", fg="yellow")
+
+
+def _is_decided(run: Run, asked: Event) -> bool:
+    tasks = (task for task in run.get("tasks") or [] if task["name"] == asked.fields["task"])
+    return any((task.get("approval") or {}).get("decided_at") for task in tasks)
 
 
 def _is_past(run: Run, held: Event) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from pistage.cli import completion, references
+from pistage.cli import completion, references, run_follower
 from pistage.cli.arguments import options
 from pistage.cli.arguments.moments import moment_option
 from pistage.cli.connection import connect
@@ -20,7 +20,11 @@ from pistage.cli.screen.progress import OVER, RunProgress
 from pistage.cli.verbs.runs import log_search
 from pistage.cli.verbs.runs.log_selection import LogOptions
 from pistage.client import Client, Selection
+from pistage.client.workers import Workers
 from pistage.config import ClientConfig, Config
+
+if TYPE_CHECKING:
+    from pistage.client import Run
 
 
 @click.command(
@@ -79,18 +83,27 @@ async def _logs(config: Config[ClientConfig], what: str, wanted: LogOptions) -> 
         if wanted.is_all and wanted.fmt == "text":
             for note in log_gaps.notes_of_steps(run, progress, selection):
                 stdio.say(note)
-        try:
-            if wanted.fmt == "json":
-                await _print_json(client, progress, selection, wanted)
-            elif wanted.has_times or wanted.grep is not None or (sys.stdout.isatty() and not wanted.is_raw):
-                await _print_lines(client, progress, selection, wanted, is_single=is_single)
-            else:
-                count = await _print_bytes(client, progress, selection, wanted)
-                ended = run if is_over else await client.fetch_run(run["id"])
-                for warning in log_gaps.gap_warnings(ended, progress, selection, count if wanted.is_all else None):
-                    stdio.say(warning, fg="yellow")
-        finally:
-            sys.stdout.flush()
+        with Workers(client) as workers:
+            if wanted.is_followed and not is_over:
+                workers.start(lambda own, _: run_follower.say_requests(own, run))
+            await _print(client, run, progress, selection, wanted, is_single=is_single)
+
+
+async def _print(
+    client: Client, run: Run, progress: RunProgress, selection: Selection, wanted: LogOptions, *, is_single: bool
+) -> None:
+    try:
+        if wanted.fmt == "json":
+            await _print_json(client, progress, selection, wanted)
+        elif wanted.has_times or wanted.grep is not None or (sys.stdout.isatty() and not wanted.is_raw):
+            await _print_lines(client, progress, selection, wanted, is_single=is_single)
+        else:
+            count = await _print_bytes(client, progress, selection, wanted)
+            ended = run if run["state"] in OVER else await client.fetch_run(run["id"])
+            for warning in log_gaps.gap_warnings(ended, progress, selection, count if wanted.is_all else None):
+                stdio.say(warning, fg="yellow")
+    finally:
+        sys.stdout.flush()
 
 
 async def _print_bytes(client: Client, progress: RunProgress, selection: Selection, wanted: LogOptions) -> int:

@@ -1,5 +1,7 @@
-"""The verbs `debug`, `resume` and `why` while the agent of a task is not connected."""
+"""Verbs while a task waits: for a person, or for its agent to be connected."""
 
+import asyncio
+import json
 from typing import Any
 
 import pytest
@@ -24,12 +26,22 @@ class HoldingMaster(FakeMaster):
         super().__init__()
         self.state = "running"
         self.told: list[dict[str, Any]] = [AWAY]  # what each `why` finds; the last one stays
+        self.has_read_events = asyncio.Event()
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         match request.path.rpartition("/")[2]:
             case "why":
                 task = self.told.pop(0) if len(self.told) > 1 else self.told[0]
                 return web.json_response(self.run() | {"tasks": [task]})
+            case "events" if "Last-Event-ID" in request.headers:
+                self.has_read_events.set()
+                await asyncio.Event().wait()
+            case "events":  # they break off, so that the next request shows that they were read
+                events = (f"id: 1\nevent: {one['kind']}\ndata: {json.dumps(one)}\n\n" for one in self.events)
+                return web.Response(text="".join(events), content_type="text/event-stream")
+            case "logs":
+                await asyncio.wait_for(self.has_read_events.wait(), 120)
+                self.state = "succeeded"
             case "resume":
                 return web.json_response(self.run(), status=202)
             case "shells":
@@ -90,3 +102,17 @@ def test_resume_and_why_say_that_the_agent_is_away(
     for is_away in (True, False):
         assert pistage(verb, "demo#1/a") == 0
         assert ("the agent box is not connected" in "".join(capsys.readouterr())) == is_away
+
+
+def test_followed_output_stays_exact_beside_the_notes_of_what_waits_for_a_person(
+    pistage: Pistage, master: HoldingMaster, capfdbinary: pytest.CaptureFixture[bytes]
+) -> None:
+    master.events = [
+        {"kind": "approval_asked", "task": "b", "reason": "waits", "message": "", "command": "pistage approve b"},
+        {"kind": "step_held", "task": "a", "attempt": "at", "number": 1, "reason": "exit code 1"},
+    ]
+    assert pistage("logs", "-f", "demo#1") == 0
+    out, err = capfdbinary.readouterr()
+    assert out == b"hello\n"
+    assert err.startswith(b"task b: waits\n  to go on: pistage approve b\ntask a: held: exit code 1\n")
+    assert b"pistage resume 'demo#1/a'" in err

@@ -62,8 +62,7 @@ class WhyHandlers:
     def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> dict[str, Any]:
         attempts = facts.attempts.get(row["position"], [])
         approval = facts.approvals.get(row["position"])
-        is_split = row["legs_open"] and row["state"] == State.PENDING and not runs.is_waiting(approval)
-        state = State.RUNNING if is_split else State(row["state"])
+        state = facts.states[row["name"]]
         explanation = self.dispatcher.explain((row["run_id"], row["position"])) if state == "queued" else None
         return {
             "name": row["name"],
@@ -137,7 +136,7 @@ class _RunFacts:
     """What the state knows of a run: its tasks, their attempts, and the events that explain their ends."""
 
     tasks: list[Row]
-    states: dict[str, str]
+    states: dict[str, State]
     attempts: dict[int, list[Row]]
     approvals: dict[int, dict[str, Any]]
     holds: dict[str, list[dict[str, Any]]]  # by attempt
@@ -149,6 +148,7 @@ class _RunFacts:
 async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
     tasks = await task_queries.tasks_to_explain(snapshot, head["id"])
     attempts = await task_queries.attempts_by_position(snapshot, head["id"])
+    approvals = await runs.approvals_of(snapshot, head["id"])
     retries: dict[str, dict[str, Any]] = {}
     cancelled_tasks: dict[str, dict[str, Any]] = {}
     cancelled_run = None
@@ -164,14 +164,20 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
                 cancelled_run = cancelled_run or by | {"of": "run"}  # a second one only ends the cleanup
     return _RunFacts(
         tasks=tasks,
-        states={task["name"]: task["state"] for task in tasks},
+        states={task["name"]: _state_of(task, approvals.get(task["position"])) for task in tasks},
         attempts=attempts,
-        approvals=await runs.approvals_of(snapshot, head["id"]),
+        approvals=approvals,
         holds=await hold_queries.holds_by_attempt(snapshot, head["id"]),
         retries=retries,
         cancelled_tasks=cancelled_tasks,
         cancelled_run=cancelled_run,
     )
+
+
+def _state_of(row: Row, approval: dict[str, Any] | None) -> State:
+    """The state that is shown: a matrix runs while it has open legs."""
+    is_split = row["legs_open"] and row["state"] == State.PENDING and not runs.is_waiting(approval)
+    return State.RUNNING if is_split else State(row["state"])
 
 
 def _cancelled_with_run(row: Row, facts: _RunFacts) -> dict[str, Any] | None:

@@ -147,6 +147,13 @@ async def test_legs_are_held_and_not_their_matrix(api: Api) -> None:
         assert (await resume(api, assign.run_id, task="main:1"))[0] == 202
 
 
+async def test_a_task_that_needs_a_matrix_with_a_held_leg_is_told_that_it_runs(api: Api) -> None:
+    async with an_agent(api, **NEW) as (agent, _):
+        assign = await a_held_run(api, agent, LEGS.replace("uses: {", "uses: {pack: {needs: [main], run: y}, "))
+        tasks = {task["name"]: task for task in (await shown(api, assign.run_id, "/why"))["tasks"]}
+    assert (tasks["main"]["state"], tasks["pack"]["needs"]) == ("running", [{"task": "main", "state": "running"}])
+
+
 async def test_a_task_without_a_shell_is_told_to_hold_only_if_it_has_failed(api: Api) -> None:
     async def hint() -> str:
         return str((await api.call("POST", f"/api/v1/runs/{run['id']}/shells", json={"task": "main"}))[1]["hint"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
@@ -42,6 +43,14 @@ class Cgroup:
             return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=resident_bytes(_counters_in(memory)))
         except (OSError, KeyError, ValueError):
             return None
+
+
+def has_killed_for_memory(events: Path | None) -> bool:
+    """Whether a cgroup's `memory.events`, or `memory.oom_control` in version 1, counts a kill; False if it is gone."""
+    try:
+        return events is not None and re.search(rb"(?m)^oom_kill [1-9]", events.read_bytes()) is not None
+    except OSError:
+        return False
 
 
 def resident_bytes(counters: Mapping[str, int]) -> int:

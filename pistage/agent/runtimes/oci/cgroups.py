@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-import re
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final
+
+from pistage.agent.runtimes.common.cgroups import has_killed_for_memory
 
 NO_CGROUPS: Final = (
     "containers have no limits of processors and memory, and tasks that set `cpus` or `memory` go to other agents: that"
@@ -15,7 +16,6 @@ NO_CGROUPS: Final = (
 _TOP: Final = "sys/fs/cgroup"
 _OURS: Final = "pistage"
 _NEEDED: Final = frozenset({"cpu", "memory", "pids"})
-_KILLS: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +46,7 @@ class ContainerGroups:
         """Whether the kernel has killed a process of a running container for memory."""
         group = self.path_of(container).lstrip("/")
         file = f"{group}/memory.events" if self.is_unified else f"memory/{group}/memory.oom_control"
-        return any(int(count) for count in _KILLS.findall(_text_in(self.top / file)))
+        return has_killed_for_memory(self.top / file)
 
 
 def _delegated(root: Path) -> PurePosixPath | None:

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
-import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.common.cgroups import Cgroup
+from pistage.agent.runtimes.common.cgroups import Cgroup, has_killed_for_memory
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
@@ -50,7 +49,7 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
             await ended.wait()
         finally:
             loop.remove_reader(descriptor)
-        if _has_killed(kills):
+        if has_killed_for_memory(kills):
             note_kill()
     finally:
         os.close(descriptor)
@@ -76,15 +75,6 @@ def _kills_of(pid: int) -> Path | None:
         return Cgroup(pid).file("memory", "memory.oom_control", "memory.events")
     except OSError:
         return None
-
-
-def _has_killed(kills: Path | None) -> bool:
-    """Whether the count is above zero; False if the cgroup has been removed."""
-    try:
-        text = kills.read_text() if kills is not None else ""
-    except OSError:
-        return False
-    return re.search(r"^oom_kill [1-9]", text, re.MULTILINE) is not None
 
 
 def _is_of(pid: int, container: str) -> bool:

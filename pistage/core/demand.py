@@ -38,7 +38,7 @@ REFUSALS: Final[Mapping[str, str]] = {
     Trait.BINDS: "cannot mount directories of a machine",
     Trait.NETWORKS: "has no networks between tasks",
     Trait.SHARED_GPUS: "cannot give a GPU to several containers of a task in turn",
-    Trait.LIMITS: "cannot limit processors and memory: it is not root, and has no delegated control group",
+    Trait.LIMITS: "cannot limit processors and memory: it has no control group for that, see `pistage doctor` there",
     Trait.OTHER_USERS: "has no user but root in containers: its own user has no subordinate ids",
     Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
 }

@@ -5,15 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from pistage.agent.runtimes.oci.cgroups import LIMITS_TAKE
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.core.plans.plan import Network, Resources, Volume
 from pistage.wire import Assign
 
-_NO_LIMITS: Final = (
-    "`cpus` and `memory` are reserved, but NOT enforced: that takes root, or a delegated control group of version 2"
-    " (`systemd-run --user --scope pistage …`)"
-)
+_NO_LIMITS: Final = f"`cpus` and `memory` are reserved, but NOT enforced: {LIMITS_TAKE}"
 _ONLY_ROOT: Final = "steps run as root of their containers, whatever user an image names: `pistage doctor` says why"
 _NO_DRIVERS: Final = "external networks and drivers need an engine: the run has plain networks and volumes instead"
 
@@ -30,7 +28,7 @@ def notes_of_effort(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
 
 def possible_resources(wanted: Resources, machine: OciMachine) -> Resources:
     """The limits that a container gets."""
-    return Resources(gpus=wanted.gpus) if machine.settings.oci_best_effort and machine.host.groups is None else wanted
+    return Resources(gpus=wanted.gpus) if machine.settings.oci_best_effort and not machine.host.can_limit else wanted
 
 
 def with_possible_user(image: StoredImage, machine: OciMachine) -> StoredImage:

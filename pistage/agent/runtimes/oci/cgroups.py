@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 from pistage.agent.runtimes.common.cgroups import has_killed_for_memory
 
+LIMITS_TAKE: Final = (
+    "that takes the controllers `cpu`, `memory` and `pids`, and root or a delegated control group of version 2"
+    " (`systemd-run --user --scope pistage …`)"
+)
 NO_CGROUPS: Final = (
-    "containers have no limits of processors and memory, and tasks that set `cpus` or `memory` go to other agents: that"
-    " takes root, or a delegated control group of version 2 (`systemd-run --user --scope pistage …`)"
+    "containers have no limits of processors and memory, and tasks that set `cpus` or `memory` go to other agents: "
+    + LIMITS_TAKE
 )
 _TOP: Final = "sys/fs/cgroup"
 _OURS: Final = "pistage"
+_MOVED: Final = "init"
+_MOVES_MAX: Final = 5  # processes fork meanwhile
 _NEEDED: Final = frozenset({"cpu", "memory", "pids"})
 
 
@@ -26,17 +33,24 @@ class ContainerGroups:
     parent: PurePosixPath
     is_unified: bool  # version 2
     limits_swap: bool
+    can_limit: bool = True  # processors and memory; root's containers need a group anyway, which closes devices
 
     @classmethod
     def find(cls, *, is_rootless: bool, root: Path = Path("/")) -> ContainerGroups | None:
-        """Those of this machine, whose files are below `root`; None if this user can make none."""
+        """Those of this machine, whose files are below `root`; None if this user can make none.
+
+        In a container, it moves the container's processes out of the way.
+        """
         top = root / _TOP
         is_unified = (top / "cgroup.controllers").exists()
+        if is_unified:
+            _vacate(top)
         above = PurePosixPath("/") if not is_rootless else _delegated(root) if is_unified else None
         if above is None:
             return None
         limits_swap = is_unified or (top / "memory/memory.memsw.limit_in_bytes").exists()
-        return cls(top=top, parent=above / _OURS, is_unified=is_unified, limits_swap=limits_swap)
+        can_limit = not is_unified or _can_divide(top / above.relative_to("/"))
+        return cls(top=top, parent=above / _OURS, is_unified=is_unified, limits_swap=limits_swap, can_limit=can_limit)
 
     def path_of(self, container: str) -> str:
         """`cgroupsPath` of a container."""
@@ -50,16 +64,39 @@ class ContainerGroups:
 
 
 def _delegated(root: Path) -> PurePosixPath | None:
-    """The highest group above this process that its user may divide. One with processes cannot be divided."""
+    """The highest group above this process that its user may divide."""
     lines = _text_in(root / "proc/self/cgroup").splitlines()
     own = next((PurePosixPath(line[3:]) for line in lines if line.startswith("0::/")), PurePosixPath("/"))
     for group in reversed(own.parents) if ".." not in own.parts else ():
         directory = root / _TOP / group.relative_to("/")
         is_ours = all(os.access(directory / name, os.W_OK) for name in (".", "cgroup.procs", "cgroup.subtree_control"))
-        is_able = set(_text_in(directory / "cgroup.controllers").split()) >= _NEEDED
-        if is_ours and is_able and not _text_in(directory / "cgroup.procs").strip():
+        if is_ours and _can_divide(directory):
             return group
     return None
+
+
+def _can_divide(group: Path) -> bool:
+    return set(_text_in(group / "cgroup.controllers").split()) >= _NEEDED and not _in_the_way(group)
+
+
+def _in_the_way(group: Path) -> list[str]:
+    """The processes that keep a group from giving its controllers to those below it.
+
+    Only the machine's own top may have both, and only that has no `cgroup.type`.
+    """
+    return _text_in(group / "cgroup.procs").split() if (group / "cgroup.type").exists() else []
+
+
+def _vacate(top: Path) -> None:
+    """Move the processes of a container's top to a group below it, where its limits still hold for them.
+
+    Else runc would turn the whole tree into one of threads, in which nothing can limit memory any more.
+    """
+    for _ in range(_MOVES_MAX):
+        for process in _in_the_way(top):
+            with suppress(OSError):
+                (top / _MOVED).mkdir(exist_ok=True)
+                (top / _MOVED / "cgroup.procs").write_text(process, encoding="ascii")
 
 
 def _text_in(file: Path) -> str:

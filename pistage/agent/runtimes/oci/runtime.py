@@ -78,7 +78,7 @@ class OciRuntime:
         if self._opened is None:
             return RuntimeOffer()
         lacks = {
-            Trait.LIMITS: self._machine.host.groups is None and not self._settings.oci_best_effort,
+            Trait.LIMITS: not self._machine.host.can_limit and not self._settings.oci_best_effort,
             Trait.OTHER_USERS: self._machine.privileges.has_only_root,
         }
         return RuntimeOffer(refuses=tuple(trait for trait, is_lacking in lacks.items() if is_lacking))
@@ -92,7 +92,7 @@ class OciRuntime:
     def lacks(self) -> tuple[str, ...]:
         """What this machine cannot give, as sentences, once it is open."""
         machine = self._machine
-        return (*machine.privileges.lacks, *([] if machine.host.groups else [NO_CGROUPS]), *machine.networks.lacks)
+        return (*machine.privileges.lacks, *([] if machine.host.can_limit else [NO_CGROUPS]), *machine.networks.lacks)
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """See `Runtime`. It starts an empty container: an agent that can start none would attract every task."""

@@ -80,6 +80,11 @@ class ContainerHost:
     gids: int
     masked: tuple[str, ...] = ()  # besides the paths that every machine has
 
+    @property
+    def can_limit(self) -> bool:
+        """Whether containers can have limits of processors and memory."""
+        return self.groups is not None and self.groups.can_limit
+
 
 def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hostname: str) -> dict[str, Any]:
     """The config.json of the container `name`; ExecutionError `refused` for what it cannot be given.
@@ -100,7 +105,7 @@ def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hos
             "maskedPaths": [*_MASKED, *host.masked],
             "readonlyPaths": _READ_ONLY,
             "seccomp": seccomp_profile(host.architecture),
-            **_limits(wish.resources, host.groups, name),
+            **_limits(wish.resources, host, name),
         },
     }
 
@@ -130,12 +135,12 @@ def _rlimit(kind: str, wanted: int) -> dict[str, Any]:
     return {"type": kind, "soft": most, "hard": most}
 
 
-def _limits(wanted: Resources, groups: ContainerGroups | None, name: str) -> dict[str, Any]:
+def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]:
     if wanted.gpus:
         raise refused("the runtime oci gives no GPUs to containers: use an agent with `runtime: docker`")
-    if groups is None:
-        if wanted.cpus_milli or wanted.memory_bytes:
-            raise refused(f"on this agent {NO_CGROUPS}")
+    if (wanted.cpus_milli or wanted.memory_bytes) and not host.can_limit:
+        raise refused(f"on this agent {NO_CGROUPS}")
+    if (groups := host.groups) is None:
         return {}
     if wanted.memory_bytes and wanted.memory_bytes < _MEMORY_MIN:
         raise refused(f"a container needs a `memory` of at least {_MEMORY_MIN // limits.MIB}Mi")

@@ -104,6 +104,7 @@ def test_limits_are_those_of_an_engine() -> None:
     [
         (Resources(gpus=1), ROOT, "no GPUs"),
         (Resources(memory_bytes=MIB), USER, "no limits"),
+        (Resources(cpus_milli=500), replace(ROOT, groups=replace(GROUPS, can_limit=False)), "no limits"),
         (Resources(memory_bytes=MIB), ROOT, "at least 6Mi"),
     ],
 )
@@ -148,9 +149,41 @@ def test_an_ordinary_user_has_groups_below_one_that_is_delegated(
         f"{service}/cgroup.controllers": controllers,
         f"{service}/cgroup.procs": processes,
         f"{service}/cgroup.subtree_control": "",
+        f"{service}/cgroup.type": "domain",
     }
     found = ContainerGroups.find(is_rootless=True, root=a_machine(tmp_path, files))
     assert (found and str(found.parent)) == parent
+
+
+@pytest.mark.parametrize(("controllers", "can_limit"), [("cpu io memory pids", True), ("cpu io pids", False)])
+def test_root_closes_devices_on_any_machine_and_limits_with_its_controllers(
+    tmp_path: Path, controllers: str, can_limit: bool
+) -> None:
+    files = {"sys/fs/cgroup/cgroup.controllers": controllers, "sys/fs/cgroup/cgroup.procs": "2\n"}
+    host = replace(ROOT, groups=ContainerGroups.find(is_rootless=False, root=a_machine(tmp_path, files)))
+    assert host.can_limit is can_limit
+    assert written(ContainerWish(), host)["linux"]["resources"]["devices"] == [{"allow": False, "access": "rwm"}]
+    assert not (tmp_path / "sys/fs/cgroup/init").exists()
+
+
+@pytest.mark.parametrize("do_move", [True, False])
+def test_in_a_container_limits_take_that_its_processes_leave_the_top(tmp_path: Path, do_move: bool) -> None:
+    files = {"cgroup.controllers": "cpu memory pids", "cgroup.type": "domain", "cgroup.procs": "1\n7\n"}
+    top = a_machine(tmp_path / "sys/fs/cgroup", files)
+    moved, write = [], Path.write_text
+
+    def as_the_kernel(file: Path, process: str, encoding: str) -> None:
+        assert file == top / "init/cgroup.procs" and file.parent.is_dir()
+        if not do_move:
+            raise PermissionError
+        moved.append(process)
+        write(top / "cgroup.procs", (top / "cgroup.procs").read_text().replace(f"{process}\n", ""))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Path, "write_text", as_the_kernel)
+        groups = ContainerGroups.find(is_rootless=False, root=tmp_path)
+    assert groups is not None
+    assert (groups.can_limit, moved) == ((True, ["1", "7"]) if do_move else (False, []))
 
 
 @pytest.mark.parametrize("file", ["pistage/c/memory.events", "memory/pistage/c/memory.oom_control"])

@@ -28,7 +28,7 @@ _LISTENER: Final = 3  # as in keep.c
 _ERRORS: Final = "errors"
 _STOP_S: Final = 5.0
 _LOOK_S: Final = 0.01
-_MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="(.*)"$', re.MULTILINE)
+_MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="((?:[^"\\\n]|\\.)*)".*$', re.MULTILINE)
 _SHORTAGES: Final = ("no space left", "quota exceeded", "cannot allocate memory", "too many open", "temporarily")
 #: Signals that Python, or what has started the agent, may ignore.
 _IGNORED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)

@@ -214,13 +214,29 @@ async def test_requirements_are_installed_once_and_cannot_be_changed(master: Fak
     assert end.result.reason.endswith("(pip ended with exit code 3): no such package")
 
 
+@pytest.mark.usefixtures("agent")
+async def test_output_that_ends_at_a_full_disk_says_so(master: FakeMaster, tmp_path: Path) -> None:
+    (disk := tmp_path / "agent/oci/attempts").mkdir(exist_ok=True)
+    await call_tool(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(disk)])
+    try:
+        end = await master.run(task(script("printf half >&2; yes")))
+        await until(lambda: not containers_in(tmp_path / "agent"))
+    finally:
+        await call_tool(["umount", "--lazy", str(disk)])
+    assert end.result.state is State.LOST and "disk has no room" in end.result.reason
+    assert master.stderr(end.attempt_id).startswith(b"half\n--- pistage: the agent's disk is full: ")
+    assert not master.gaps(end.attempt_id)
+    master.check_output(end.attempt_id)
+
+
 async def test_an_agent_that_can_start_no_container_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "runc"
-    broken.write_text('#!/bin/sh\necho \'time="0" level=error msg="not here"\' >&2; exit 1\n')
+    said = 'time="0" level=warning msg="no count" error="no file"\ntime="0" level=error msg="not \\"here\\""'
+    broken.write_text(f"#!/bin/sh\necho '{said}' >&2; exit 1\n")
     broken.chmod(0o755)
     monkeypatch.setattr("pistage.agent.runtimes.oci.runtime.find_programs", lambda: [str(broken)])
     runtime = OciRuntime(AgentConfig.model_validate({"data_dir": tmp_path, "oci_outbound": False}))
-    with pytest.RaisesGroup(pytest.RaisesExc(PistageError, match=f"started here .{broken}: not here")):
+    with pytest.RaisesGroup(pytest.RaisesExc(PistageError, match=f'here .{broken}: no count; not "here"')):
         async with asyncio.TaskGroup() as group:
             await runtime.open(group)
     await runtime.close()

@@ -176,7 +176,7 @@ def _wished_mounts(wish: ContainerWish) -> list[dict[str, Any]]:
         target = _checked_target(mount.target)
         source = str(mount.source) if mount.descriptor is None else f"binds/{pinned}"
         pinned += mount.descriptor is not None
-        binds[target] = _bind(source, target, is_read_only=mount.is_read_only)
+        binds[target] = _bind(source, target, *(_read_only(mount) if mount.is_read_only else ()))
     return [binds[target] for target in sorted(binds)]  # each after those that it lies in
 
 
@@ -193,6 +193,15 @@ def _mount(kind: str, target: str, *options: str) -> dict[str, Any]:
     return {"type": kind, "source": kind, "destination": target, "options": list(options)}
 
 
-def _bind(source: str, target: str, *, is_read_only: bool = False) -> dict[str, Any]:
-    options = ["rbind", "rprivate", *(["ro"] if is_read_only else [])]
-    return {"type": "bind", "source": source, "destination": target, "options": options}
+def _bind(source: str, target: str, *options: str) -> dict[str, Any]:
+    return {"type": "bind", "source": source, "destination": target, "options": ["rbind", "rprivate", *options]}
+
+
+def _read_only(mount: DirectoryMount) -> list[str]:
+    """With the restrictions that its source has. runc 1.1 would lift them, which a user namespace forbids."""
+    try:
+        flags = os.statvfs(mount.source if mount.descriptor is None else mount.descriptor).f_flag
+    except OSError:  # runc will say what is wrong with it
+        flags = 0
+    restrictions = {"nosuid": os.ST_NOSUID, "nodev": os.ST_NODEV, "noexec": os.ST_NOEXEC}
+    return ["ro", *(option for option, flag in restrictions.items() if flags & flag)]

@@ -30,6 +30,7 @@ ROOT = ContainerHost(architecture="amd64", groups=GROUPS, gids=2**32 - 1)
 USER = ContainerHost(architecture="amd64", groups=None, gids=1)
 PARTS = ("", ".", "..", "proc", "sys", "dev", ".pistage", "supervisor", "workspace", '"}', "\n", "a,rw", "é")
 MIB = limits.MIB
+BIND_OPTIONS = {"rbind", "rprivate", "ro", "nosuid", "nodev", "noexec"}
 
 
 def written(wish: ContainerWish, host: ContainerHost = ROOT) -> dict[str, Any]:
@@ -62,7 +63,7 @@ def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
         assert made["mounts"].pop() == plain["mounts"].pop(), seed  # the supervisor's
         made["mounts"], wished = made["mounts"][: len(plain["mounts"])], made["mounts"][len(plain["mounts"]) :]
         for mount in wished:
-            assert mount["type"] == "bind" and set(mount["options"]) <= {"rbind", "rprivate", "ro"}, seed
+            assert mount["type"] == "bind" and set(mount["options"]) <= BIND_OPTIONS, seed
             assert mount["source"] in {"/own", "binds/0", "binds/1"}, seed
             target = PurePosixPath(mount["destination"])
             assert target.root == "/" and ".." not in target.parts, seed

@@ -313,6 +313,22 @@ async def test_the_next_agent_process_goes_on_with_what_runs_and_removes_the_res
     assert not list(Path("/sys/fs/cgroup").glob(f"*/pistage/{unwanted.attempt_id}*"))
 
 
+async def test_an_ordinary_user_mounts_read_only_from_a_file_system_with_restrictions(
+    master: FakeMaster, tmp_path: Path
+) -> None:
+    """Such as /tmp under systemd, and /home on many machines."""
+    (home := tmp_path / "home").mkdir()
+    await call_tool(["mount", "-t", "tmpfs", "-o", "nosuid,nodev,noatime", "tmpfs", str(home)])
+    try:
+        (home / "open").mkdir()
+        async with an_oci_process(master, home, is_root=False, bind_paths=[str(home / "open")]):
+            for kind, source in (("bind", home / "open"), ("volume", "data")):
+                work = mounting("grep /there /proc/mounts", source, kind=kind, is_read_only=True)
+                assert " ro,nosuid,nodev,noatime" in await said_by(master, work, volumes=(Volume(name="data"),))
+    finally:
+        await call_tool(["umount", "--lazy", str(home)])
+
+
 async def end_container(tmp_path: Path, assign: Assign) -> None:
     """As an administrator would."""
     (state,) = tmp_path.glob("agent/oci/runc-*")

@@ -96,7 +96,7 @@ class GapReason(StrEnum):
     """Why output is missing."""
 
     LIMIT = "limit"  # more was printed than is kept
-    ENGINE = "engine"  # the container engine did not answer while the command ran
+    ENGINE = "engine"  # the agent or its engine was away, or had no room, while the command ran
     LOST = "lost"  # the masters that had it are gone
 
 

@@ -31,7 +31,6 @@ _KILLED: Final = 137
 _SIGNAL_S: Final = 5.0
 _AGAIN_S: Final = 0.2
 _TAIL_BYTES: Final = 4_096
-_FULL: Final = b"--- pistage: the agent's disk is full: what the command printed from here on is missing ---\n"
 
 
 class OciCommand:
@@ -91,7 +90,7 @@ class OciCommand:
                 if (ended := spools[0].scanner.exit) is not None and spools[1].scanner.exit is not None:
                     return ended
                 if link is None or not may_print:
-                    return await self._untold(sink, has_spools=all(spool.is_open for spool in spools))
+                    return await self._untold(has_spools=all(spool.is_open for spool in spools))
                 may_print = await link.has_rung()
 
     async def _watching(self) -> SocketLink | None:
@@ -103,7 +102,7 @@ class OciCommand:
                 return None
             await asyncio.sleep(_AGAIN_S)  # it can have no more processes now
 
-    async def _untold(self, sink: Sink, *, has_spools: bool) -> Exit:
+    async def _untold(self, *, has_spools: bool) -> Exit:
         """What ran the command has ended without a trailer."""
         container = self._container
         is_oom, runs = container.has_killed_for_memory, await container.answers()
@@ -117,10 +116,8 @@ class OciCommand:
         if not runs:
             raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
         if is_full(container.home):
-            at = sink.length_of(STDERR)  # a line and no gap, since a gap cannot name this cause
-            await sink.write(STDERR, at, (b"\n" if at else b"") + _FULL)
             reason = "the agent's disk has no room for its output: make room in data_dir, or let the step write less"
-            raise ExecutionError(FailureClass.LOST, reason)
+            raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
         return Exit(code=_KILLED)
 
     def last_words(self, count: int) -> tuple[Exit | None, bytes]:

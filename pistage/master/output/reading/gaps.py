@@ -33,7 +33,7 @@ def missing_of(record: FrameRecord) -> MissingOutput | None:
         return MissingOutput(
             count,
             reason,
-            "the agent or its engine was away while the command ran: what was printed then may be missing",
+            "the agent or its engine was away or out of room: what was printed then may be missing",
         )
     return (
         lost(count or 0) if reason is GapReason.LOST else MissingOutput(count, reason, f"{count:,} bytes were left out")

@@ -20,7 +20,7 @@ from pistage.core.model import State, Trait
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import Attachment, FailureClass, Mount, Network, Program, Resources, Step, Task, Volume
 from pistage.errors import PistageError
-from pistage.wire import Assign, Cancel, Release, new_id
+from pistage.wire import Assign, Cancel, GapReason, Release, new_id
 from tests.support.agent.fake_master import FakeMaster, info_of, program, script, task
 from tests.support.agent.fixtures import StartAgent, StopAgent
 from tests.support.agent.runtimes.contexts import with_contexts
@@ -215,7 +215,7 @@ async def test_requirements_are_installed_once_and_cannot_be_changed(master: Fak
 
 
 @pytest.mark.usefixtures("agent")
-async def test_output_that_ends_at_a_full_disk_says_so(master: FakeMaster, tmp_path: Path) -> None:
+async def test_output_that_ends_at_a_full_disk_has_a_gap_there(master: FakeMaster, tmp_path: Path) -> None:
     (disk := tmp_path / "agent/oci/attempts").mkdir(exist_ok=True)
     await call_tool(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(disk)])
     try:
@@ -224,8 +224,8 @@ async def test_output_that_ends_at_a_full_disk_says_so(master: FakeMaster, tmp_p
     finally:
         await call_tool(["umount", "--lazy", str(disk)])
     assert end.result.state is State.LOST and "disk has no room" in end.result.reason
-    assert master.stderr(end.attempt_id).startswith(b"half\n--- pistage: the agent's disk is full: ")
-    assert not master.gaps(end.attempt_id)
+    assert master.stderr(end.attempt_id) == b"half"
+    assert master.gaps(end.attempt_id) == [(GapReason.ENGINE, len(master.stdout(end.attempt_id)), 0)]
     master.check_output(end.attempt_id)
 
 

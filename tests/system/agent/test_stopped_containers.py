@@ -24,9 +24,10 @@ from tests.support.e2e.processes import until
 
 pytestmark = [pytest.mark.engine]
 
-UNSEEN = """
+#: Its last byte is the first of a trailer.
+UNSEEN = r"""
 trap '' TERM; echo on; until [ -e /go ]; do sleep 0.05; done
-head -c 300000 /dev/urandom | tee /tmp/copy; echo the end; sha256sum </tmp/copy >&2
+head -c 300000 /dev/urandom | tee /tmp/copy; printf 'the end\001'; sha256sum </tmp/copy >&2
 """
 
 
@@ -46,7 +47,7 @@ class Scene:
         self.agent.kill()
         try:
             await self.engine.unpack(container, archive_of("go", b""))
-            await self.spooled(container, key, out=b"the end\n", err=b"  -\n")
+            await self.spooled(container, key, out=b"the end\x01", err=b"  -\n")
             yield assign, container
         finally:
             self.agent.start()
@@ -66,7 +67,7 @@ class Scene:
         await self.engine.wait(container)
 
     def check_whole(self, assign: Assign, before: bytes = b"on\n") -> None:
-        unseen = self.master.stdout(assign.attempt_id).removeprefix(before).removesuffix(b"the end\n")
+        unseen = self.master.stdout(assign.attempt_id).removeprefix(before).removesuffix(b"the end\x01")
         assert self.master.stderr(assign.attempt_id).decode() == f"{hashlib.sha256(unseen).hexdigest()}  -\n"
         assert not self.master.gaps(assign.attempt_id)
         self.master.check_output(assign.attempt_id)

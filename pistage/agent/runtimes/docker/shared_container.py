@@ -349,10 +349,13 @@ class ExecProcess:
 
     async def _untold(self, state: int | None, sink: Sink) -> Exit:
         """The result if the wrapper ended without a trailer: it was killed or could not begin."""
+        has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # else the helper was killed, too
+        for number, scanner in self._scanners.items():
+            if has_read_all and (rest := scanner.rest()):
+                await sink.write(number, sink.length_of(number), rest)
         known = await self._engine.inspect(self.container) or {"State": {"Status": "gone"}}
         if known["State"].get("OOMKilled"):
             return Exit(code=137, is_oom=True)
-        has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # else the helper was killed, too
         if known["State"]["Status"] != "running" or (not has_read_all and await self._has_stopped()):
             return await self._read_stopped(sink)
         if state == _NOTHING_RUNS:

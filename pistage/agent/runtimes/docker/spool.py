@@ -43,6 +43,8 @@ async def _pass_on(tar: StreamReader, scanner: TrailerScanner, sink: Sink, strea
         text = scanner.feed(await tar.readexactly(min(limits.FRAME_BYTES_MAX, size - at)))
         await sink.write(stream, offset, text)  # it skips what it has
         offset += len(text)
+    if rest := scanner.rest():
+        await sink.write(stream, offset, rest)
 
 
 async def _read_size(tar: StreamReader) -> int:

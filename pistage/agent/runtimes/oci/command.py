@@ -90,6 +90,8 @@ class OciCommand:
                 if (ended := spools[0].scanner.exit) is not None and spools[1].scanner.exit is not None:
                     return ended
                 if link is None or not may_print:
+                    for spool in spools:
+                        await spool.pass_on_rest(sink)
                     return await self._untold(has_spools=all(spool.is_open for spool in spools))
                 may_print = await link.has_rung()
 
@@ -170,10 +172,17 @@ class _Spool:
             self._read = max(self._read, os.fstat(file).st_size - _TAIL_BYTES)
         piece = os.pread(file, limits.FRAME_BYTES_MAX, self._read)
         self._read += len(piece)
-        if text := self.scanner.feed(piece):
+        await self._pass_on(sink, self.scanner.feed(piece))
+        return bool(piece)
+
+    async def pass_on_rest(self, sink: Sink) -> None:
+        """Give `sink` what looked like the beginning of a trailer, once none can come any more."""
+        await self._pass_on(sink, self.scanner.rest())
+
+    async def _pass_on(self, sink: Sink, text: bytes) -> None:
+        if text:
             await sink.write(self._stream, self._passed, text)
             self._passed += len(text)
-        return bool(piece)
 
     def end(self, count: int) -> bytes:
         """What is output among its last bytes."""

@@ -61,6 +61,11 @@ class TrailerScanner:
         self._held = text[keep:]
         return text[:keep]
 
+    def rest(self) -> bytes:
+        """What was held back. It is output if the stream has ended without a trailer."""
+        held, self._held = self._held, b""
+        return held
+
     def _may_begin(self, text: bytes) -> int:
         """The position where a trailer may begin that extends beyond the end of `text`."""
         at = text.find(self._mark[:1], max(0, len(text) - len(self._mark) + 1))

@@ -265,15 +265,17 @@ async def test_the_directory_of_containers_is_closed_whoever_has_made_it(
         assert (tmp_path / "agent/oci").stat().st_mode & 0o777 == 0o700
 
 
-UNSEEN = """
+#: Its last byte is the first of a trailer.
+UNSEEN = r"""
 echo on; until [ -e /.pistage/go ]; do sleep 0.05; done
-head -c 300000 /dev/urandom | tee /tmp/copy; sha256sum </tmp/copy >&2; touch /.pistage/printed
+{ head -c 300000 /dev/urandom; printf '\001'; } | tee /tmp/copy; sha256sum </tmp/copy >&2
 """
 
 
 async def print_unseen(bundle: Path) -> None:
     (bundle / "home/go").touch()
-    await until(lambda: (bundle / "home/printed").exists() and (bundle / "home/1/err").stat().st_size > 0)
+    await until(lambda: (bundle / "home/1/out").stat().st_size >= len("on\n") + 300_001)
+    await until(lambda: b"  -\n" in (bundle / "home/1/err").read_bytes())
 
 
 def check_unseen(master: FakeMaster, assign: Assign) -> None:

@@ -1,7 +1,7 @@
 """Records what a released version stores: `python tests/released/record.py PISTAGE NAME`, once for each release.
 
 PISTAGE is the command of that version. A master and an agent run as processes, do some of everything, and are killed at
-work; their directories, and what the API had said of them, become `data-NAME.tar.gz` beside this file.
+work; their directories, their forge, and what the API had said of them, become `data-NAME.tar.gz` beside this file.
 """
 
 from __future__ import annotations
@@ -22,10 +22,15 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+if __name__ == "__main__":  # by the path of this file, from anywhere
+    sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from tests.released.forge import REPOSITORY, RecordedForge
+
 TOKEN = "token-of-released-data"
 SECRET = "secret-of-released-data"
 PASSWORD = "password-of-released-data"
-MASTER_FLAGS = ("--lease", "10m", "--disk-free-min", "0", "--notice-allow", "127.0.0.1/32")
+MASTER_FLAGS = ("--lease", "10m", "--disk-free-min", "0", "--notice-allow", "127.0.0.1/32", "--audit-kept", "36500d")
 FLAGS = ("--allow-host-runtime", "--ignore-images", "--name", "worker")
 
 #: What each of them became is in the recorded answers. `waits` finds no agent; `goes on` is at work at the end.
@@ -96,6 +101,14 @@ uses:
       - run: wc -l in/*/*; echo "opens with $PASSWORD"
         secrets: {PASSWORD: door}
 """,
+    "approved": """
+name: approved
+image: none
+uses:
+  deploy:
+    approve: {by: [ada], message: "Deploy?", inputs: {ticket: {required: true}}}
+    run: echo "$APPROVAL_TICKET by $APPROVED_BY"
+""",
 }
 SCHEDULED = """
 name: report
@@ -106,6 +119,24 @@ run: echo "{{ .day }}"
 """
 AFTER = "name: follows\nimage: none\nafter: {pipeline: succeeds, state: succeeded}\nrun: echo follows\n"
 ACTION = 'name: Greet\nimage: none\ninputs: {who: {type: string, required: true}}\nrun: echo "hello {{ .who }}"\n'
+#: The first commit of the repository. The task `docs` is skipped for most later ones.
+COMMITTED = {
+    ".pistage/ci.yaml": """
+name: CI
+on: {push: [main, broken], tag: 'v*', pull_request: true}
+image: none
+uses:
+  test:
+    steps:
+      - run: test ! -e broken.txt; mkdir -p packages; echo 1 >packages/one
+        cache: {paths: [packages], key: packages}
+  docs: {paths: [docs], run: ls docs}
+""",
+    ".pistage/lint.yaml": "name: Lint\non: {push: [main]}\nimage: none\nrun: echo clean\n",
+    ".pistage/nightly.yaml": "name: Nightly\nschedule: '0 0 3 1 1 ? 2150'\nimage: none\nrun: ls docs\n",
+    "docs/index.md": "# Prices\n",
+}
+REPOSITORY_ROUTE = "/api/v1/repositories/shop%2Fprices"
 
 #: Answers that later versions must give as well; `{run}` stands for every run.
 ROUTES = (
@@ -138,6 +169,21 @@ LATER_ROUTES = (
     "/api/v1/runs/{run}/artifacts",
     "/api/v1/runs/{run}/tests",
 )
+#: Those of releases that have users, projects and repositories. Tokens and waiting approvals would expire in a record.
+TEAM_ROUTES = (
+    "/api/v1/users",
+    "/api/v1/projects",
+    "/api/v1/members",
+    "/api/v1/members?project=shop",
+    "/api/v1/runs?project=shop",
+    "/api/v1/audit",
+    "/api/v1/forges",
+    "/api/v1/repositories",
+    REPOSITORY_ROUTE,
+    *(f"{REPOSITORY_ROUTE}/heads?kind={kind}" for kind in ("branch", "tag", "pull_request")),
+    f"{REPOSITORY_ROUTE}/deliveries",
+    "/api/v1/schedules/shop%2Fprices%2Fnightly/source",
+)
 
 
 class Cluster:
@@ -156,6 +202,7 @@ class Cluster:
         }
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.key = directory / "cluster.key"  # in what a release without secrets stored there is none
+        self.forge = RecordedForge(directory / "forge") if (directory / "forge").exists() else None
 
     def make_key(self) -> None:
         """Have the masters seal secrets, if they are of a release that can."""
@@ -191,6 +238,11 @@ class Cluster:
             process.wait()
         self.processes.clear()
 
+    def close(self) -> None:
+        self.kill()
+        if self.forge is not None:
+            self.forge.close()
+
     def request(self, method: str, path: str, body: bytes | None = None, **headers: str) -> bytes:
         headers = {"Authorization": f"Bearer {TOKEN}"} | {
             name.replace("_", "-"): value for name, value in headers.items()
@@ -211,9 +263,9 @@ class Cluster:
     def get(self, path: str, **headers: str) -> bytes:
         return self.request("GET", path, **headers)
 
-    def json(self, method: str, path: str, body: Any = None) -> Any:
+    def json(self, method: str, path: str, body: Any = None, **headers: str) -> Any:
         data = body.encode() if isinstance(body, str) else None if body is None else json.dumps(body).encode()
-        headers = {} if body is None or isinstance(body, str) else {"Content_Type": "application/json"}
+        headers |= {} if body is None or isinstance(body, str) else {"Content_Type": "application/json"}
         answer = self.request(method, path, data, **headers)
         return json.loads(answer) if answer else None
 
@@ -222,6 +274,9 @@ class Cluster:
 
     def reaches(self, run: dict[str, Any], *states: str) -> None:
         until(lambda: self.json("GET", f"/api/v1/runs/{run['id']}")["state"] in states)
+
+    def runs_of(self, commit: str) -> list[dict[str, Any]]:
+        return list(self.json("GET", f"/api/v1/runs?commit={commit}")["items"])
 
 
 def until(condition: Callable[[], Any], timeout_s: float = 60.0) -> None:
@@ -265,6 +320,8 @@ def do_some_of_everything(cluster: Cluster) -> None:
     cluster.reaches(call("POST", f"/api/v1/runs/{failed['id']}/retry", {"failed": True}), "failed")
     if cluster.key.exists():
         store_files_and_secrets(cluster)
+    if "/api/v1/repositories" in call("GET", "/openapi.json")["paths"]:
+        use_repository(cluster, as_ada=add_team(cluster))
     until(lambda: all(run["finished_at"] for run in call("GET", "/api/v1/runs")["items"]))
     cluster.run("waits")
     last = cluster.run("goes on")
@@ -280,10 +337,66 @@ def store_files_and_secrets(cluster: Cluster) -> None:
         cluster.reaches(cluster.run("with files"), "succeeded")
 
 
+def add_team(cluster: Cluster) -> str:
+    """Users, a second project with a run, and two decided approvals. Returns the authorization of the user `ada`."""
+    call = cluster.json
+    call("PUT", "/api/v1/projects/shop", {"is_public": True, "quota": {"runs": 5}})
+    call("PUT", "/api/v1/retention/*?project=shop", {"age_s": None})
+    call("PUT", "/api/v1/users/ada", {"password": PASSWORD})
+    call("PUT", "/api/v1/users/robot", {"kind": "service"})
+    call("PUT", "/api/v1/members/ada", {"role": "admin"})
+    call("PUT", "/api/v1/members/robot?project=shop", {"role": "runner"})
+    as_ada = "Bearer " + call("POST", "/api/v1/tokens", {"user": "ada", "all_projects": True})["token"]
+    call("POST", "/api/v1/runs?project=shop", "name: elsewhere\nimage: none\nrun: echo shop\n")
+    until(lambda: call("GET", "/api/v1/runs?project=shop")["items"][0]["state"] == "succeeded")
+    for decision in ({"with": {"ticket": "OPS-12"}}, {"reject": True, "comment": "not on a Friday"}):
+        decide(cluster, cluster.run("approved"), decision, as_ada)
+    return as_ada
+
+
+def decide(cluster: Cluster, run: dict[str, Any], decision: dict[str, Any], authorization: str) -> None:
+    route = f"/api/v1/approvals?run={run['id']}"
+    until(lambda: cluster.json("GET", route)["items"])
+    decision = decision | {"task": cluster.json("GET", route)["items"][0]["task"]}
+    cluster.json("POST", f"/api/v1/runs/{run['id']}/approve", decision, Authorization=authorization)
+
+
+def use_repository(cluster: Cluster, *, as_ada: str) -> None:
+    """Runs of every event. The forge has all their statuses, except the two of the newest commit on `main`."""
+    call = cluster.json
+    forge = cluster.forge = RecordedForge(cluster.directory / "forge")
+
+    def posted(commit: str, context: str, state: str = "success") -> None:
+        until(lambda: forge.states(commit).get(f"Pistage/{context}") == state)
+
+    forge.push(COMMITTED)
+    call("PUT", "/api/v1/forges/git", forge.site.body)
+    call("PUT", REPOSITORY_ROUTE, {"forge": "git", "path": REPOSITORY}, Authorization=as_ada)
+    call("PUT", "/api/v1/secrets/deploy", {"value": PASSWORD, "repositories": [REPOSITORY], "branches": ["main"]})
+    green = forge.push({"docs/more.md": "More\n"})
+    posted(green, "ci")
+    posted(green, "lint")
+    forge.tag("v1")
+    posted(green, "ci (tag)")
+    call("POST", "/api/v1/schedules/shop%2Fprices%2Fnightly/run")
+    posted(green, "nightly (schedule)")
+    red = forge.push({"broken.txt": "broken\n"}, "broken")
+    posted(red, "ci", "failure")
+    posted(forge.open_pull_request("feature"), "ci")
+    of_fork = forge.open_pull_request("stranger", is_fork=True)
+    until(lambda: cluster.runs_of(of_fork))
+    decide(cluster, cluster.runs_of(of_fork)[0], {}, as_ada)
+    posted(of_fork, "ci")
+    forge.refuse_statuses()
+    unposted = forge.push({"prices.txt": "1\n"})
+    until(lambda: [run["state"] for run in cluster.runs_of(unposted)] == ["succeeded"] * 2)
+    forge.save()
+
+
 def answers(cluster: Cluster) -> dict[str, Any]:
     """What the API says, by path; output as the SHA-256 of its bytes."""
     runs = [run["id"] for run in cluster.json("GET", "/api/v1/runs")["items"]]
-    routes = (*ROUTES, *LATER_ROUTES) if cluster.key.exists() else ROUTES
+    routes = (*ROUTES, *(LATER_ROUTES if cluster.key.exists() else ()), *(TEAM_ROUTES if cluster.forge else ()))
     paths = [path.replace("{run}", run) for path in routes for run in (runs if "{run}" in path else runs[:1])]
     said = {path: cluster.get(path).decode() for path in paths}
     logs = [f"/api/v1/runs/{run}/logs" for run in runs]
@@ -306,11 +419,15 @@ def main(pistage: str, name: str) -> None:
             cluster.start()
             (directory / "answers.json").write_text(json.dumps(answers(cluster), indent=1, sort_keys=True))
         finally:
-            cluster.kill()
-        with tarfile.open(Path(__file__).with_name(f"data-{name}.tar.gz"), "w:gz") as archive:
-            for part in (directory / "answers.json", directory / "master", directory / "agent", cluster.key):
-                if part.exists():
-                    archive.add(part, part.name)
+            cluster.close()
+        write_archive(f"data-{name}.tar.gz", directory, "master")
+
+
+def write_archive(name: str, directory: Path, *masters: str) -> None:
+    with tarfile.open(Path(__file__).with_name(name), "w:gz") as archive:
+        for part in ("answers.json", *masters, "agent", "forge", "cluster.key"):
+            if (directory / part).exists():
+                archive.add(directory / part, part, filter=lambda one: None if one.name.endswith(".sample") else one)
 
 
 if __name__ == "__main__":

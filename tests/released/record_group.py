@@ -6,14 +6,13 @@ import json
 import socket
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 
 if __name__ == "__main__":  # by the path of this file, from anywhere
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from tests.released.record import Cluster, answers, do_some_of_everything, until
+from tests.released.record import Cluster, answers, do_some_of_everything, until, write_archive
 
 MASTERS = ("m1", "m2", "m3")
 
@@ -52,11 +51,8 @@ def main(pistage: str, name: str) -> None:
             do_some_of_everything(group)
             (directory / "answers.json").write_text(json.dumps(answers(group), indent=1, sort_keys=True))
         finally:
-            group.kill()
-        with tarfile.open(Path(__file__).with_name(f"group-{name}.tar.gz"), "w:gz") as archive:
-            for part in (*(directory / part for part in ("answers.json", "agent", *MASTERS)), group.key):
-                if part.exists():
-                    archive.add(part, part.name)
+            group.close()
+        write_archive(f"group-{name}.tar.gz", directory, *MASTERS)
 
 
 if __name__ == "__main__":

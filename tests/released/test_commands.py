@@ -9,7 +9,7 @@ from tests.released.commands import fields
 
 RECORDS = sorted(Path(__file__).parent.glob("commands-*.txt"))
 #: The newest version of commands that each release knows.
-VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3}
+VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3, "commands-a0cac2ee": 4}
 #: The fields that each version added to commands of earlier ones. Whoever proposes such a command leaves them empty for
 #: older masters, or `versions.version_of` says that it must wait until every master is upgraded.
 ADDED: dict[int, set[str]] = {}
@@ -139,4 +139,4 @@ def test_whatever_a_release_does_not_know_is_kept_from_its_masters(record: Path,
     new = {path for path in today - released if path.partition(".")[0] in kinds}
     new = {path for path in new if path.rpartition(".")[0] not in new}  # what is in a new field comes with it
     later = [ADDED[version] for version in range(VERSIONS[record.stem] + 1, versions.NEWEST + 1)]
-    assert later[0] <= {".".join(path.split(".")[-2:]) for path in new} <= set().union(*later)
+    assert set().union(*later[:1]) <= {".".join(path.split(".")[-2:]) for path in new} <= set().union(*later)

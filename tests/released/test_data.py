@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.released.record import Cluster, answers
+from tests.released.record import REPOSITORY_ROUTE, Cluster, answers, until
 from tests.released.record_group import Group
 
 HERE = Path(__file__).parent
@@ -29,7 +29,12 @@ PASSING = {
     "summary",
     "description",
 }
-PASSING_OF_A_NOTICE = {"state", "tries", "status", "reason", "due_at", "ended_at"}
+#: The same of a notice, a repository and a project, each known by a key that it has. Caches expire, so `used` passes.
+PASSING_BESIDE = {
+    "tries": {"state", "tries", "status", "reason", "due_at", "ended_at"},
+    "was_read": {"unposted"},
+    "is_configured": {"used"},
+}
 
 
 @pytest.fixture(scope="module", params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.gz"))
@@ -43,7 +48,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         opened.start()
         yield opened
     finally:
-        opened.kill()
+        opened.close()
 
 
 #: A definition may have to say less than before, and may say it in more forms.
@@ -62,7 +67,7 @@ def lasting(value: Any) -> Any:
     """An answer without what passes, and without what is shipped with each version."""
     match value:
         case dict():
-            passing = PASSING | PASSING_OF_A_NOTICE if "tries" in value else PASSING
+            passing = PASSING.union(*(keys for key, keys in PASSING_BESIDE.items() if key in value))
             return {key: lasting(inner) for key, inner in value.items() if key not in passing}
         case list():
             return [lasting(one) for one in value if not (isinstance(one, dict) and one.get("is_predefined"))]
@@ -122,3 +127,33 @@ def test_a_stored_secret_opens_and_stored_files_are_found(cluster: Cluster) -> N
     stored = next(run for run in cluster.json("GET", "/api/v1/runs?name=with+files")["items"][1:])
     listed = cluster.json("GET", f"/api/v1/runs/{stored['id']}/artifacts/make:one/made")
     assert cluster.get(f"/api/v1/runs/{stored['id']}/artifacts/make:one/made/one.txt").count(b"\n") == 2000, listed
+
+
+def test_statuses_that_the_forge_lacks_are_posted_and_no_others(cluster: Cluster) -> None:
+    if (forge := cluster.forge) is None:
+        return  # a release without repositories
+    recorded = json.loads(json.loads((cluster.directory / "answers.json").read_text())[REPOSITORY_ROUTE])
+    commit = recorded["head"]["commit"]
+    assert (len(forge.saved_statuses), commit in forge.saved_statuses) == (4, False)
+    until(lambda: forge.states(commit) == {"Pistage/ci": "success", "Pistage/lint": "success"})
+    until(lambda: cluster.json("GET", REPOSITORY_ROUTE)["unposted"] == [])
+    assert forge.kept.statuses.keys().isdisjoint(forge.saved_statuses)
+
+
+def test_a_push_runs_and_moves_the_schedule_of_a_file_and_known_heads_do_not_run_again(cluster: Cluster) -> None:
+    if (forge := cluster.forge) is None:
+        return  # a release without repositories
+
+    def runs() -> dict[str, tuple[str, str]]:
+        listed = cluster.json("GET", "/api/v1/runs?repository=shop/prices")["items"]
+        return {f"{run['name']}#{run['number']}": (run["git"]["commit"], run["state"]) for run in listed}
+
+    before = runs()
+    assert len(before) == 9
+    cluster.start_agent()
+    forge.deliver_to(cluster.url)
+    commit = forge.push({"later.txt": "later\n"})
+    until(lambda: forge.states(commit) == {"Pistage/ci": "success", "Pistage/lint": "success"})
+    cluster.reaches(cluster.json("POST", "/api/v1/schedules/shop%2Fprices%2Fnightly/run"), "succeeded")
+    new = ("shop/prices/CI#7", "shop/prices/Lint#3", "shop/prices/Nightly#2")
+    assert runs() == before | dict.fromkeys(new, (commit, "succeeded"))

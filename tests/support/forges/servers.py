@@ -22,12 +22,14 @@ CI = "name: CI\non: {push: [main], pull_request: true}\nimage: busybox\nrun: ech
 
 
 @asynccontextmanager
-async def a_forge(kind: type[Fake], root: Path, **server: Any) -> AsyncIterator[Fake]:
+async def a_forge(
+    kind: type[Fake], root: Path, *, host: str = "127.0.0.1", port: int = 0, **server: Any
+) -> AsyncIterator[Fake]:
     """On loopback; `server` may have `ssl`."""
     async with aiohttp.ClientSession() as session:
         forge, application = kind(root, session), web.Application()
         application.router.add_route("*", "/{path:.*}", forge.answer)
-        running = TestServer(application)
+        running = TestServer(application, host=host, port=port)
         await running.start_server(**server)
         try:
             forge.url = str(running.make_url("")).rstrip("/")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from pistage.core import limits
+
 _ALPHABET = "0123456789abcdefghjkmnpqrstvwxyz"
 _PAIRS = [first + second for first in _ALPHABET for second in _ALPHABET]
 _PATTERN = re.compile(r"[0-7][0-9a-hjkmnp-tv-z]{25}")
@@ -14,6 +16,18 @@ def make_id(at_ms: int, entropy: bytes) -> str:
     if len(entropy) != 10:
         raise ValueError(f"expected 10 bytes of entropy, got {len(entropy)}")
     return from_bytes(((at_ms << 80) | int.from_bytes(entropy, "big")).to_bytes(16, "big"))
+
+
+def next_id(last: str, at_ms: int, entropy: bytes) -> str:
+    """Like `make_id`, but greater than `last` (if that is not ""), even within a millisecond or after a clock step.
+
+    Ids serve as keys, so it follows `last` by a random 72-bit step, not by 1 as in the ULID specification. A `last`
+    more than ID_AHEAD_MAX_MS ahead came from a wrong clock and is ignored: searches by time rely on the time in ids.
+    """
+    fresh = make_id(at_ms, entropy)
+    if fresh > last or time_of(last) > at_ms + limits.ID_AHEAD_MAX_MS:
+        return fresh
+    return from_bytes((int.from_bytes(to_bytes(last)) + 1 + int.from_bytes(entropy[1:])).to_bytes(16))
 
 
 def to_bytes(text: str) -> bytes:

@@ -87,6 +87,7 @@ PAGE_MAX: Final = 500
 IDEMPOTENCY_KEY_CHARS_MAX: Final = 200
 IDEMPOTENCY_KEPT_MS: Final = 24 * 3_600 * 1_000
 CLOCK_OFF_MS: Final = 1_000  # a clock that is further off is wrong, and is ignored
+ID_AHEAD_MAX_MS: Final = 3_600_000  # ids keep their order if the clock steps back by up to this
 SSE_HEARTBEAT_S: Final = 15.0
 LISTENERS_MAX: Final = 4_096  # of the cluster's events on a master; each costs about 50 KiB
 

@@ -80,6 +80,7 @@ from pistage.master.sso.provider import IdentityProvider, provider_of
 from pistage.master.sso.refusal_page import explain_to_people
 from pistage.master.state.directories import locked, refuse_unless_space
 from pistage.master.state.queries.restore_queries import CONFIRM, unconfirmed_restore
+from pistage.master.state.queries.run_list_queries import newest_id
 from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.triggers.after_runs import AfterRunsTrigger
@@ -490,6 +491,8 @@ async def _lead(context: ApiContext) -> None:
     while True:
         await replica.until_leading()
         log.info("term=%d this master leads", replica.term)
+        async with replica.reader.single() as snapshot:  # the previous leader's clock may have been ahead
+            wire.continue_ids_after(await newest_id(snapshot, wire.now_ms()))
         try:
             await context.members.found_cluster()
         except PistageError as refusal:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from pistage.wire.clock import now_ms
 from pistage.wire.codecs import Codec
 from pistage.wire.codecs import available as available_codecs
-from pistage.wire.packing import new_id, pack_value, unpack_value
+from pistage.wire.packing import continue_ids_after, new_id, pack_value, unpack_value
 from pistage.wire.session import (
     PROTOCOL,
     AgentHeartbeat,
@@ -120,6 +120,7 @@ __all__ = [
     "UnknownAssign",
     "Welcome",
     "available_codecs",
+    "continue_ids_after",
     "new_id",
     "now_ms",
     "pack_accepted",

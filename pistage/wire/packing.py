@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,10 +13,26 @@ from pistage.core import ids
 from pistage.errors import Code, PistageError
 from pistage.wire.clock import now_ms
 
+_id_lock = threading.Lock()
+_last_id = ""
+
 
 def new_id() -> str:
-    """A new id: sortable by time, and unique."""
-    return ids.make_id(now_ms(), os.urandom(10))
+    """A new id: unique, unguessable, and greater than the previous one of this process; see `ids.next_id`.
+
+    Runs start and are listed in the order of their ids, so draw those in the order that the runs should have.
+    """
+    global _last_id  # noqa: PLW0603 - all code in a process shares one sequence
+    with _id_lock:
+        _last_id = ids.next_id(_last_id, now_ms(), os.urandom(10))
+        return _last_id
+
+
+def continue_ids_after(last: str) -> None:
+    """Make new ids greater than `last`, which another process made by its own clock."""
+    global _last_id  # noqa: PLW0603
+    with _id_lock:
+        _last_id = max(_last_id, last)
 
 
 def pack_value(value: Any) -> bytes:

@@ -193,13 +193,11 @@ class RunHandlers:
         self.refuse_unless_space()
         is_of_runner = not self.callers.may(request, Permission.EDITOR)
         batch = await self.planner.plan_batch(sent.body, sent.project, sent.owner, is_of_runner=is_of_runner)
-        # Sorted ids, so that lists show the runs in the order in which they were sent and numbered.
-        run_ids = sorted(wire.new_id() for _ in batch.plan_of)
         command = SubmitRuns(
             project=sent.project,
             owner=sent.owner,
             plans=batch.plans,
-            runs=tuple(NewRun(run_id=run_id, plan=n) for run_id, n in zip(run_ids, batch.plan_of, strict=True)),
+            runs=tuple(NewRun(run_id=wire.new_id(), plan=number) for number in batch.plan_of),
             source=batch.source,
             request_key=sent.key,
             request_sha256=self._digest_of(sent, batch.secrets, batch.source),

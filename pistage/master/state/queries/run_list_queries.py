@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
-from pistage.core import ids
+from pistage.core import ids, limits
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import RUN_COLUMNS
 from pistage.master.state.timestamps import FOREVER
 
-_CLOCKS_MS: Final = 3_600_000  # ids have the time of the master that made them, whose clock may be wrong
+_CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS  # ids have the time of the master that made them, whose clock may be wrong
 _NAMES_EACH: Final = 20  # of so many names the runs are looked up by name
 _NAMES_MAX: Final = 2_000  # of more, each run is asked for its name
 
@@ -136,6 +136,12 @@ class _Conditions:
     def add_one_of(self, column: str, values: Sequence[str]) -> None:
         """The + keeps SQLite from choosing an index for this condition."""
         self.add(f"+{column} IN ({', '.join('?' * len(values))})", *values)
+
+
+async def newest_id(snapshot: Snapshot, now: int) -> str:
+    """The greatest id of a run, except for those that a wrong clock put far ahead; "" if there is none."""
+    sql = "SELECT MAX(id) FROM run WHERE id < ?"
+    return str(await snapshot.value(sql, (_id_at(now + limits.ID_AHEAD_MAX_MS),)) or "")
 
 
 def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:

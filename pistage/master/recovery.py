@@ -1,7 +1,7 @@
 """Offline work on a master's directory: join a group, restore a snapshot, recover from a lost majority.
 
-Nothing is deleted: replaced files are moved aside. Every master that is made here gets a new id, because a voter that
-returned without its data could vote twice in a term.
+No data is deleted: `state.layout` says which files stay and which are moved aside. Every master that is made here gets
+a new id, because a voter that returned without its data could vote twice in a term.
 """
 
 from __future__ import annotations
@@ -26,14 +26,10 @@ from pistage.master.output.promised_term import promised_term
 from pistage.master.state.checksums import damaged, open_read_only
 from pistage.master.state.database import StateDatabase, offline_transaction
 from pistage.master.state.directories import locked, sync_directory
+from pistage.master.state.layout import MasterPath, OnRepair, find_entries, find_undeclared, state_path
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.snapshots import copy_state, read_position
 
-#: The contents of a master's directory: the files that are moved aside when it is replaced, and those that stay.
-_MASTER_FILES: Final = ("raft.*", "founding", "state", "snapshots", "copy-of", "key-fingerprints")
-_OTHER_FILES: Final = ("lock", "logs", "files", "clock", "inbox", "restoring", "damaged-*", "before-*", "lost+found")
-#: What a directory may hold into which a backup is restored.
-_BESIDE_A_RESTORE: Final = frozenset({"lock", "logs", "files", "restoring", "lost+found"})
 #: Nobody knows how many runs a pipeline had after the state was saved: these many numbers are not used again.
 _SKIPPED_MIN, _SKIPPED_PER_S = 10_000, 10
 _COPY_BYTES: Final = 1 << 20
@@ -84,12 +80,12 @@ class RestoreChoices:
 @contextmanager
 def hold(data_dir: Path) -> Iterator[None]:
     """Lock a master's directory. PistageError `usage` if it has other files, `conflict` if a master has it open."""
-    known = [path for pattern in (*_MASTER_FILES, *_OTHER_FILES) for path in data_dir.glob(pattern)]
-    if data_dir.is_dir() and (strangers := sorted(set(data_dir.iterdir()) - set(known))):
+    if undeclared := find_undeclared(data_dir):
+        name = undeclared[0].name
         raise PistageError(
             Code.USAGE,
-            f"{data_dir} is not the directory of a master: it holds {strangers[0].name}",
-            hint="give the master's configuration with --config, or its --data-dir",
+            f"{data_dir} is not the directory of a master: it holds {name}",
+            hint=f"give the master's configuration with --config, or its --data-dir; if this is it, move {name} away",
         )
     with locked(data_dir):
         yield
@@ -97,9 +93,10 @@ def hold(data_dir: Path) -> Iterator[None]:
 
 def inspect_directory(data_dir: Path) -> MasterFiles | None:
     """The contents of a locked directory, None if it is empty. PistageError `storage` if they are damaged."""
-    path = data_dir / "raft.db"
+    path = MasterPath.RAFT_LOG.within(data_dir)
     if not path.exists():
-        left = [one for pattern in _MASTER_FILES for one in data_dir.glob(pattern) if one.name != "founding"]
+        candidacy = MasterPath.FOUNDER_ID.within(data_dir)
+        left = [one for one in find_entries(data_dir, OnRepair.MOVE_ASIDE) if one != candidacy]
         if left:
             raise damaged(path, f"it is gone, but {left[0]} is there")
         return None
@@ -111,7 +108,7 @@ def inspect_directory(data_dir: Path) -> MasterFiles | None:
 
 
 def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
-    path = _state_path(data_dir, log.generation)
+    path = state_path(data_dir, log.generation)
     applied, masters = 0, dict(log.identity.founders)
     if path.exists():
         with closing(StateDatabase(path)) as state:
@@ -153,9 +150,10 @@ def join(data_dir: Path, group: GroupDescription, *, is_replaced: bool) -> Prepa
         if files.identity.group_id == group.group_id and not files.membership.members:
             return PreparedMaster(identity=files.identity)
         _refuse_intact_member(data_dir, files, group)
-    aside = _set_aside(data_dir, "damaged")
+    _delete_leftovers(data_dir)
+    aside = _set_aside(data_dir, MasterPath.BEFORE_JOIN)
     identity = Identity(node_id=wire.new_id(), group_id=group.group_id, founders=dict(group.members))
-    RaftLog.create(data_dir / "raft.db", identity, raft.Base())
+    RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, raft.Base())
     return PreparedMaster(identity=identity, aside=aside)
 
 
@@ -176,12 +174,17 @@ def _refuse_intact_member(data_dir: Path, files: MasterFiles, group: GroupDescri
         )
 
 
-def _set_aside(data_dir: Path, word: str) -> Path | None:
+def _delete_leftovers(data_dir: Path) -> None:
+    for path in find_entries(data_dir, OnRepair.DELETE):
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _set_aside(data_dir: Path, into: MasterPath) -> Path | None:
     """Move the former master's files to a new directory and return it; None if there are none."""
-    found = sorted(path for pattern in _MASTER_FILES for path in data_dir.glob(pattern))
+    found = find_entries(data_dir, OnRepair.MOVE_ASIDE)
     if not found:
         return None
-    aside = _fresh_directory(data_dir, word)
+    aside = _fresh_directory(data_dir, into)
     for path in found:
         path.rename(aside / path.name)
     sync_directory(aside)
@@ -189,9 +192,9 @@ def _set_aside(data_dir: Path, word: str) -> Path | None:
     return aside
 
 
-def _fresh_directory(data_dir: Path, word: str) -> Path:
+def _fresh_directory(data_dir: Path, entry: MasterPath) -> Path:
     at = datetime.now(UTC).strftime("%Y%m%dT%H%M%S.%fZ")
-    made = data_dir / f"{word}-{at}"
+    made = Path(f"{entry.within(data_dir)}-{at}")
     made.mkdir(mode=0o700)
     return made
 
@@ -216,15 +219,17 @@ def restore(
     called after it, with the tables of this version, to bring back what they name.
     """
     choices = choices or RestoreChoices()
-    left = sorted(path for path in data_dir.iterdir() if path.name not in _BESIDE_A_RESTORE)
+    left = [*find_entries(data_dir, OnRepair.MOVE_ASIDE), *find_entries(data_dir, OnRepair.KEEP)]
+    left += find_undeclared(data_dir)
     if left and not choices.is_replacing:
         raise PistageError(
             Code.CONFLICT,
             f"{data_dir} is not empty: it holds {left[0].name}",
             hint="restore into a new directory, or add --replace to move this aside: it may be all that is left",
         )
-    fresh = data_dir / "restoring" / "1" / "state.db"
-    shutil.rmtree(data_dir / "restoring", ignore_errors=True)  # of a restore that was killed
+    restoring, states = MasterPath.RESTORING.within(data_dir), MasterPath.STATE.within(data_dir)
+    fresh = restoring / state_path(data_dir, 1).relative_to(states)
+    _delete_leftovers(data_dir)
     fresh.parent.mkdir(parents=True)
     try:
         _unpack(snapshot, fresh)
@@ -234,17 +239,18 @@ def restore(
             machine.create_tables(db)
             fill(db)
             restores.avoid_repeats(db, wire.now_ms())
-        identity, base = _found_new_group(fresh, url, term=promised_term(data_dir / "logs"), choices=choices)
-        sync_directory(data_dir / "restoring")
-        aside = _set_aside(data_dir, "before-restore")
-        (data_dir / "restoring").rename(data_dir / "state")
-        RaftLog.create(data_dir / "raft.db", identity, base, term=base.term)
+        term = promised_term(MasterPath.OUTPUT.within(data_dir))
+        identity, base = _found_new_group(fresh, url, term=term, choices=choices)
+        sync_directory(restoring)
+        aside = _set_aside(data_dir, MasterPath.BEFORE_RESTORE)
+        restoring.rename(states)
+        RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, base, term=base.term)
     except (OSError, sqlite3.OperationalError) as error:
         raise PistageError(
             Code.STORAGE, f"cannot restore to {data_dir}: {error}", hint="look at its disk, and restore again"
         ) from None
     finally:
-        shutil.rmtree(data_dir / "restoring", ignore_errors=True)
+        _delete_leftovers(data_dir)
     return PreparedMaster(identity=identity, index=base.index, aside=aside)
 
 
@@ -327,25 +333,25 @@ def recover(data_dir: Path, url: str) -> PreparedMaster:
     files = inspect_directory(data_dir)
     if files is None:
         raise no_master_in(data_dir)
-    generation = files.generation + 1
-    former, path = _state_path(data_dir, files.generation), _state_path(data_dir, generation)
+    _delete_leftovers(data_dir)
+    generation, states = files.generation + 1, MasterPath.STATE.within(data_dir)
+    former, path = state_path(data_dir, files.generation), state_path(data_dir, generation)
     shutil.rmtree(path.parent, ignore_errors=True)
     path.parent.mkdir(parents=True)
-    _apply_whole_log(data_dir / "raft.db", former, path)
-    term = max(files.term, files.last_term, promised_term(data_dir / "logs"))
+    _apply_whole_log(MasterPath.RAFT_LOG.within(data_dir), former, path)
+    term = max(files.term, files.last_term, promised_term(MasterPath.OUTPUT.within(data_dir)))
     identity, base = _found_new_group(path, url, term=term, choices=RestoreChoices())
-    sync_directory(data_dir / "state")
-    aside = _fresh_directory(data_dir, "before-recovery")
-    for name in ("raft.db", "raft.db-sums", "raft.mark"):
-        if (data_dir / name).exists():
-            os.link(data_dir / name, aside / name)
+    sync_directory(states)
+    aside = _fresh_directory(data_dir, MasterPath.BEFORE_RECOVERY)
+    for file in filter(Path.is_file, MasterPath.RAFT_LOG.find(data_dir)):
+        os.link(file, aside / file.name)
     sync_directory(aside)
     # This replaces the log atomically: from here on, the directory belongs to the new group.
-    RaftLog.create(data_dir / "raft.db", identity, base, term=base.term, generation=generation)
-    if former.exists():
-        (aside / "state").mkdir()
-        former.parent.rename(aside / "state" / former.parent.name)
-    sync_directory(data_dir / "state")
+    RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, base, term=base.term, generation=generation)
+    for other in sorted(set(states.iterdir()) - {path.parent}):  # a kill may have left more than the former one
+        (aside / states.name).mkdir(exist_ok=True)
+        other.rename(aside / states.name / other.name)
+    sync_directory(states)
     return PreparedMaster(identity=identity, index=base.index, aside=aside)
 
 
@@ -369,7 +375,3 @@ def no_master_in(data_dir: Path) -> PistageError:
     return PistageError(
         Code.NOT_FOUND, f"{data_dir} holds no master", hint="give its configuration with --config, or its --data-dir"
     )
-
-
-def _state_path(data_dir: Path, generation: int) -> Path:
-    return data_dir / "state" / str(generation) / "state.db"

@@ -79,6 +79,7 @@ from pistage.master.secrets.vault import VaultReader
 from pistage.master.sso.provider import IdentityProvider, provider_of
 from pistage.master.sso.refusal_page import explain_to_people
 from pistage.master.state.directories import locked, refuse_unless_space
+from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries.restore_queries import CONFIRM, unconfirmed_restore
 from pistage.master.state.queries.run_list_queries import newest_id
 from pistage.master.state.signals import Signals
@@ -306,7 +307,7 @@ class Master:
             replica=replica,
             planner=planner,
             remotes=remotes,
-            mirrors=settings.data_dir / "mirrors",
+            mirrors=MasterPath.MIRRORS.within(settings.data_dir),
             mirror_bytes_max=settings.repository_max,
             free_bytes_min=2 * settings.disk_free_min,  # before output and submissions are refused
             refuse_unless_space=refuse_full_disk,
@@ -314,7 +315,7 @@ class Master:
         return {
             "cron_trigger": CronTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
-            "inbox": Inbox(settings.data_dir / "inbox"),
+            "inbox": Inbox(MasterPath.INBOX.within(settings.data_dir)),
             "remotes": remotes,
             "watcher": Watcher(looks, StatusPoster(replica, remotes, self._url_of_run)),
         }
@@ -323,14 +324,14 @@ class Master:
         return (self._settings.public_url or self.url) + http.in_project(f"/runs/{run_id}", project)
 
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
-        settings, logs = self._settings, self._settings.data_dir / "logs"
+        settings, logs = self._settings, MasterPath.OUTPUT.within(self._settings.data_dir)
         stack.callback((output_store := OutputStore(logs, _output_limits(settings))).close)
         transport = HttpReplicationTransport(peers, replica.identity.group_id)
         sealer = _sealer(stack, replica, output_store, logs, OutputRepair(replica, transport, logs))
         replication = _replication(settings, replica, output_store, transport)
         outbound_http = OutboundHttp(AddressRules.of(settings.notice_allow))
         stack.push_async_callback(outbound_http.close)
-        clock = MasterClock(replica, lambda: peers.clocks, settings.data_dir / "clock")
+        clock = MasterClock(replica, lambda: peers.clocks, MasterPath.CLOCK.within(settings.data_dir))
         peers.on_clock(clock.update)
         files = FileStorage(settings, replica, peers, clock.earliest_ms)
         stack.callback(files.close)
@@ -349,7 +350,7 @@ class Master:
             clock=clock,
             peers=peers,
             members=Members(replica, peers, settings.data_dir, seeds=settings.peers),
-            snapshots=Snapshots(settings.data_dir / "snapshots"),
+            snapshots=Snapshots(MasterPath.SNAPSHOTS.within(settings.data_dir)),
             sessions=sessions,
             shell_relay=ShellRelay(replica, sessions),
             dispatcher=dispatcher,

@@ -303,9 +303,7 @@ def do_some_of_everything(cluster: Cluster) -> None:
     call("POST", "/api/v1/runs", SCHEDULED)
     call("POST", "/api/v1/runs", AFTER)
     call("PUT", "/api/v1/webhooks/push", {"action": "Greet", "inputs": {"who": "sender.login"}, "secret": SECRET})
-    body = b'{"sender": {"login": "ada"}}'
-    signature = "sha256=" + hmac.new(SECRET.encode(), body, hashlib.sha256).hexdigest()
-    delivered = json.loads(cluster.request("POST", "/hooks/push", body, X_Hub_Signature_256=signature))["run"]
+    delivered = deliver(cluster, "ada")["run"]
     succeeded, failed, cancelled = (cluster.run(name) for name in ("succeeds", "fails", "cancelled"))
     cluster.reaches(cancelled, "running")
     call("POST", f"/api/v1/runs/{cancelled['id']}/cancel", {"reason": "no longer wanted"})
@@ -326,6 +324,12 @@ def do_some_of_everything(cluster: Cluster) -> None:
     cluster.run("waits")
     last = cluster.run("goes on")
     until(lambda: b"attempt 1" in cluster.get(f"/api/v1/runs/{last['id']}/logs", Accept="application/octet-stream"))
+
+
+def deliver(cluster: Cluster, sender: str) -> Any:
+    body = json.dumps({"sender": {"login": sender}}).encode()
+    signature = "sha256=" + hmac.new(SECRET.encode(), body, hashlib.sha256).hexdigest()
+    return json.loads(cluster.request("POST", "/hooks/push", body, X_Hub_Signature_256=signature))
 
 
 def store_files_and_secrets(cluster: Cluster) -> None:

@@ -94,7 +94,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "group": _MASTER_STATE,
         "sso": {"web"},
         "secrets": _MASTER_GROUP,
-        "tls": {"secrets"},
+        "tls": {"state", "secrets"},
         "access": _MASTER_GROUP,
         "logins": _MASTER_GROUP | {"access"},
         "planning": _MASTER_GROUP,
@@ -366,6 +366,19 @@ def test_sql_stands_with_its_database() -> None:
         if not name_of(file).startswith(owners) and file.name != "raft_log.py"
         for node in nodes_of(file)
         if isinstance(node, ast.Constant) and isinstance(node.value, str) and statement.search(node.value)
+    )
+
+
+def test_paths_in_the_directory_of_a_master_come_from_its_layout() -> None:
+    """The repair commands refuse a directory that holds anything else."""
+    users = ("pistage/master/", "pistage/cli/")
+    assert_none(
+        f"{name_of(file)}:{node.lineno} needs a MasterPath"
+        for file in FILES
+        if name_of(file).startswith(users) and name_of(file) != "pistage/master/state/layout.py"
+        for node in nodes_of(file)
+        if isinstance(node, ast.BinOp | ast.Attribute)
+        and re.match(r"[\w.]*(data|master)_dir( / |\.(joinpath|glob)$)", ast.unparse(node))
     )
 
 

@@ -106,8 +106,9 @@ def _cluster_key_file(home: Home) -> Path | None:
     """The file with the cluster key, made at the first start; None if it is gone, but secrets still need it."""
     if not home.cluster_key_file.exists():
         from pistage.master.secrets import cluster_key, needed_keys
+        from pistage.master.state.layout import find_states
 
-        if any(map(needed_keys.needed_keys, home.master_dir.glob("state/*/state.db"))):
+        if any(map(needed_keys.needed_keys, find_states(home.master_dir))):
             return None
         cluster_key.make_key_file(home.cluster_key_file)
     return home.cluster_key_file

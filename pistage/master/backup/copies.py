@@ -16,6 +16,7 @@ from pistage.master.output import run_index
 from pistage.master.output.run_index import StreamKey
 from pistage.master.output.sealed_file import BLOCK_BYTES, SealedFile
 from pistage.master.state.directories import sync_directory
+from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries.backup_queries import RunWithOutput
 from pistage.wire.bundles import unpack_root
 
@@ -89,7 +90,7 @@ def try_stubs(directory: Path, *, reads_all: bool) -> None:
 
 def block_path(directory: Path, digest: bytes) -> Path:
     """Where a master or a backup in `directory` has a block."""
-    return directory / "files" / digest.hex()[:2] / digest.hex()
+    return MasterPath.BLOCKS.within(directory) / digest.hex()[:2] / digest.hex()
 
 
 def whole_block(directory: Path, digest: bytes) -> bytes | None:

@@ -26,6 +26,7 @@ from pistage.master.files.archived_blocks import ArchivedBlocks
 from pistage.master.output import run_index
 from pistage.master.output.archive import archive_at
 from pistage.master.output.archiver import fetch_stubs
+from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
 
@@ -75,8 +76,8 @@ class RestoredContents:
         try:
             self._bring_output(db)
             self._bring_artifacts(db)
-            for name in ("logs", "files"):
-                copies.sync_tree(self._data_dir / name)
+            for entry in (MasterPath.OUTPUT, MasterPath.BLOCKS):
+                copies.sync_tree(entry.within(self._data_dir))
         except OSError as error:
             raise PistageError(
                 Code.STORAGE,
@@ -104,7 +105,7 @@ class RestoredContents:
 
     def _bring_run(self, run: RunWithOutput, archived: tuple[str, str] | None) -> tuple[str, str]:
         """Returns why the output is not whole, and its place in the archive if the state does not know of that."""
-        target = self._data_dir / "logs" / run.id
+        target = MasterPath.OUTPUT.within(self._data_dir) / run.id
         saved = None if self._backup is None else self._backup / "logs" / run.id
         flaw = copies.flaw_of_output(target, run)
         if saved is not None and saved.is_dir() and _is_better(saved, target, run, has_flaw=bool(flaw)):
@@ -148,7 +149,7 @@ class RestoredContents:
             raise PistageError(self._silent.code, self._silent.message)
 
     def _count_later_runs(self, db: sqlite3.Connection) -> None:
-        found = {path.name for path in (self._data_dir / "logs").glob("*")}
+        found = {path.name for path in MasterPath.OUTPUT.within(self._data_dir).glob("*")}
         if self._url and self._silent is None:
             with suppress(PistageError):  # it only tells more
                 found.update(archive_at(self._url).directories_below(self._cluster_id))
@@ -163,7 +164,8 @@ class RestoredContents:
         self.unreadable += lost
         self.artifacts = len(artifacts) - len(lost)
         caches = backup_queries.cache_bundles(db)
-        restores.forget_caches(db, [one for one in caches if not (self._data_dir / "files" / one[:2] / one).exists()])
+        blocks = MasterPath.BLOCKS.within(self._data_dir)
+        restores.forget_caches(db, [one for one in caches if not (blocks / one[:2] / one).exists()])
 
     def _bring_bundle(self, bundle: str) -> str:
         """Bring back as much of a bundle as there is. Returns why it is not whole, or ""."""

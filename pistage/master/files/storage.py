@@ -20,6 +20,7 @@ from pistage.master.files.transport import HttpBlockTransport
 from pistage.master.group.peers import Peers
 from pistage.master.group.replica import Replica
 from pistage.master.state.directories import refuse_unless_space
+from pistage.master.state.layout import MasterPath
 
 
 class FileStorage:
@@ -29,7 +30,7 @@ class FileStorage:
     """
 
     def __init__(self, settings: MasterConfig, replica: Replica, peers: Peers, earliest_ms: Callable[[], int]) -> None:
-        files = BlockFiles(settings.data_dir / "files", partial(refuse_unless_space, settings))
+        files = BlockFiles(MasterPath.BLOCKS.within(settings.data_dir), partial(refuse_unless_space, settings))
         files.open()
         archive = partial(archived_blocks, replica, settings.archive) if settings.archive else None
         self.blocks = BlockStore(replica, files, HttpBlockTransport(peers, replica.identity.group_id), archive)

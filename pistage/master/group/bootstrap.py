@@ -29,6 +29,7 @@ from pistage.master.group.hello import HELLO_PATH, fetch_hello, hello_of, other_
 from pistage.master.group.raft_log import Identity, RaftLog
 from pistage.master.state.checksums import damaged
 from pistage.master.state.directories import sync_directory
+from pistage.master.state.layout import MasterPath
 from pistage.master.web import http
 from pistage.master.web.authentication import require_token
 from pistage.master.web.credentials import headers_of_master
@@ -97,7 +98,9 @@ def founder_of(
     """The founder that the settings describe. PistageError `usage` if they contradict each other."""
     url = advertised_url(settings)
     peers = tuple(sorted({*peer_urls(settings), url}))
-    is_founded = (settings.data_dir / "raft.db").exists()  # peers may have changed since, to let the group grow
+    is_founded = MasterPath.RAFT_LOG.within(
+        settings.data_dir
+    ).exists()  # peers may have changed since, to let the group grow
     if not is_founded and settings.bootstrap_expect not in (None, len(peers)):
         raise PistageError(
             Code.USAGE,
@@ -122,12 +125,13 @@ async def open_log(founder: Founder) -> RaftLog:
 
     PistageError: `storage` if the log is damaged, `conflict` if the others have a group that it may not join.
     """
-    path = founder.data_dir / "raft.db"
-    candidacy = founder.data_dir / "founding"
+    path = MasterPath.RAFT_LOG.within(founder.data_dir)
+    candidacy = MasterPath.FOUNDER_ID.within(founder.data_dir)
     if not path.exists():
-        for left in ("raft.mark", "state", "snapshots"):
-            if (founder.data_dir / left).exists():
-                raise damaged(path, f"it is gone, but {founder.data_dir / left} is there")
+        states = (entry.within(founder.data_dir) for entry in (MasterPath.STATE, MasterPath.SNAPSHOTS))
+        for left in (path.with_suffix(".mark"), *states):
+            if left.exists():
+                raise damaged(path, f"it is gone, but {left} is there")
         _refuse_data_without_state(founder.data_dir)
         identity = await _found_group(founder, candidacy)
         is_founder = identity.node_id in identity.founders  # else it has no vote until the leader gives it one
@@ -141,7 +145,8 @@ async def open_log(founder: Founder) -> RaftLog:
 
 def _refuse_data_without_state(data_dir: Path) -> None:
     """A new cluster names no stored file, and would remove them all."""
-    found = next(data_dir.glob("logs/*/index"), None) or next(data_dir.glob("files/??/*"), None)
+    output, blocks = MasterPath.OUTPUT.within(data_dir), MasterPath.BLOCKS.within(data_dir)
+    found = next(output.glob("*/index"), None) or next(blocks.glob("??/*"), None)
     if found is not None:
         raise PistageError(
             Code.CONFLICT,

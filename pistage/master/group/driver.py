@@ -28,6 +28,7 @@ from pistage.master.group.raft_log import RaftLog
 from pistage.master.group.trimming import LogTrimming
 from pistage.master.state.checksums import REPLACE_HINT
 from pistage.master.state.database import AppliedBatch, Reader, StateDatabase
+from pistage.master.state.layout import MasterPath, state_path
 from pistage.master.state.snapshots import read_position
 
 log = logging.getLogger(__name__)
@@ -147,18 +148,15 @@ class Driver:
                 await self.reader.close()
 
     def _open_state(self) -> StateDatabase:
-        path = self._state_path(self._log.generation)
+        path = state_path(self._data_dir, self._log.generation)
         if self._log.last_index > 0 and not path.exists():
             raise PistageError(Code.STORAGE, f"{path} is gone", hint=REPLACE_HINT)
         path.parent.mkdir(parents=True, exist_ok=True)
         return StateDatabase(path, membership=self._log.base.config.encode().decode())
 
-    def _state_path(self, generation: int) -> Path:
-        return self._data_dir / "state" / str(generation) / "state.db"
-
     def _remove_other_generations(self) -> None:
         """Remove snapshots that were fetched and not installed, and states that a snapshot has replaced."""
-        for directory in self._data_dir.joinpath("state").iterdir():
+        for directory in MasterPath.STATE.within(self._data_dir).iterdir():
             if directory != self.state.path.parent:
                 shutil.rmtree(directory, ignore_errors=True)
 
@@ -425,7 +423,7 @@ class Driver:
         while True:
             await self._snapshot_wanted.wait()
             self._snapshot_wanted.clear()
-            wanted, path = self._wanted_snapshot, self._state_path(self._log.generation + 1)
+            wanted, path = self._wanted_snapshot, state_path(self._data_dir, self._log.generation + 1)
             assert wanted is not None, "set before the event"
             async with asyncio.TaskGroup() as group:
                 fetching = group.create_task(self._fetch(wanted, path))

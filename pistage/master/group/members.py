@@ -29,6 +29,7 @@ from pistage.master.group.hello import (
 )
 from pistage.master.group.peers import Peers
 from pistage.master.group.replica import Replica
+from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries import cluster_queries
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,9 @@ class Members:
         self.registered: Mapping[str, Registration] = {}
         self.is_removed = False  # whether the group has removed this master, as far as it knows
         self._moved_from = ""  # where it was registered before this start
-        self._duplicate_path = data_dir / "copy-of"  # holds the URL of another process with this master's id
+        self._duplicate_path = MasterPath.DUPLICATE_URL.within(
+            data_dir
+        )  # holds the URL of another process with this master's id
         peers.learn_urls(replica.identity.founders)
 
     # --- on every master -----------------------------------------------------------------------------------------

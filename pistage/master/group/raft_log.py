@@ -74,7 +74,7 @@ class RaftLog:
     def __init__(self, path: Path) -> None:
         """Open a log that `create` made. PistageError `storage`; DamagedError if it is damaged or has lost its end."""
         self._sums = PageSums(path)
-        self._mark_path = path.with_name("raft.mark")
+        self._mark_path = path.with_suffix(".mark")
         self._sums.verify()
         try:
             with closing(open_read_only(path)) as db:
@@ -97,8 +97,8 @@ class RaftLog:
     @staticmethod
     def create(path: Path, identity: Identity, base: raft.Base, *, term: int = 0, generation: int = 1) -> None:
         """Create the log of a master that has none, atomically."""
-        fresh = path.with_name("raft.new")
-        for leftover in path.parent.glob("raft.new*"):
+        fresh = path.with_suffix(".new")
+        for leftover in path.parent.glob(f"{fresh.name}*"):
             leftover.unlink()
         sums = PageSums(fresh)
         db = _opened(sums)
@@ -111,8 +111,8 @@ class RaftLog:
             (identity.node_id, identity.group_id, founders, term, base.index, base.term, config, generation),
         )
         sums.close(db, 0)
-        path.with_name("raft.mark").unlink(missing_ok=True)
-        fresh.with_name("raft.new-sums").replace(path.with_name(f"{path.name}-sums"))
+        path.with_suffix(".mark").unlink(missing_ok=True)
+        fresh.with_name(f"{fresh.name}-sums").replace(path.with_name(f"{path.name}-sums"))
         fresh.replace(path)
         sync_directory(path.parent)
 

@@ -283,14 +283,15 @@ def is_disk_full(error: Exception, path: Path) -> bool:
     """Whether the error means that there is no space left. A master cannot continue after any other disk error."""
     if isinstance(error, sqlite3.OperationalError):
         code = error.sqlite_errorcode
-        return code == sqlite3.SQLITE_FULL or (code in _REFUSED_WRITES and _has_no_space(path.parent))
+        return code == sqlite3.SQLITE_FULL or (code in _REFUSED_WRITES and _has_no_space(path))
     return isinstance(error, OSError) and error.errno in _NO_SPACE
 
 
-def _has_no_space(directory: Path) -> bool:
+def _has_no_space(beside: Path) -> bool:
     """Try to allocate space: SQLite reports an exhausted quota as an I/O error, without the system's reason."""
     try:
-        with TemporaryFile(dir=directory) as file:
+        # Where a file system has no nameless files, a kill may leave it. So it is named after the database.
+        with TemporaryFile(dir=beside.parent, prefix=f"{beside.name}-probe-") as file:
             os.posix_fallocate(file.fileno(), 0, _PROBE_BYTES)
     except OSError as error:
         return error.errno in _NO_SPACE

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pistage.config import MasterConfig
 from pistage.errors import Code, PistageError
+from pistage.master.state.layout import MasterPath
 
 
 @contextmanager
@@ -18,7 +19,7 @@ def locked(directory: Path) -> Iterator[None]:
     """Lock the directory for this process; a missing one is created, for this user alone, since secrets are in it."""
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = os.open(MasterPath.LOCK.within(directory), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
         raise PistageError(
             Code.USAGE, f"cannot use the data directory {directory}: {error.strerror}", hint="set data_dir"

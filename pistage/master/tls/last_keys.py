@@ -7,13 +7,14 @@ from contextlib import suppress
 
 from pistage.config import MasterConfig
 from pistage.master.secrets.cluster_key import wrong_key
+from pistage.master.state.layout import MasterPath
 
 
 class LastKeys:
     """Compares the `fingerprints` of a master's keys with those in its directory, which the caller has locked."""
 
     def __init__(self, settings: MasterConfig, fingerprints: Sequence[str]) -> None:
-        self._file = settings.data_dir / "key-fingerprints"
+        self._file = MasterPath.KEY_FINGERPRINTS.within(settings.data_dir)
         self._present, self._lost = list(fingerprints), settings.lost_cluster_keys
 
     def refuse_others(self) -> None:

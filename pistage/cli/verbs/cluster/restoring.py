@@ -20,6 +20,7 @@ from pistage.master.backup.undone import undone
 from pistage.master.group.bootstrap import advertised_url
 from pistage.master.secrets.cluster_key import read_cluster_keys
 from pistage.master.secrets.needed_keys import needed_keys, try_keys
+from pistage.master.state.layout import find_states
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.restore_queries import CONFIRM
 
@@ -65,7 +66,7 @@ def restore_backup(
 
 def tell_of_undone(data_dir: Path) -> None:
     """Say what the restore or recovery of the master in this locked directory has undone."""
-    (state,) = data_dir.glob("state/*/state.db")
+    (state,) = find_states(data_dir)
     with closing(backup_queries.open_snapshot(state)) as db:
         for line in undone(db):
             stdio.say(line)

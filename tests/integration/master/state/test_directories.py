@@ -2,10 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
+from pistage.errors import PistageError
 from pistage.master import recovery
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.needed_keys import needed_keys
 from pistage.master.state.directories import locked
+from tests.support.master.backup.clusters import restore, save_snapshot
 from tests.support.master.fakes import HELLO_YAML, a_master
 
 
@@ -31,3 +35,15 @@ async def test_a_data_directory_may_have_any_name(tmp_path: Path) -> None:
     recovery.restore(fresh, data_dir.with_name("state #2?"), "http://m1")
     assert needed_keys(fresh / "state" / "1" / "state.db")
     assert len(list(tmp_path.iterdir())) == 4
+
+
+async def test_a_restore_needs_no_replace_beside_caches_but_beside_deliveries_that_wait(tmp_path: Path) -> None:
+    async with a_master(tmp_path / "former") as api:
+        snapshot = await save_snapshot(api, tmp_path / "snapshot")
+    for name in ("cached/mirrors", "used/inbox"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "cached" / "clock").touch()
+    restore(tmp_path / "cached", snapshot)
+    assert recovery.inspect_directory(tmp_path / "cached") is not None
+    with pytest.raises(PistageError, match="is not empty: it holds inbox"):
+        restore(tmp_path / "used", snapshot)

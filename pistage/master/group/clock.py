@@ -130,7 +130,8 @@ class MasterClock:
 
     def earliest_ms(self) -> int:
         """A time that has certainly passed, for what cannot be undone: a clock set ahead counts an hour later."""
-        return self._sure.base_ms + self._machine.boottime_ms()
+        # The base is the difference of two clocks that were each rounded down, so it may be a millisecond too late.
+        return self._sure.base_ms + self._machine.boottime_ms() - 1
 
     # --- on the leader -------------------------------------------------------------------------------------------
 

@@ -66,13 +66,19 @@ QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")
 def lasting(value: Any) -> Any:
     """An answer without what passes, and without what is shipped with each version."""
     match value:
+        case {"outcome": "missed"}:  # a time of a schedule that came after the recording
+            return None
         case dict():
             passing = PASSING.union(*(keys for key, keys in PASSING_BESIDE.items() if key in value))
             return {key: lasting(inner) for key, inner in value.items() if key not in passing}
         case list():
-            return [lasting(one) for one in value if not (isinstance(one, dict) and one.get("is_predefined"))]
+            return [lasting(one) for one in value if not _is_of_today(one)]
         case _:
             return value
+
+
+def _is_of_today(item: Any) -> bool:
+    return isinstance(item, dict) and bool(item.get("is_predefined") or item.get("outcome") == "missed")
 
 
 def missing(old: Any, new: Any, where: str = "") -> list[str]:

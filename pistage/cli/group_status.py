@@ -196,6 +196,8 @@ async def _fetch(name: str, url: str, client: Client, tell: Tell) -> None:
 
 
 def _fetch_all_at(urls: Sequence[str], token: str | None, authorities: str) -> dict[str, Cluster | PistageError]:
+    if not urls:  # a single master has no others
+        return {}
     return _fetch_all(Client(urls, token, network=SocketNetwork(authorities)), {url: url for url in urls})
 
 
@@ -228,7 +230,7 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
 
 def find_alive(urls: Sequence[str], cluster_id: str, token: str | None, authorities: str = "") -> str | None:
     """One of the URLs at which a master of this cluster has a leader; None if there is none."""
-    for url, answer in (_fetch_all_at(urls, token, authorities) if urls else {}).items():
+    for url, answer in _fetch_all_at(urls, token, authorities).items():
         if isinstance(answer, dict) and answer["cluster_id"] == cluster_id and answer["leader"]:
             return url
     return None

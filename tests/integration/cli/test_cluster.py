@@ -346,6 +346,12 @@ def test_recovery_is_explained_and_refused_unless_it_is_meant(data: Path, capsys
     log.close()
 
 
+def test_a_master_that_knows_no_other_is_recovered(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    whole(data, "g", "n1")
+    assert offline("recover", data, "--force-new", "--advertise", DEAD, peers="") == 0
+    assert "a group of its own" in said(capsys)
+
+
 def test_recover_refuses_an_empty_directory_a_live_group_and_a_shorter_log(
     master: Group, data: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -133,7 +133,7 @@ BATCH_TEXT_BYTES_MAX: Final = 2 * MIB  # the document times the sets of paramete
 SCHEDULES_MAX: Final = 20_000  # of the cluster; a leader keeps all of them in memory
 SCHEDULES_OF_DEFINITION_MAX: Final = 20
 SCHEDULE_WITH_BYTES_MAX: Final = 64 * KIB  # a leader keeps the parameters of all schedules in memory
-SCHEDULE_QUEUED_MAX: Final = 100  # runs of one schedule that wait for each other; further times are skipped
+SCHEDULE_QUEUED_MAX: Final = 100  # runs of one schedule that wait for each other; further times are skipped or wait
 FIRES_KEPT: Final = 200  # in a schedule's history; its runs are kept like any others
 FIRES_AT_ONCE: Final = 100  # in one command, which blocks every master for about 20 ms
 

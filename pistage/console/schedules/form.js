@@ -18,6 +18,7 @@ const OFTEN = [['0 * * * *', 'every hour'], ['0 2 * * *', 'every day at 2:00'], 
 export const OVERLAPS = [['skip', 'no new one'], ['queue', 'the new one waits'], ['cancel-old', 'the old one is cancelled']]
 const MISSED = [['none', 'stay missed'], ['last', 'the last one is made up for'], ['all', 'all are made up for']]
 
+const usualOverlap = (mode) => (mode === 'all' ? 'queue' : 'skip')
 const zones = () => [...new Set(['UTC', ...(Intl.supportedValuesOf?.('timeZone') ?? [])])]
 
 function valuesOf(schedule, source) {
@@ -58,6 +59,10 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
     frame.draw()
   }
   const set = (name, value) => {
+    if (name === 'mode') { // each mode has its own defaults
+      if (values.overlap === usualOverlap(values.mode)) values.overlap = usualOverlap(value)
+      values.limit = values.window = ''
+    }
     values[name] = value
     values.given = [...given]
     saved.keep(values)
@@ -80,7 +85,8 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
     const { with: sent, ...what } = body()
     const caught = values.mode === 'none' ? 'none' : { mode: values.mode, ...(values.limit && { limit: Number(values.limit) }), ...(values.window && { window: values.window }) }
     const said = { cron: values.cron, timezone: values.timezone, catch_up: caught, jitter: values.jitter || '0s', once: values.isOnce, with: sent }
-    if (values.overlap !== 'skip') said.overlap = values.overlap // that is what holds unless something is said
+    // A definition with a concurrency group refuses `overlap`, so it is sent only if somebody chose it.
+    if (values.overlap !== usualOverlap(values.mode) && !(values.overlap === 'skip' && checked.plan?.concurrency)) said.overlap = values.overlap
     await send('PUT', `/schedules/${encodeURIComponent(values.name)}`, { ...what, schedule: said })
     frame.say(inText`${values.name} is set`)
     return address(['schedules', values.name])
@@ -115,7 +121,8 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
         h('p', { id: 'cron-about', class: 'is-failed', role: 'status' }, wrong && `✗ ${plain(wrong.message)}`),
         field('timezone', 'Time zone', text('timezone', 'timezone', { required: true, list: 'zones' })),
         h('datalist', { id: 'zones' }, zones().map((value) => h('option', { value }))),
-        field('overlap', 'If the last run still goes on', choose('overlap', 'overlap', OVERLAPS)),
+        field('overlap', 'If the last run still goes on', choose('overlap', 'overlap', OVERLAPS),
+          values.mode === 'all' && values.overlap !== 'queue' && 'This drops times. To run all of them, let the new one wait.'),
         field('missed', 'Times that no master saw', choose('missed', 'mode', MISSED)),
         values.mode !== 'none' && [field('limit', 'At most so many of them', text('limit', 'limit', { inputmode: 'numeric' })), field('window', 'None older than', text('window', 'window'), 'such as 24h')],
         field('jitter', 'Begin later by up to', text('jitter', 'jitter'), 'such as 5m: not everything begins at the same second'),

@@ -62,6 +62,17 @@ class Schedule:
     parameters: Mapping[str, Any] = field(default_factory=dict)
     written: str = ""
 
+    @property
+    def catch_up_bounds(self) -> tuple[int, int]:
+        """The `limit` and `window_ms` that apply. For `all`, release 0.3.0 stored the defaults of the other modes."""
+        bounds = (self.limit, self.window_ms)
+        return default_bounds(self.catch_up) if bounds == default_bounds(CatchUp.NONE) else bounds
+
+
+def default_bounds(mode: CatchUp) -> tuple[int, int]:
+    """The default `limit` and `window_ms` of a mode: `all` reaches as far as is allowed."""
+    return (CAUGHT_UP_MAX, WINDOW_MAX_MS) if mode is CatchUp.ALL else (CAUGHT_UP_DEFAULT, WINDOW_DEFAULT_MS)
+
 
 @dataclass(frozen=True, slots=True)
 class Missed:
@@ -110,22 +121,24 @@ class Timer:
         is_alone = second is None or second > until  # nearly always
         last = first if is_alone else last_between(self.cron, self.zone, first, until)
         assert last is not None, "the first is not the last"
+        limit, window_ms = self.schedule.catch_up_bounds
+        window_ms = max(window_ms, LATE_MS)
         fires: tuple[int, ...]
         match self.schedule.catch_up:
             case CatchUp.NONE:
                 fires = (last,) if last >= until - LATE_MS else ()
             case CatchUp.LAST:
-                fires = (last,) if last >= until - self.schedule.window_ms else ()
+                fires = (last,) if last >= until - window_ms else ()
             case CatchUp.ALL:
-                since = max(decided_until, until - self.schedule.window_ms - 1)
-                fires = self._latest(since, last)
+                since = max(decided_until, until - window_ms - 1)
+                fires = self._latest(since, last, limit)
         if fires and fires[0] == first:
             return Due(fires=fires)
         return Due(self._missed(decided_until, fires[0] - 1 if fires else last), fires)
 
-    def _latest(self, after: int, last: int) -> tuple[int, ...]:
+    def _latest(self, after: int, last: int, limit: int) -> tuple[int, ...]:
         """The latest times after `after` and up to `last`, at most `limit` of them."""
-        limit, span = self.schedule.limit, 60_000
+        span = 60_000
         while True:
             since = max(after, last - span)
             times = times_between(self.cron, self.zone, since, last, WINDOW_MAX_MS // 1000 + 1)

@@ -18,8 +18,8 @@ from typing import Final
 from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import Fire, FirePlan, FireSchedules
-from pistage.core.cron import CatchUp, CronError, Due, Timer
-from pistage.core.cron.schedules import LATE_MS
+from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer
+from pistage.core.cron.schedules import LATE_MS, default_bounds
 from pistage.core.machine import Outcome
 from pistage.core.plans.plan import Plan
 from pistage.core.values.parameters import from_stored
@@ -30,11 +30,14 @@ from pistage.master.planning import commits, refused_run
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import EnabledSchedule
+from pistage.master.state.timestamps import rfc3339
+from pistage.master.triggers.backlog import Backlog
 from pistage.wire import clock
 
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 1.0  # the clock may be set
+_ROOM_CHECK_EVERY_MS: Final = 5_000  # for times that wait for room in the queue of their schedule
 _PLANS_BYTES_MAX: Final = 64 * limits.MIB  # of the cache of plans
 _COMMAND_BYTES_MAX: Final = 2 * limits.MIB
 _COMMAND_TASKS_MAX: Final = 5_000
@@ -203,8 +206,10 @@ class CronTrigger:
             due = await asyncio.to_thread(
                 lambda: [self._timer(entry).due(entry.about.decided_until, now) for entry in entries]
             )
-            made = await self._planned([entry for entry, one in zip(entries, due, strict=True) if one.fires])
-            await self._decide(list(zip(entries, due, strict=True)), made)
+            made = await self._planned(
+                [entry for entry, one in zip(entries, due, strict=True) if _needs_plan(entry, one)]
+            )
+            await self._decide(list(zip(entries, due, strict=True)), made, now)
         except BaseException:
             self._changed.update(entry.about.id for entry in entries)  # they have left the queue: load them again
             raise
@@ -282,15 +287,39 @@ class CronTrigger:
         size = len(codec.to_json(Plan, plan)) + len(submission.text)
         return _SizedPlan(FirePlan(plan=plan, source=submission.text), size)
 
-    async def _decide(self, due: Sequence[tuple[_Entry, Due]], made: dict[str, _SizedPlan | PistageError]) -> None:
-        batch = _Batch()
+    async def _decide(
+        self, due: Sequence[tuple[_Entry, Due]], made: dict[str, _SizedPlan | PistageError], now: int
+    ) -> None:
+        """Propose the fires, the oldest time first: schedules of one definition may share a concurrency group."""
+        backlog, fires = Backlog(self._replica), []
         for entry, one in due:
-            for fire, plan in self._fires(entry, one, made.get(entry.about.id)):
-                if not batch.has_room(plan):
-                    await self._propose(batch)
-                    batch = _Batch()
-                batch.add(fire, plan)
-        await self._propose(batch)
+            admitted = await self._admitted(backlog, entry, one, made.get(entry.about.id), now)
+            fires.append(self._fires(entry, one, admitted))
+        batch = _Batch()
+        for fire, plan in heapq.merge(*fires, key=lambda one: one[0].nominal):
+            if not backlog.has_room(fire.schedule_id):
+                continue
+            if fire.until is None:
+                backlog.take(fire.schedule_id)
+            if not batch.has_room(plan):
+                await self._propose(batch)
+                batch = _Batch()
+            batch.add(fire if plan is None else replace(fire, run_id=wire.new_id()), plan)
+        if batch.fires:
+            await self._propose(batch)
+        for entry, _ in due:
+            if not backlog.has_room(entry.about.id):  # all at the same instant, so that their times keep their order
+                entry.due_at = now - now % _ROOM_CHECK_EVERY_MS + _ROOM_CHECK_EVERY_MS
+                heapq.heappush(self._queue, (entry.due_at, entry.about.id))
+
+    async def _admitted(
+        self, backlog: Backlog, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None, now: int
+    ) -> _SizedPlan | PistageError | None:
+        if not isinstance(made, _SizedPlan) or not due.fires:
+            return made
+        is_late = len(due.fires) > 1 or due.fires[0] + entry.timer.delay_ms < max(self._since, now - LATE_MS)
+        plan = await backlog.admit(entry.about, made.plan.plan, is_late=is_late)
+        return made if plan is made.plan.plan else replace(made, plan=replace(made.plan, plan=plan))
 
     def _fires(
         self, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None
@@ -298,24 +327,37 @@ class CronTrigger:
         about = entry.about
         known = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
         if (missed := due.missed) is not None:
-            reason = self._reason(entry, missed.last)
-            yield replace(known, nominal=missed.first, until=missed.last, count=missed.count, reason=reason), None
+            yield self._missed(entry, known, missed, made)
             known = replace(known, after=missed.last)
         if isinstance(made, _SizedPlan) and not made.plan.plan.refusal:
             for nominal in due.fires:
-                yield replace(known, nominal=nominal, run_id=wire.new_id()), made
+                yield replace(known, nominal=nominal), made
                 known = replace(known, after=nominal)
         elif due.fires:
             first, last, count = due.fires[0], due.fires[-1], len(due.fires)
             failed = replace(known, nominal=first, until=last, count=count, outcome="failed")
             if isinstance(made, _SizedPlan):
-                yield replace(failed, run_id=wire.new_id()), made
+                yield failed, made
             else:
                 yield replace(failed, reason=str(made)[: limits.REASON_CHARS_MAX]), None
 
-    def _reason(self, entry: _Entry, last: int) -> str:
-        who = "no leader" if last < self._since else "the leader was late"
-        return f"{who}, catch_up {entry.about.schedule.catch_up}"
+    def _missed(
+        self, entry: _Entry, known: Fire, missed: Missed, made: _SizedPlan | PistageError | None
+    ) -> tuple[Fire, _SizedPlan | None]:
+        """The record of missed times. If the schedule asked for all without bounds, a failed run reports the loss."""
+        fire = replace(known, nominal=missed.first, until=missed.last, count=missed.count)
+        schedule = self._timer(entry).schedule
+        if schedule.catch_up is not CatchUp.ALL:
+            who = "no leader" if missed.last < self._since else "the leader was late"
+            return replace(fire, reason=f"{who}, catch_up {entry.about.schedule.catch_up}"), None
+        limit, window_ms = schedule.catch_up_bounds
+        reason = f"catch_up all runs at most the latest {limit} times of the last {window_ms / 3_600_000:g} h"
+        if isinstance(made, _SizedPlan) and (limit, window_ms) == default_bounds(CatchUp.ALL):
+            message = f"the times from {rfc3339(missed.first)} to {rfc3339(missed.last)} did not run: {reason}"
+            loss = PistageError(Code.CONFLICT, message, hint="start them with pistage run --now")
+            if (refused := refused_run.plan_instead_of(made.plan.plan, loss, self._replica)) is not None:
+                return replace(fire, outcome="failed"), replace(made, plan=replace(made.plan, plan=refused))
+        return replace(fire, reason=reason), None
 
     async def _propose(self, batch: _Batch) -> None:
         command = FireSchedules(plans=tuple(batch.plans), fires=tuple(batch.fires))
@@ -367,6 +409,10 @@ class _PlanCache:
         while self._size > _PLANS_BYTES_MAX:
             forgotten, oldest = self._kept.popitem(last=False)
             self._size -= len(forgotten) + oldest.size
+
+
+def _needs_plan(entry: _Entry, due: Due) -> bool:
+    return bool(due.fires) or entry.about.schedule.catch_up is CatchUp.ALL  # whose missed times leave a failed run
 
 
 def _key_of(about: EnabledSchedule) -> str:

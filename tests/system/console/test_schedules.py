@@ -42,6 +42,25 @@ async def test_a_schedule_is_made_changed_and_deleted(cluster: Served, page: Pag
     await expect(page.get_by_text("Nothing is scheduled")).to_be_visible()
 
 
+async def test_choosing_to_catch_up_all_times_makes_them_queue(cluster: Served, page: Page) -> None:
+    await cluster.client.put_schedule("nights", {"definition": "name: N\nrun: date\n", "schedule": {"cron": "@daily"}})
+    await page.goto("/schedules/nights")
+    await page.get_by_role("link", name="Change").click()
+    await page.get_by_label("Times that no master saw").select_option("all")
+    overlap = page.get_by_label("If the last run still goes on")
+    await expect(overlap).to_have_value("queue")
+    await overlap.select_option("skip")
+    await expect(page.get_by_text("This drops times")).to_be_visible()
+    await overlap.select_option("queue")
+    await page.get_by_role("button", name="Save").click()
+    await expect(page.get_by_role("region", name="Schedule")).to_contain_text("the new one waits")
+    assert (await cluster.client.fetch_schedule("nights"))["catch_up"] == {
+        "mode": "all",
+        "limit": 1_000,
+        "window_s": 604_800,
+    }
+
+
 async def test_a_schedule_is_paused_resumed_and_run_at_once(cluster: Served, page: Page) -> None:
     await cluster.client.submit(
         {"definition": "name: Nightly\nrun: date\nschedule: {cron: '0 2 * * *', timezone: Europe/Berlin}\n"}

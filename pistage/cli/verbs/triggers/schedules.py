@@ -66,7 +66,9 @@ def list_schedules(*, fmt: str, config: Config[ClientConfig]) -> None:
 @click.option("--cron", required=True, metavar="EXPRESSION", help="Five fields, six with seconds, Quartz, or a macro.")
 @click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin; UTC by default.")
 @click.option(
-    "--overlap", type=click.Choice(["skip", "queue", "cancel-old"]), help="What to do while its last run is unfinished."
+    "--overlap",
+    type=click.Choice(["skip", "queue", "cancel-old"]),
+    help="What to do while its last run is unfinished; skip by default, or queue with --catch-up all.",
 )
 @click.option("--catch-up", type=click.Choice(["none", "last", "all"]), help="Which missed times to make up for.")
 @click.option(

@@ -321,8 +321,8 @@ class _Planner:
                 root.keys["on"], "no-commit", message, f"keep the file in {DIRECTORY}/, and see pistage repo add"
             )
         check_scheduled(definition.inputs, root.get("schedule"), report, self.renderer)
-        has_group = parts.concurrency is not None
-        schedules = schedules_field(report, root.get("schedule"), self.name or "", has_group=has_group)
+        group = parts.concurrency
+        schedules = schedules_field(report, root.get("schedule"), self.name or "", has_group=bool(group), group=group)
         return replace(parts, schedules=schedules)
 
     def _assembled(

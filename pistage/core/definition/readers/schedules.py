@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Final, TypeVar
 
 from pistage.core import limits
-from pistage.core.cron import CatchUp, CronError, Overlap, Schedule, next_after, parse_cron, remarks_on, zone_named
-from pistage.core.cron.schedules import (
-    CAUGHT_UP_DEFAULT,
-    CAUGHT_UP_MAX,
-    JITTER_MAX_MS,
-    WINDOW_DEFAULT_MS,
-    WINDOW_MAX_MS,
+from pistage.core.cron import (
+    CatchUp,
+    CronError,
+    Overlap,
+    Schedule,
+    next_after,
+    parse_cron,
+    remarks_on,
+    times_between,
+    zone_named,
 )
+from pistage.core.cron.schedules import CAUGHT_UP_MAX, JITTER_MAX_MS, WINDOW_MAX_MS, default_bounds
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
 from pistage.core.definition.document.fields import (
@@ -28,6 +33,7 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.core.trigger_settings import problem_of_stored
 from pistage.core.values.durations import seconds_of
 from pistage.core.values.json_writer import dumps
@@ -39,6 +45,12 @@ T = TypeVar("T")
 
 #: The code of a warning: a step in a crontab does not mean what it seems to.
 ODD_STEP: Final = "odd-step"
+#: The code of a warning: another setting drops times that `catch_up: all` asks for.
+DROPS_TIMES: Final = "drops-times"
+_SKIPS: Final = "skips a time if the previous run has not ended"
+_CANCELS: Final = "cancels the run of each missed time but the last"
+_YEAR_2200_MS: Final = 7_258_118_400_000  # where crontabs end
+_TIMES_SAMPLED: Final = 20
 _EXPECTED = "a crontab, a mapping with 'cron', or a list of them"
 
 Schedules = dict[str, Schedule]
@@ -54,7 +66,11 @@ SCHEDULE: Final = level_of(
     KeySpec("name", "The name; that of the definition by default.", schemas.name()),
     KeySpec("cron", "A crontab: '30 2 * * *'.", schemas.text()),
     KeySpec("timezone", "Its time zone, such as Europe/Berlin; UTC by default.", schemas.text()),
-    KeySpec("overlap", "What happens if a run of the schedule has not ended.", schemas.choice(Overlap)),
+    KeySpec(
+        "overlap",
+        "What happens if a run of the schedule has not ended; skip by default, or queue with catch_up: all.",
+        schemas.choice(Overlap),
+    ),
     KeySpec(
         "catch_up", "Which missed times fire later.", schemas.any_of(schemas.choice(CatchUp), schemas.mapping(CATCH_UP))
     ),
@@ -70,12 +86,14 @@ def schedules_schema() -> Schema:
     return schemas.one_or_many(one, limits.SCHEDULES_OF_DEFINITION_MAX)
 
 
-def schedules_field(report: DocumentReport, node: Node | None, name: str, *, has_group: bool) -> Schedules:
+def schedules_field(
+    report: DocumentReport, node: Node | None, name: str, *, has_group: bool, group: Concurrency | None = None
+) -> Schedules:
     """The schedules by name.
 
     Without a name, the first one is called like the definition, and each other one like the definition with a number.
 
-    Set `has_group` if the definition has a concurrency group, which then decides about overlapping runs.
+    Set `has_group` if the definition has a concurrency `group`, which then decides about overlapping runs.
     """
     if node is None:
         return {}
@@ -95,7 +113,30 @@ def schedules_field(report: DocumentReport, node: Node | None, name: str, *, has
             report.error(item, "same-name", f"there are two schedules called '{own}'", "give each a 'name' of its own")
         elif (schedule := _schedule(report, item, has_group)) is not None:
             found[own] = schedule
+            if (dropped := dropped_times(schedule, group)) is not None:
+                report.warn(item, DROPS_TIMES, *dropped)
     return found
+
+
+def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, str] | None:
+    """A message and a hint if a schedule with `catch_up: all` drops times. `group` is that of its definition."""
+    if schedule.catch_up is not CatchUp.ALL:
+        return None
+    if group is not None and group.overflow is not Overflow.QUEUE:
+        does = _SKIPS if group.overflow is Overflow.REFUSE else _CANCELS
+        cause, fix = f"overflow: {group.overflow} {does}", "write overflow: queue in 'concurrency'"
+    elif group is None and schedule.overlap is not Overlap.QUEUE:
+        does = _SKIPS if schedule.overlap is Overlap.SKIP else _CANCELS
+        cause, fix = f"overlap: {schedule.overlap} {does}", "remove 'overlap' to queue the runs"
+    elif schedule.is_once:
+        cause, fix = "once: true runs only the oldest one", "remove 'once'"
+    elif schedule.limit == 1:
+        cause, fix = "limit: 1 runs only the latest one", "remove 'limit'"
+    elif schedule.window_ms < WINDOW_MAX_MS and schedule.window_ms < _shortest_gap_ms(schedule):
+        cause, fix = "its window is too short to hold two of them", "remove 'window'"
+    else:
+        return None
+    return f"catch_up: all asks for every time, but {cause}", f"{fix}, or write catch_up: last"
 
 
 def crontab_field(root: MapNode, report: DocumentReport) -> Schedule | None:
@@ -137,7 +178,7 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
             "the concurrency group of the definition already decides about overlapping runs",
             "take out 'overlap' here, or 'concurrency' there",
         )
-    overlap = choice_field(report, node.get("overlap"), "schedule.overlap", Overlap) or Overlap.SKIP
+    overlap = choice_field(report, node.get("overlap"), "schedule.overlap", Overlap)
     catch_up, limit, window_ms = _catch_up(report, node.get("catch_up"))
     jitter_ms = _ms_field(report, node.get("jitter"), "schedule.jitter", JITTER_MAX_MS) or 0
     given = map_field(report, node.get("with"), "schedule.with")
@@ -161,7 +202,7 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
         lambda cron, zone: Schedule(
             cron=cron,
             timezone=zone,
-            overlap=overlap,
+            overlap=overlap or (Overlap.QUEUE if catch_up is CatchUp.ALL else Overlap.SKIP),
             catch_up=catch_up,
             limit=limit,
             window_ms=window_ms,
@@ -206,9 +247,19 @@ def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, 
         mode = choice_field(report, node.get("mode"), "catch_up.mode", CatchUp) or CatchUp.LAST
         limit = count_field(report, node.get("limit"), "catch_up.limit", CAUGHT_UP_MAX, least=1)
         window_ms = _ms_field(report, node.get("window"), "catch_up.window", WINDOW_MAX_MS)
-        return mode, limit or CAUGHT_UP_DEFAULT, WINDOW_DEFAULT_MS if window_ms is None else window_ms
+        default_limit, default_ms = default_bounds(mode)
+        bounds = (limit or default_limit, default_ms if window_ms is None else window_ms)
+        if mode is CatchUp.ALL and bounds == default_bounds(CatchUp.NONE):
+            return mode, bounds[0], bounds[1] + 1  # else `Schedule.catch_up_bounds` would take them for defaults
+        return mode, *bounds
     mode = choice_field(report, node, "schedule.catch_up", CatchUp) or CatchUp.NONE
-    return mode, CAUGHT_UP_DEFAULT, WINDOW_DEFAULT_MS
+    return mode, *default_bounds(mode)
+
+
+def _shortest_gap_ms(schedule: Schedule) -> int:
+    """The shortest distance among the first times of a schedule; 0 if it has only one."""
+    times = times_between(parse_cron(schedule.cron), zone_named("UTC"), 0, _YEAR_2200_MS, _TIMES_SAMPLED)
+    return min((later - earlier for earlier, later in pairwise(times)), default=0)
 
 
 def _ms_field(report: DocumentReport, node: Node | None, label: str, most_ms: int) -> int | None:

@@ -13,7 +13,7 @@ from pistage.core.definition.document.findings import LintReport, StopError
 from pistage.core.definition.inputs import Inputs, inputs_field, schema_of
 from pistage.core.definition.keys.levels import HOMES
 from pistage.core.definition.readers.notices import notify_field
-from pistage.core.definition.readers.schedules import ODD_STEP, Schedules, schedules_field
+from pistage.core.definition.readers.schedules import DROPS_TIMES, ODD_STEP, Schedules, schedules_field
 from pistage.core.definition.source.loading import read_document
 from pistage.core.definition.templates.template import is_template
 from pistage.core.notices import Notify
@@ -91,7 +91,7 @@ def parse_schedule(said: Mapping[str, Any]) -> Schedule:
     if lint_report.errors or not found:
         raise lint_report.refusal()
     for warning in lint_report.warnings:  # for a program, a key without meaning is an error, too
-        if warning.code == ODD_STEP:  # not an error: the answer says what the step means
+        if warning.code in {ODD_STEP, DROPS_TIMES}:  # not errors: the answer has them as warnings
             continue
         raise PistageError(Code.INVALID, f"{warning.path}: {warning.message}", hint=warning.hint)
     return next(iter(found.values()))

@@ -202,6 +202,11 @@ def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
     return {"verdicts": verdicts}
 
 
+def own_group(name: str, overlap: Overlap) -> Concurrency:
+    """The concurrency group of the schedule of this name, if its definition has none."""
+    return Concurrency(group=f"schedule {name}", limit=1, overflow=_OVERFLOW[overlap])
+
+
 @dataclass(frozen=True, slots=True)
 class _Known:
     id: str
@@ -253,8 +258,7 @@ def _in_own_group(draft: Draft, known: _Known, schedule: Schedule) -> Draft:
     """Put runs of a schedule into a concurrency group of one, unless their definition has a group."""
     if draft.concurrency is not None:
         return draft
-    group = Concurrency(group=f"schedule {known.name}", limit=1, overflow=_OVERFLOW[schedule.overlap])
-    return replace(draft, concurrency=group)
+    return replace(draft, concurrency=own_group(known.name, schedule.overlap))
 
 
 def _refuse_if_too_many_wait(tx: Transaction, known: _Known, draft: Draft) -> None:

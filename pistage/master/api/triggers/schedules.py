@@ -17,7 +17,7 @@ from pistage.core.commands import DeleteSchedule, EnableSchedule, PutSchedules
 from pistage.core.cron import Schedule, parse_cron, remarks_on
 from pistage.core.definition import Finding, parse_schedule
 from pistage.core.definition.document.names import problem_of_name
-from pistage.core.definition.readers.schedules import ODD_STEP
+from pistage.core.definition.readers.schedules import DROPS_TIMES, ODD_STEP, dropped_times
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -145,6 +145,8 @@ class ScheduleHandlers:
         )
         await self.replica.propose(command)
         warnings = _odd_steps(schedule) + [finding_view(finding) for finding in planned.findings]
+        if (dropped := dropped_times(schedule, planned.plan.concurrency)) is not None:
+            warnings.append(_warning(DROPS_TIMES, *dropped, path="schedule.catch_up"))
         warnings += await missing_secrets(self.replica, [planned.plan], project)
         warnings += await missing_receivers(self.replica, planned.plan.notify, project)
         return http.answer(await show_schedule(self.replica, project, name) | {"warnings": warnings})
@@ -176,12 +178,12 @@ class ScheduleHandlers:
 
 def _odd_steps(schedule: Schedule) -> list[dict[str, Any]]:
     """Warnings about uneven steps in a crontab, as for the crontab of a document."""
-    return [
-        finding_view(
-            Finding(severity="warning", code=ODD_STEP, message=one.message, hint=one.hint, path="schedule.cron")
-        )
-        for one in remarks_on(parse_cron(schedule.cron))
-    ]
+    remarks = remarks_on(parse_cron(schedule.cron))
+    return [_warning(ODD_STEP, one.message, one.hint, path="schedule.cron") for one in remarks]
+
+
+def _warning(code: str, message: str, hint: str | None, *, path: str) -> dict[str, Any]:
+    return finding_view(Finding(severity="warning", code=code, message=message, hint=hint, path=path))
 
 
 def _refuse_invalid_name(name: str) -> None:

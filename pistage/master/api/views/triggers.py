@@ -31,6 +31,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> dict
     schedule: Schedule = codec.from_json(Schedule, row["spec"])
     last = await schedule_queries.fires(snapshot, row["id"], 1)
     since = max(row["decided_until"], wire.now_ms() - 1)
+    limit, window_ms = schedule.catch_up_bounds
     return {
         "id": row["id"],
         "name": row["name"],
@@ -44,7 +45,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> dict
         "cron": schedule.cron,
         "timezone": schedule.timezone,
         "overlap": schedule.overlap,
-        "catch_up": {"mode": schedule.catch_up, "limit": schedule.limit, "window_s": schedule.window_ms / 1000},
+        "catch_up": {"mode": schedule.catch_up, "limit": limit, "window_s": window_ms / 1000},
         "jitter_s": schedule.jitter_ms / 1000,
         "is_once": schedule.is_once,
         "with": dict(schedule.parameters),

@@ -35,6 +35,7 @@ class EnabledSchedule:
     start_node: str | None
     sha256: str  # of the document
     file: str | None = None  # of a repository, if that has it
+    repository_id: str | None = None
 
 
 async def enabled(snapshot: Snapshot) -> list[EnabledSchedule]:
@@ -72,11 +73,21 @@ async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[st
     return {row["file"] for row in rows}
 
 
+async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
+    """How many runs of a concurrency group wait, and whether the plan of an unfinished one names the group itself."""
+    ((waiting, named),) = await snapshot.rows(_QUEUE, (group,))
+    return waiting, named > 0
+
+
+_QUEUE: Final = """
+SELECT COUNT(NULLIF(state, 'running')), COUNT(json_extract(plan, '$.concurrency')) FROM run
+WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL
+"""
 _COMMIT: Final = """
 SELECT scheduled_commit.spec, schedule.file FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?
 """
 _ENABLED: Final = """
-SELECT id, project, name, fence, decided_until, spec, action, start_node, sha256, file FROM schedule
+SELECT id, project, name, fence, decided_until, spec, action, start_node, sha256, file, repository_id FROM schedule
 WHERE is_enabled = 1
 """
 

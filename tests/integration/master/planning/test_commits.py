@@ -10,8 +10,10 @@ import pytest
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.repositories.commits import Commit
+from pistage.master.planning import commits
 from pistage.master.planning.commits import follow_default_branch, plan_file
 from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.triggers import cron
 from tests.support.core.definition.commits import EXAMPLE, a_commit
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import Api, a_master
@@ -100,6 +102,25 @@ async def test_a_schedule_runs_the_newest_commit_and_fails_while_its_file_is_bro
         await push(api, {"night.yaml": NIGHT}, "d" * 40)
         status, run = await api.call("POST", f"{ROUTE}/run")
         assert (status, (await plan_of(api, run["id"]))["git"]["commit"]) == (201, "d" * 40)
+
+
+async def test_a_file_that_catches_up_all_times_holds_them_back_while_its_queue_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "SCHEDULE_QUEUED_MAX", 2)
+    monkeypatch.setattr(cron, "_ROOM_CHECK_EVERY_MS", 50)
+    async with a_master(tmp_path) as api:
+        await a_repository(api)
+        with monkeypatch.context() as earlier:  # as if it had been pushed ten minutes ago
+            earlier.setattr(
+                commits, "FollowSchedules", lambda since, **said: c.FollowSchedules(since=since - 600_000, **said)
+            )
+            await push(api, {"night.yaml": "schedule: {cron: '* * * * *', catch_up: all}\nrun: x"})
+        name = quote(OWN, safe="")
+        first, _ = await until_fired(api, name, lambda fires: len(fires) > 1)
+        await api.call("POST", f"/api/v1/runs/{first['run']['id']}/cancel")
+        fired = await until_fired(api, name, lambda fires: len(fires) > 2)
+        assert [(one["outcome"], one["run"]["number"]) for one in fired] == [("ran", 1), ("ran", 2), ("ran", 3)]
 
 
 async def test_a_push_does_not_start_a_schedule_again_that_was_to_run_once(tmp_path: Path) -> None:

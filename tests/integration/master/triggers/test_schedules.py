@@ -263,6 +263,17 @@ async def test_settings_that_a_schedule_would_ignore_are_refused(api: Api, sched
     assert status == 422 and said in json.dumps(refused), refused
 
 
+@each(("more", "overlap", "codes"), [({}, "queue", []), ({"overlap": "skip"}, "skip", ["drops-times"])])
+async def test_catch_up_all_queues_unless_the_request_says_otherwise(
+    api: Api, more: dict[str, str], overlap: str, codes: list[str]
+) -> None:
+    body = {"definition": NIGHT, "schedule": {"cron": "@daily", "catch_up": "all"} | more}
+    _, shown = await api.call("PUT", "/api/v1/schedules/all", json=body)
+    await api.call("DELETE", "/api/v1/schedules/all")
+    assert (shown["overlap"], [one["code"] for one in shown["warnings"]]) == (overlap, codes)
+    assert shown["catch_up"] == {"mode": "all", "limit": 1_000, "window_s": 7 * 86_400}
+
+
 async def test_schedules_set_by_hand_and_by_documents_do_not_replace_each_other(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", data=NIGHT)

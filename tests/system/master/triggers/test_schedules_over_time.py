@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +12,8 @@ import pytest
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.cron import CatchUp, Overlap, Schedule, zone_named
+from pistage.core.definition import parse_schedule
+from pistage.core.plans.plan import Concurrency
 from pistage.errors import Code, PistageError
 from pistage.master.triggers.cron import CronTrigger
 from tests.support import nightly
@@ -20,6 +23,8 @@ from tests.support.core.plans import a_plan
 from tests.support.master import simulated_masters
 
 MINUTE = 60_000
+HOUR = 60 * MINUTE
+FRIDAY = instant("2026-11-20T18:00")
 #: Across midnight of the places, on the nights in which their clocks change.
 NIGHTS = [
     ("Europe/Berlin", "2026-10-24T22:00", 8),
@@ -54,7 +59,8 @@ class Master(simulated_masters.Master):
     async def plan_unattended(self, submission: Any, project: str) -> tuple[Any, str] | PistageError:
         if submission.action is not None:
             return PistageError(Code.NOT_FOUND, "no action 'x'")
-        return SimpleNamespace(plan=a_plan(name="night"), secrets={}), submission.text
+        plan = replace(a_plan(name="night"), concurrency=self.group.concurrency)
+        return SimpleNamespace(plan=plan, secrets={}), submission.text
 
     async def find_action(self, name: str, project: str) -> Any:
         raise PistageError(Code.NOT_FOUND, f"no action {name!r}")
@@ -62,6 +68,8 @@ class Master(simulated_masters.Master):
 
 class Group(simulated_masters.Group):
     """Its runs end after a while."""
+
+    concurrency: Concurrency | None = None  # of their definition
 
     def after_commit(self) -> None:
         rows = self.db.execute(
@@ -179,3 +187,81 @@ def test_each_schedule_time_is_decided_once_over_clock_changes_and_new_leaders(
         outcomes += decided(group, name, expected)
     assert min(outcomes[what] for what in ("ran", "skipped", "missed", "failed")) > 0
     assert min(group.counts[what] for what in ("leader killed", "proposal kept", "proposal lost")) > 0
+
+
+class SerialGroup(Group):
+    """Its runs end one at a time, in the order in which the scheduler would start them. Its leaders do not fail."""
+
+    def after_commit(self) -> None:
+        pass
+
+    def lead_after(self, outage_ms: int, *, run_s: float, for_s: float) -> list[int]:
+        """Elect a leader after an outage. Returns the times of the runs that end within `for_s`."""
+        self.loop.run_until(self.loop.now_s + outage_ms / 1000)
+        self.elect()
+        sql = "SELECT id, nominal FROM run WHERE state = 'queued' ORDER BY created_at, id LIMIT 1"
+        ended = []
+        for _ in range(int(for_s / run_s)):
+            self.loop.run_until(self.loop.now_s + run_s)
+            for run_id, nominal in self.db.execute(sql).fetchall():
+                self._end(run_id)
+                ended.append(nominal)
+        return ended
+
+
+@pytest.fixture
+def serial() -> Iterator[SerialGroup]:
+    group = SerialGroup(Master, 0, FRIDAY, is_deadly=False)
+    yield group
+    group.close()
+
+
+def catching_up(cron: str, *, is_of_0_3: bool = False) -> Schedule:
+    """What is stored for `catch_up: all` alone."""
+    if is_of_0_3:
+        return Schedule(cron=cron, catch_up=CatchUp.ALL, overlap=Overlap.SKIP, limit=100, window_ms=24 * HOUR)
+    return parse_schedule({"cron": cron, "catch_up": "all"})
+
+
+@pytest.mark.parametrize("is_of_0_3", [False, True])
+def test_a_daily_job_catches_up_a_weekend_in_order(serial: SerialGroup, is_of_0_3: bool) -> None:
+    serial.put("load", catching_up("0 2 * * *", is_of_0_3=is_of_0_3))
+    assert serial.lead_after(63 * HOUR, run_s=60, for_s=600) == [FRIDAY + hours * HOUR for hours in (8, 32, 56)]
+
+
+@pytest.mark.parametrize("is_of_0_3", [False, True])
+def test_a_backlog_longer_than_the_queue_runs_in_order_with_the_times_that_come_meanwhile(
+    serial: SerialGroup, is_of_0_3: bool
+) -> None:
+    serial.put("load", catching_up("* * * * *", is_of_0_3=is_of_0_3))
+    ended = serial.lead_after(250 * MINUTE, run_s=10, for_s=3_330)
+    assert ended == [FRIDAY + number * MINUTE for number in range(1, 306)]
+
+
+def test_schedules_that_share_a_concurrency_group_catch_up_in_the_order_of_their_times(serial: SerialGroup) -> None:
+    serial.concurrency = Concurrency(group="load")
+    serial.put("even", catching_up("0-58/2 * * * *"))
+    serial.put("odd", catching_up("1-59/2 * * * *"))
+    ended = serial.lead_after(150 * MINUTE, run_s=2, for_s=330)
+    assert ended == [FRIDAY + number * MINUTE for number in range(1, 156)]
+
+
+def test_overlap_skip_applies_again_once_the_missed_times_have_run(serial: SerialGroup) -> None:
+    serial.put("load", parse_schedule({"cron": "0 * * * *", "catch_up": "all", "overlap": "skip"}))
+    assert len(serial.lead_after(3 * HOUR, run_s=10, for_s=60)) == 3
+    serial.loop.run_until(5 * 3600 + 60)
+    assert decided(serial, "load", [FRIDAY + number * HOUR for number in range(1, 6)]) == {"ran": 4, "skipped": 1}
+
+
+def test_times_too_old_for_catch_up_all_leave_a_failed_run(serial: SerialGroup) -> None:
+    serial.put("load", catching_up("0 2 * * *"))
+    assert len(serial.lead_after(9 * 24 * HOUR, run_s=10, for_s=100)) == 7
+    ((reason,),) = serial.db.execute("SELECT reason FROM run WHERE state = 'failed'").fetchall()
+    assert "from 2026-11-21T02:00:00.000Z to 2026-11-22T02:00:00.000Z did not run" in reason and "168 h" in reason
+
+
+def test_times_beyond_an_explicit_limit_are_recorded_as_missed(serial: SerialGroup) -> None:
+    serial.put("load", parse_schedule({"cron": "0 * * * *", "catch_up": {"mode": "all", "limit": 2}}))
+    assert serial.lead_after(5 * HOUR, run_s=10, for_s=60) == [FRIDAY + 4 * HOUR, FRIDAY + 5 * HOUR]
+    ((count, reason),) = serial.db.execute("SELECT count, reason FROM fire WHERE outcome <> 'ran'").fetchall()
+    assert count == 3 and "the latest 2 times" in reason

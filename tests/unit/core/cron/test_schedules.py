@@ -25,6 +25,7 @@ def test_a_time_fires_once_it_has_come_and_not_before() -> None:
 def test_a_time_that_is_seconds_late_fires_without_catching_up(catch_up: CatchUp) -> None:
     hourly = timer("0 * * * *", catch_up=catch_up)
     assert hourly.due(NOON - 1, NOON + LATE_MS) == Due(fires=(NOON,))
+    assert timer("0 * * * *", catch_up=catch_up, window_ms=0).due(NOON - 1, NOON + 5) == Due(fires=(NOON,))
 
 
 def test_without_catching_up_times_during_an_outage_are_missed() -> None:

@@ -28,14 +28,14 @@ def test_a_schedule_may_be_just_a_crontab() -> None:
 def test_a_schedule_can_set_every_key() -> None:
     said = (
         "{cron: '@daily', timezone: Asia/Shanghai, overlap: cancel-old, jitter: 90s, enabled: false, once: true,"
-        " catch_up: {mode: all, limit: 5, window: 2h}, with: {n: 3, list: [a, true, null], text: '1.50'}}"
+        " catch_up: {mode: last, limit: 5, window: 2h}, with: {n: 3, list: [a, true, null], text: '1.50'}}"
     )
     assert schedules_of(said, f"{HEAD}with: {{n: 1, list: [], text: ''}}\n") == {
         "night": Schedule(
             cron="@daily",
             timezone="Asia/Shanghai",
             overlap=Overlap.CANCEL_OLD,
-            catch_up=CatchUp.ALL,
+            catch_up=CatchUp.LAST,
             limit=5,
             window_ms=7_200_000,
             jitter_ms=90_000,
@@ -58,6 +58,45 @@ def test_several_schedules_get_different_names() -> None:
 def test_catch_up_without_a_mode_catches_up_the_last_time() -> None:
     (one,) = schedules_of("{cron: '@daily', catch_up: {window: 1d}}").values()
     assert (one.catch_up, one.window_ms) == (CatchUp.LAST, 86_400_000)
+
+
+@pytest.mark.parametrize(
+    ("catch_up", "limit", "hours"),
+    [
+        ("all", 1_000, 168),
+        ("{mode: all}", 1_000, 168),
+        ("{mode: all, limit: 100}", 100, 168),
+        ("{mode: all, window: 1d}", 1_000, 24),
+        ("{mode: all, limit: 100, window: 1d}", 100, 24),
+    ],
+)
+def test_catch_up_all_queues_and_has_the_widest_bounds_by_default(catch_up: str, limit: int, hours: int) -> None:
+    (one,) = schedules_of(f"{{cron: '@hourly', catch_up: {catch_up}}}").values()
+    assert one.overlap is Overlap.QUEUE
+    assert (one.catch_up_bounds[0], one.catch_up_bounds[1] // 3_600_000) == (limit, hours)
+
+
+@pytest.mark.parametrize(
+    ("keys", "more", "said"),
+    [
+        ("catch_up: all, overlap: skip", "", "overlap: skip skips"),
+        ("catch_up: all, overlap: cancel-old", "", "overlap: cancel-old cancels"),
+        ("catch_up: all", "concurrency: {group: g, overflow: refuse}", "overflow: refuse skips"),
+        ("catch_up: all", "concurrency: {group: g, overflow: cancel-old}", "overflow: cancel-old cancels"),
+        ("catch_up: all, once: true", "", "only the oldest"),
+        ("catch_up: {mode: all, limit: 1}", "", "only the latest"),
+        ("catch_up: {mode: all, window: 2h}", "", "window is too short"),
+    ],
+)
+def test_lint_warns_of_settings_that_undo_catch_up_all(keys: str, more: str, said: str) -> None:
+    (found,) = lint(f"{HEAD}schedule: {{cron: '@daily', {keys}}}\n{more}\n", actions=None).findings
+    assert (found.severity, found.code, found.line) == ("warning", "drops-times", 4)
+    assert said in found.message and "catch_up: last" in str(found.hint)
+
+
+@pytest.mark.parametrize("cron", ["@daily", "@monthly", "0 0 12 1 1 ? 2040"])
+def test_catch_up_all_in_a_group_that_queues_gets_no_warning(cron: str) -> None:
+    assert list(schedules_of(f"{{cron: '{cron}', catch_up: all}}", f"{HEAD}concurrency: g\n")) == ["night"]
 
 
 def test_schedules_do_not_change_the_plan() -> None:

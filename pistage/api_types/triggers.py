@@ -31,6 +31,15 @@ class Fire(TypedDict, total=False):
     at: str
 
 
+class TriggerChange(TypedDict, total=False):
+    """One change that a replacement makes to a schedule or to an `after` rule."""
+
+    kind: str  # schedule or after
+    name: str
+    field: str  # added, removed, owner, definition, with.NAME, or a setting such as cron
+    description: str
+
+
 class Schedule(_With, total=False):
     """A schedule: what it runs and when, its next times, and the result of its last one."""
 
@@ -56,6 +65,7 @@ class Schedule(_With, total=False):
     created_at: str
     changed_at: str
     warnings: NotRequired[list[Finding]]
+    changes: NotRequired[list[TriggerChange] | None]  # if it was just set; None if it is new
 
 
 class CrontabTimes(TypedDict, total=False):
@@ -157,6 +167,7 @@ class TriggersSet(TypedDict, total=False):
     schedules: list[Schedule]
     after: FollowingDefinition | None
     warnings: list[Finding]
+    changes: list[TriggerChange] | None  # None if the definition had no triggers
 
 
 class Receiver(TypedDict, total=False):

@@ -48,15 +48,20 @@ class Client(
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post("/runs", body, headers=headers, parameters={"now": "1"}))
 
-    async def submit(self, body: Mapping[str, Any], *, request_key: str | None = None) -> Run | Triggers:
-        """As `submit_run`, but a definition with triggers is registered for them, and no run is started."""
+    async def submit(
+        self, body: Mapping[str, Any], *, request_key: str | None = None, may_replace: bool = True
+    ) -> Run | Triggers:
+        """As `submit_run`, but a definition with triggers is registered for them, and no run is started.
+
+        Unless it `may_replace`, a change to existing triggers raises PistageError `conflict` with `details["changes"]`.
+        """
         headers = {"Idempotency-Key": request_key or fresh_key()}
-        made = await self._post("/runs", body, headers=headers)
+        made = await self._post("/runs", body, headers=headers, parameters={} if may_replace else {"create_only": "1"})
         if "schedules" not in made:
             return cast("Run", made)
         from pistage.client.values import Triggers
 
-        return Triggers(made["schedules"], made.get("after"), made.get("warnings", ()))
+        return Triggers(made["schedules"], made.get("after"), made.get("warnings", ()), made.get("changes"))
 
     async def submit_runs(self, body: Mapping[str, Any], *, request_key: str | None = None) -> dict[str, Any]:
         """Submit up to 1,000 runs of one definition, all or none: `items` has the id and number of each.

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from pistage.client.value_base import ClientValue
 
 if TYPE_CHECKING:
-    from pistage.api_types.triggers import Schedule
+    from pistage.api_types.triggers import Schedule, TriggerChange
 
 
 @dataclass(frozen=True)
 class Triggers(ClientValue):
-    """The triggers registered for a definition: its schedules, and the runs it follows, if any."""
+    """The triggers registered for a definition: its schedules, and the runs it follows, if any.
+
+    `changes` says how they differ from those that they replaced; None if there were none, or the master does not say.
+    """
 
     schedules: list[Schedule]
     after: dict[str, Any] | None
     warnings: Sequence[dict[str, Any]] = ()
+    changes: Sequence[TriggerChange] | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True)

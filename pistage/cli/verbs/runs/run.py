@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -25,7 +26,11 @@ from pistage.config.opened import open_tree
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
+    from pistage.api_types.triggers import TriggerChange
     from pistage.cli.tree_runs import TreeFiles
+    from pistage.client import Client, Run
+
+_DECLINED = 3  # the exit code for what was cancelled
 
 
 @click.command(
@@ -34,8 +39,11 @@ if TYPE_CHECKING:
 
     Without a configured server or a running `pistage dev` it uses an embedded cluster. `-` reads the definition from
     stdin. A definition with a schedule (`schedule`, `crontab`) or `after` is registered to run by that, and does not
-    run now unless --now or --hold is given. Exit code: 0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no
-    existing agent can ever take a task. Ctrl-C detaches and the run continues; in an embedded cluster it is cancelled.
+    run now unless --now or --hold is given. If that replaces a schedule, the changes are listed; a terminal asks first
+    if --with is given or the schedule belongs to somebody else.
+
+    Exit code: 0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no existing agent can ever take a task. Ctrl-C
+    detaches and the run continues; in an embedded cluster it is cancelled.
 
     In a working tree of Git, without FILE, it runs those files of .pistage/ that a push of the branch or its pull
     request would start. They run on this machine, on the files as they are; so does a FILE in .pistage/.
@@ -109,6 +117,8 @@ async def _run(
     config: Config[ClientConfig], target: str, body: dict[str, Any], follow: FollowOptions, *, is_now: bool, again: str
 ) -> int:
     open_paths = [one["source"] for one in body.get("mounts", ())]
+    once = _at_once(target, (), (), None, ())
+    once += "" if once == again else " (with the same options)"  # not repeated here: one may be a secret
     async with connect(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
@@ -117,20 +127,44 @@ async def _run(
             if connection.is_embedded and not is_now:
                 _refuse_triggers(target, body, again)
             connection.meanwhile(_load_screen)
-            submit = connection.client.submit_run if is_now else connection.client.submit
-            run = await submit(body)
+            run = await (connection.client.submit_run(body) if is_now else _submit(connection.client, body, once))
+        if run is None:
+            stdio.say(f"nothing changed, and nothing ran; to run it now: {once}")
+            return _DECLINED
         warnings = run.warnings if isinstance(run, Triggers) else run.get("warnings") or []
         for finding in warnings:
             stdio.say(findings.line(finding, target), fg="yellow")
         if isinstance(run, Triggers):
+            from pistage.cli.screen.trigger_changes import print_changes
             from pistage.cli.verbs.triggers import afters, schedules
 
-            schedules.print_registered(run.schedules, target)
-            afters.print_registered(run.after, target)
+            print_changes(run.changes)
+            afters.print_registered(run.after, "-", again="" if run.schedules else once)
+            schedules.print_registered(run.schedules, again=once)
             return 0
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
+
+
+async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
+    """Submit. A terminal asks before it replaces triggers with parameters, or those of somebody else; None for no."""
+    if not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+        return await client.submit(body)
+    try:
+        return await client.submit(body, may_replace=False)
+    except PistageError as refusal:
+        if not (changes := cast("list[TriggerChange] | None", refusal.details.get("changes"))):
+            raise
+    if body.get("with") or any(one["field"] == "owner" for one in changes):
+        from pistage.cli.screen.trigger_changes import print_changes
+
+        print_changes(changes, "this runs nothing now, and changes")
+        stdio.say(f"to run it once instead: {again}")
+        terminal.echo("Apply these changes to all future runs? [y/N] ", err=True, nl=False)
+        if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+            return None
+    return await client.submit(body)
 
 
 async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions) -> int:

@@ -58,13 +58,13 @@ def remove_after(*, name: str, config: Config[ClientConfig]) -> None:
     stdio.say(f"{name}: no longer runs after other runs")
 
 
-def print_registered(after: Mapping[str, Any] | None, target: str) -> None:
-    """Print which runs a definition was set to run after, if any."""
+def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "") -> None:
+    """Print which runs a definition was set to run after, if any, and how to run it now: `again`, or else `target`."""
     if after is not None:
         stdio.say(f"{after['name']}: runs after {_afters(after)}")
         terminal.echo(after["name"])
-        if target != "-":
-            stdio.say(f"to run it now: pistage run --now {shlex.quote(target)}")
+        if again or target != "-":
+            stdio.say(f"nothing ran; to run it now: {again or f'pistage run --now {shlex.quote(target)}'}")
 
 
 def _afters(one: Any) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -16,8 +17,10 @@ from pistage.cli.arguments.moments import second_of
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
+from pistage.cli.screen.trigger_changes import print_changes
 from pistage.client import all_items
 from pistage.core.values.json_writer import to_request
+from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -38,7 +41,7 @@ cron_verb = click.Group(
 )
 
 
-@cron_verb.command("ls", help="List schedules, with the next time and the latest result of each.")
+@cron_verb.command("ls", help="List schedules, with the parameters, the next time and the latest result of each.")
 @stdio.format_option()
 @options.client_options
 def list_schedules(*, fmt: str, config: Config[ClientConfig]) -> None:
@@ -51,6 +54,7 @@ def list_schedules(*, fmt: str, config: Config[ClientConfig]) -> None:
         "CRON": lambda one: str(one["cron"]),
         "ZONE": lambda one: str(one["timezone"]),
         "RUNS": _runs_cell,
+        "WITH": _parameters_cell,
         "BY": lambda one: str(one.get("owner") or "-"),
         "NEXT": _next_cell,
         "LAST": lambda one: "-" if one["last"] is None else _last_cell(one["last"]),
@@ -104,11 +108,12 @@ def add_schedule(
     made = signals.run(put())
     for finding in made.get("warnings") or []:
         stdio.say(findings.line(finding, target), fg="yellow")
+    print_changes(made.get("changes"))
     print_registered([made])
 
 
-def print_registered(schedules: Sequence[Schedule], target: str = "-") -> None:
-    """Print the registered schedules with their next times, and how to run them now: `target` if it is a file."""
+def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "") -> None:
+    """Print the registered schedules with their next times, and how to run them now: `again`, or else `target`."""
     for one in schedules:
         upcoming = one["next"]
         first = f"next {second_of(upcoming[0])}" if upcoming else "it does not fire" + _why_not(one)
@@ -116,8 +121,8 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-") -> None:
         terminal.echo(one["name"])
     if schedules:
         name = schedules[0]["name"]
-        again = f"run --now {shlex.quote(target)}" if target != "-" else f"cron run {shlex.quote(name)}"
-        stdio.say(f"to run it now: pistage {again}")
+        verb = f"run --now {shlex.quote(target)}" if target != "-" else f"cron run {shlex.quote(name)}"
+        stdio.say(f"nothing ran; to run it now: {again or f'pistage {verb}'}")
 
 
 @cron_verb.command("rm", help="Remove a schedule; its runs stay.")
@@ -243,6 +248,15 @@ def _runs_cell(schedule: dict[str, Any]) -> str:
     if schedule.get("file"):
         return f"{schedule['file']} of {schedule['repository']}"
     return str(schedule["action"] or schedule["definition"] or "a definition")
+
+
+def _parameters_cell(schedule: dict[str, Any]) -> str:
+    """The value of a secret is never among them: a schedule stores only its name."""
+    texts = {
+        name: value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        for name, value in schedule.get("with", {}).items()
+    }
+    return shortened(" ".join(f"{name}={shortened(text, 40)}" for name, text in texts.items()), 100) or "-"
 
 
 def _next_cell(one: Any) -> str:

@@ -26,7 +26,7 @@ _OVERFLOW: Final = {
 }
 _RAN, _SKIPPED, _FAILED = "ran", "skipped", "failed"
 
-_BY_HAND: Final = "somebody paused it"
+PAUSED_BY_HAND: Final = "somebody paused it"
 _ONCE: Final = "it was to run once, and did"
 
 _OF_DEFINITION = """
@@ -104,7 +104,7 @@ def put(tx: Transaction, command: c.PutSchedules) -> dict[str, object]:
             tx.schedules.append(new.id)
             continue
         schedule_id, was_enabled, reason, maker, said, *was = row
-        is_enabled = 0 if reason == _BY_HAND else is_enabled
+        is_enabled = 0 if reason == PAUSED_BY_HAND else is_enabled
         # Compared by value, since other versions of Pistage may write the same schedule differently.
         is_same = codec.from_json_or_none(Schedule, said) == new.schedule and was == [*what]
         is_taken_over = makers.is_takeover(tx, maker, command.owner)
@@ -112,7 +112,7 @@ def put(tx: Transaction, command: c.PutSchedules) -> dict[str, object]:
             # Times that are already due still count, unless the schedule was paused or its times have changed.
             goes_on = was_enabled and _times_of(said) == _times_of(spec)
             since = 0 if goes_on else command.since
-            state = (tx.index, is_enabled, reason if reason == _BY_HAND else "", since, tx.at)
+            state = (tx.index, is_enabled, reason if reason == PAUSED_BY_HAND else "", since, tx.at)
             tx.db.execute(_CHANGE, (command.owner, *state, spec, *what, command.source, schedule_id))
             tx.schedules.append(schedule_id)
     for row in known.values():
@@ -166,7 +166,7 @@ def hand_over(tx: Transaction, repository_id: str, owner: str) -> None:
     """Let the schedules of a repository act for who has set it up again. Those that stopped for want of one go on."""
     for schedule_id, reason in tx.db.execute(_OF_REPOSITORY, (repository_id,)).fetchall():
         tx.db.execute("UPDATE schedule SET owner = ? WHERE id = ?", (owner, schedule_id))
-        if reason not in {"", _BY_HAND, _ONCE}:
+        if reason not in {"", PAUSED_BY_HAND, _ONCE}:
             tx.db.execute(_ENABLE, (tx.index, 1, "", tx.at, tx.at, schedule_id))
             tx.schedules.append(schedule_id)
 
@@ -175,7 +175,7 @@ def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
     """Pause or resume a schedule."""
     schedule_id = _required(tx, command.project, command.name)
     was = tx.db.execute("SELECT is_enabled, paused_reason FROM schedule WHERE id = ?", (schedule_id,)).fetchone()
-    reason = "" if command.is_enabled else _BY_HAND
+    reason = "" if command.is_enabled else PAUSED_BY_HAND
     if was != (int(command.is_enabled), reason):
         # Times during the pause are skipped, and decided times stay decided.
         until = command.since if command.is_enabled else 0

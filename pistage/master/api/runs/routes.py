@@ -87,15 +87,16 @@ class RunHandlers:
         "/api/v1/runs",
         Permission.SUBMITTER,
         By.LEADER,
-        query="now",
+        query="now create_only",
         not_in_query="action with schedules after untrusted hold_s",
         body=DEFINITION,
         answers={201: Run | TriggersSet, 200: Run},
     )
     @summary("""Make a run of a definition (YAML or JSON), or of {"action": name, "with": {...}}. A definition with
-    a schedule or an `after` is set up instead, and answered with {"schedules": […], "after": {…}}; ?now=1 makes a
+    a schedule or an `after` is set up instead, and answered with {"schedules", "after", "changes"}; ?now=1 makes a
     run of it at once. So do "untrusted": true, which marks the run as that of a stranger, and "hold_s", the
-    seconds for which a step that fails is held.""")
+    seconds for which a step that fails is held. With ?create_only=1, a change to existing triggers is refused with
+    409 and the "changes".""")
     async def submit(self, request: web.Request) -> web.Response:
         sent = await self._read_request(request)
 
@@ -148,7 +149,10 @@ class RunHandlers:
         submission = submission if text is submission.text else replace(submission, text=text)
         is_now = by is None or http.is_set(by, "now") or submission.is_for_one_run
         if not (is_now or submission.is_of_working_tree) and may_have_triggers(submission):
-            triggers = await set_up_triggers(self.replica, self.planner, submission, sent.project, sent.owner)
+            may_replace = by is not None and not http.is_set(by, "create_only")
+            triggers = await set_up_triggers(
+                self.replica, self.planner, submission, sent.project, sent.owner, may_replace=may_replace
+            )
             if triggers is not None:
                 return http.answer(triggers, status=201)
         planned, source = await self.planner.plan_run(submission, sent.project, sent.owner)

@@ -24,6 +24,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.pagination import answer_page
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets
+from pistage.master.api.triggers.replacements import changes_by
 from pistage.master.api.triggers.setup import new_schedule
 from pistage.master.api.views.triggers import WITHOUT_DOCUMENT, fire_view, next_times, schedule_view, show_schedule
 from pistage.master.group.replica import Replica
@@ -143,13 +144,16 @@ class ScheduleHandlers:
             action=sent.action,
             start_node=sent.start_node,
         )
+        changes = await changes_by(self.replica, command, None)
         await self.replica.propose(command)
         warnings = _odd_steps(schedule) + [finding_view(finding) for finding in planned.findings]
         if (dropped := dropped_times(schedule, planned.plan.concurrency)) is not None:
             warnings.append(_warning(DROPS_TIMES, *dropped, path="schedule.catch_up"))
         warnings += await missing_secrets(self.replica, [planned.plan], project)
         warnings += await missing_receivers(self.replica, planned.plan.notify, project)
-        return http.answer(await show_schedule(self.replica, project, name) | {"warnings": warnings})
+        return http.answer(
+            await show_schedule(self.replica, project, name) | {"warnings": warnings, "changes": changes}
+        )
 
     @Route("DELETE", "/api/v1/schedules/{name}", Permission.EDITOR, By.LEADER, answers={204: None})
     @summary("Delete a schedule; its runs stay.")

@@ -14,6 +14,7 @@ from pistage.core.trigger_settings import AfterRule, problem_of_stored
 from pistage.core.values.parameters import to_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, unknown_pipelines
+from pistage.master.api.triggers.replacements import changes_by
 from pistage.master.api.views.triggers import show_rule, show_schedule
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view
@@ -26,43 +27,49 @@ def may_have_triggers(submission: Submission) -> bool:
 
 
 async def set_up_triggers(
-    replica: Replica, planner: Planner, submission: Submission, project: str, owner: str
+    replica: Replica, planner: Planner, submission: Submission, project: str, owner: str, *, may_replace: bool = True
 ) -> dict[str, Any] | None:
-    """Replace the triggers of a definition. Returns {"schedules", "after", "warnings"}; None if it has none."""
+    """Replace the triggers of a definition. Returns a `TriggersSet`; None if it has none.
+
+    Unless it `may_replace`, PistageError `conflict` with the `changes` if there would be any.
+    """
     found = await planner.lint(submission, project)
     if found.name is None or not (found.schedules or found.afters):
         return None
     warnings = await _check(replica, planner, submission, found, project)
     async with replica.reader.single() as snapshot:
-        has_rule = bool(found.afters) or await after_queries.rule(snapshot, project, found.name) is not None
+        has_rule = await after_queries.rule(snapshot, project, found.name) is not None
         has_schedules = bool(found.schedules) or await schedule_queries.has_schedules(snapshot, project, found.name)
-    after = None
+    put = PutSchedules(
+        since=wire.now_ms(),
+        project=project,
+        owner=owner,
+        definition=found.name,
+        schedules=tuple(
+            new_schedule(replica, name, one, submission.parameters) for name, one in found.schedules.items()
+        ),
+        source=submission.text,
+        start_node=submission.start_node,
+    )
+    put_after = None
     if found.afters:
         stored = to_stored(submission.parameters, is_exact=replica.command_version > versions.FIRST)
         rule = AfterRule(afters=tuple(found.afters), **stored)
-        await replica.propose(
-            PutAfter(
-                id=wire.new_id(), project=project, owner=owner, definition=found.name, rule=rule, source=submission.text
-            )
+        put_after = PutAfter(
+            id=wire.new_id(), project=project, owner=owner, definition=found.name, rule=rule, source=submission.text
         )
-        after = await show_rule(replica, project, found.name)
-    elif has_rule:
-        await replica.propose(DeleteAfter(project=project, definition=found.name))
+    changes = await changes_by(replica, put, put_after)
+    if changes and not may_replace:
+        message = f"this would change the triggers of {found.name!r}; nothing was changed"
+        hint = "leave out ?create_only= to replace them, or add ?now=1 to run it"
+        raise PistageError(Code.CONFLICT, message, hint=hint, details={"changes": changes})
+    if put_after is not None or has_rule:
+        await replica.propose(put_after or DeleteAfter(project=project, definition=found.name))
+    after = None if put_after is None else await show_rule(replica, project, found.name)
     if has_schedules:
-        new = tuple(new_schedule(replica, name, one, submission.parameters) for name, one in found.schedules.items())
-        await replica.propose(
-            PutSchedules(
-                since=wire.now_ms(),
-                project=project,
-                owner=owner,
-                definition=found.name,
-                schedules=new,
-                source=submission.text,
-                start_node=submission.start_node,
-            )
-        )
+        await replica.propose(put)
     shown = [await show_schedule(replica, project, name) for name in found.schedules]
-    return {"schedules": shown, "after": after, "warnings": warnings}
+    return {"schedules": shown, "after": after, "warnings": warnings, "changes": changes}
 
 
 def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping[str, Any]) -> NewSchedule:

@@ -123,6 +123,12 @@ async def has_schedules(snapshot: Snapshot, project: str, definition: str) -> bo
     return await snapshot.row(sql, (project, definition)) is not None
 
 
+async def of_definition(snapshot: Snapshot, project: str, definition: str) -> list[Row]:
+    """The schedules that the definition of this name has set, each with its `source`."""
+    sql = f"SELECT {_COLUMNS}, source FROM schedule WHERE project = ? AND definition = ? ORDER BY name"
+    return await snapshot.rows(sql, (project, definition))
+
+
 async def fires(snapshot: Snapshot, schedule_id: str, count: int, *, before: int = END_OF_TIME) -> list[Row]:
     """The past times of a schedule with their runs, the latest first."""
     return await snapshot.rows(_FIRES, (schedule_id, before, count))

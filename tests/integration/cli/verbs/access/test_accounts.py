@@ -1,65 +1,20 @@
 """The verbs for users, tokens and members against a master, and other verbs with the tokens of users."""
 
-import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
 from aiohttp import web
 
-from pistage.cli.process.background import beside
 from pistage.cli.root import execute
 from pistage.client import Client
 from pistage.client.aio import AioAnswer, AioNetwork
 from pistage.client.network import BrokenError
 from tests.support.cli.fake_master import FakeMaster, Pistage
-from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, a_master
+from tests.support.cli.served_master import Served, Verb
+from tests.support.master.fakes import HELLO_YAML, TOKEN
 from tests.support.master.people import a_project, a_token, a_user
-
-
-class Said(NamedTuple):
-    code: int
-    out: str
-    err: str
-
-
-class Served(NamedTuple):
-    """A master in a thread of its own: verbs need the main one."""
-
-    api: Api
-    loop: asyncio.AbstractEventLoop
-
-    def do(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(60)
-
-
-Verb = Callable[..., Said]
-
-
-@pytest.fixture
-def served(tmp_path: Path) -> Iterator[Served]:
-    @asynccontextmanager
-    async def serving() -> AsyncIterator[Served]:
-        async with a_master(tmp_path / "master") as api:
-            yield Served(api, asyncio.get_running_loop())
-
-    with beside(serving(), when_failed=lambda _: None) as served:
-        yield served
-
-
-@pytest.fixture
-def verb(served: Served, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Verb:
-    """Calls a verb with a token, the cluster's unless another is given."""
-    monkeypatch.setenv("PISTAGE_SERVER", served.api.url)
-
-    def call(line: str, token: str = TOKEN) -> Said:
-        monkeypatch.setenv("PISTAGE_TOKEN", token)
-        return Said(execute(line.split()), *capsys.readouterr())
-
-    return call
 
 
 def test_a_person_is_invited_given_a_role_and_removed(served: Served, verb: Verb) -> None:

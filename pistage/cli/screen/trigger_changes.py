@@ -1,0 +1,26 @@
+"""Shows what replacing the triggers of a definition changes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from pistage.cli.screen import stdio, terminal
+
+if TYPE_CHECKING:
+    from pistage.api_types.triggers import TriggerChange
+
+_KINDS = {"schedule": "the schedule", "after": "the after rule"}
+
+
+def print_changes(changes: Sequence[TriggerChange] | None, verb: str = "changed") -> None:
+    """Print the changes of each trigger under its name. None stands for a first setup, which replaces nothing."""
+    if changes is None:
+        return
+    if not changes:
+        stdio.say("it was set up like this already: nothing changed")
+    for kind, name in dict.fromkeys((one["kind"], one["name"]) for one in changes):
+        stdio.say(terminal.one_line(f"{verb} {_KINDS.get(kind, kind)} {name}:"), fg="yellow")
+        for one in changes:
+            if (one["kind"], one["name"]) == (kind, name):
+                stdio.say("  " + terminal.one_line(f"{one['field']}: {one['description']}"), fg="yellow")

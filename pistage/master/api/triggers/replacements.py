@@ -1,0 +1,125 @@
+"""Describes what setting up the triggers of a definition changes about those that it has."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from sqlite3 import Row
+from typing import Any, Final
+
+from pistage.api_types.triggers import TriggerChange
+from pistage.core import codec
+from pistage.core.access import CLUSTER, LOCAL
+from pistage.core.commands import PutAfter, PutSchedules
+from pistage.core.cron import CatchUp, Schedule
+from pistage.core.definition.templates.secret_values import FROM_SECRET
+from pistage.core.machine.triggers.schedules import PAUSED_BY_HAND
+from pistage.core.repositories.ref_rules import refs_text
+from pistage.core.trigger_settings import AfterRule
+from pistage.core.values.nodes import shortened
+from pistage.master.group.replica import Replica
+from pistage.master.state.queries import after_queries, schedule_queries
+
+_UNSET: Final = "(not set)"
+_VALUE_CHARS_MAX: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class _Trigger:
+    """A schedule or an `after` rule, with its settings as people read them."""
+
+    owner: str
+    source: str
+    settings: Mapping[str, str]
+    parameters: Mapping[str, Any]
+
+    @property
+    def when(self) -> str:
+        return self.settings.get("cron") or self.settings.get("after", _UNSET)
+
+
+async def changes_by(replica: Replica, put: PutSchedules, put_after: PutAfter | None) -> list[TriggerChange] | None:
+    """What the commands would change. None if the definition has no triggers yet, so that nothing is replaced."""
+    async with replica.reader.snapshot() as snapshot:
+        rows = {row["name"]: row for row in await schedule_queries.of_definition(snapshot, put.project, put.definition)}
+        before = {("schedule", name): _stored_schedule(row) for name, row in rows.items()}
+        if (rule := await after_queries.rule(snapshot, put.project, put.definition)) is not None:
+            source = await after_queries.source_of(snapshot, rule["id"])
+            stored = codec.from_json_or_none(AfterRule, rule["spec"]) or AfterRule(afters=())
+            before["after", put.definition] = _rule(stored, rule["owner"], source)
+    if not before:
+        return None
+    after = {}
+    for new in put.schedules:
+        stays_paused = new.name in rows and rows[new.name]["paused_reason"] == PAUSED_BY_HAND
+        settings = _settings(new.schedule, put.action, put.start_node, new.schedule.is_enabled and not stays_paused)
+        after["schedule", new.name] = _Trigger(put.owner, put.source, settings, new.schedule.parameters)
+    if put_after is not None:
+        after["after", put.definition] = _rule(put_after.rule, put_after.owner, put_after.source)
+    return [
+        TriggerChange(kind=kind, name=name, field=field, description=description)
+        for kind, name in before | after
+        for field, description in _differences(before.get((kind, name)), after.get((kind, name)), put.owner)
+    ]
+
+
+def _stored_schedule(row: Row) -> _Trigger:
+    schedule = codec.from_json_or_none(Schedule, row["spec"]) or Schedule(cron="")  # a damaged one can be replaced
+    settings = _settings(schedule, row["action"], row["start_node"], bool(row["is_enabled"]))
+    return _Trigger(row["owner"], row["source"], settings, schedule.parameters)
+
+
+def _settings(schedule: Schedule, action: str | None, start_node: str | None, is_enabled: bool) -> dict[str, str]:
+    limit, window_ms = schedule.catch_up_bounds
+    bounds = "" if schedule.catch_up is CatchUp.NONE else f" (limit {limit}, window {window_ms / 3_600_000:g}h)"
+    return {
+        "action": action or _UNSET,
+        "cron": schedule.cron,
+        "timezone": schedule.timezone,
+        "overlap": schedule.overlap,
+        "catch_up": f"{schedule.catch_up}{bounds}",
+        "jitter": f"{schedule.jitter_ms / 1000:g}s",
+        "once": json.dumps(schedule.is_once),
+        "enabled": json.dumps(is_enabled),
+        "start_node": start_node or _UNSET,
+    }
+
+
+def _rule(rule: AfterRule, owner: str, source: str) -> _Trigger:
+    afters = (f"{one.pipeline} {one.state} {refs_text(one.branches, one.tags)}".rstrip() for one in rule.afters)
+    return _Trigger(owner, source, {"after": ", ".join(afters)}, rule.parameters)
+
+
+def _differences(old: _Trigger | None, new: _Trigger | None, owner: str) -> Iterator[tuple[str, str]]:
+    if old is not None and old.owner != owner and not {old.owner, owner} <= {CLUSTER, LOCAL}:  # these two are alike
+        yield "owner", f"{old.owner} -> {_UNSET if new is None else owner}"
+    if old is None or new is None:
+        only = old or new
+        assert only is not None, "a trigger is stored or submitted"
+        yield "added" if old is None else "removed", only.when
+        return
+    if old.source != new.source:  # only counted, since the lines may hold a password
+        lines, new_lines = Counter(old.source.splitlines()), Counter(new.source.splitlines())
+        yield "definition", f"the text changes (lines: +{(new_lines - lines).total()} -{(lines - new_lines).total()})"
+    for field, value in new.settings.items():
+        if old.settings[field] != value:
+            yield field, f"{old.settings[field]} -> {value}"
+    for name in sorted({*old.parameters, *new.parameters}):
+        values = [_text_of(one.parameters, name) for one in (old, new)]
+        if values[0] != values[1]:
+            yield f"with.{name}", " -> ".join(_without_secrets(values))
+
+
+def _text_of(parameters: Mapping[str, Any], name: str) -> str:
+    return json.dumps(parameters[name], ensure_ascii=False, sort_keys=True) if name in parameters else _UNSET
+
+
+def _without_secrets(values: list[str]) -> Iterator[str]:
+    """A trigger stores only the names of secrets. But a value that such a name replaces may be that secret."""
+    reference = f'{{"{FROM_SECRET}": '
+    is_secret = any(reference in value for value in values)
+    for value in values:
+        is_hidden = is_secret and value != _UNSET and not value.startswith(reference)
+        yield "(hidden)" if is_hidden else shortened(value, _VALUE_CHARS_MAX)

@@ -1,0 +1,55 @@
+"""Verbs in this process against a real master."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from pistage.cli.process.background import beside
+from pistage.cli.root import execute
+from tests.support.master.fakes import TOKEN, Api, a_master
+
+
+class Said(NamedTuple):
+    code: int
+    out: str
+    err: str
+
+
+class Served(NamedTuple):
+    """A master in a thread of its own: verbs need the main one."""
+
+    api: Api
+    loop: asyncio.AbstractEventLoop
+
+    def do(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(60)
+
+
+Verb = Callable[..., Said]
+
+
+@pytest.fixture
+def served(tmp_path: Path) -> Iterator[Served]:
+    @asynccontextmanager
+    async def serving() -> AsyncIterator[Served]:
+        async with a_master(tmp_path / "master") as api:
+            yield Served(api, asyncio.get_running_loop())
+
+    with beside(serving(), when_failed=lambda _: None) as served:
+        yield served
+
+
+@pytest.fixture
+def verb(served: Served, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Verb:
+    """Calls a verb with a token, the cluster's unless another is given."""
+    monkeypatch.setenv("PISTAGE_SERVER", served.api.url)
+
+    def call(line: str, token: str = TOKEN) -> Said:
+        monkeypatch.setenv("PISTAGE_TOKEN", token)
+        return Said(execute(line.split()), *capsys.readouterr())
+
+    return call

@@ -6,9 +6,9 @@ const BASE = `${base}/api/v1`
 
 // What the API answers instead of a value: says what happened and what to do.
 export class Problem extends Error {
-  constructor({ code = 'internal', status = 0, detail = '', hint = '', findings = [] }) {
+  constructor({ code = 'internal', status = 0, detail = '', hint = '', findings = [], changes = [] }) {
     super(detail || code)
-    Object.assign(this, { code, status, detail: detail || code, hint, findings })
+    Object.assign(this, { code, status, detail: detail || code, hint, findings, changes })
   }
 }
 

@@ -2,6 +2,7 @@
 
 import { may } from '../access.js'
 import { get, randomKey, send } from '../api.js'
+import { confirm } from '../dialog.js'
 import { h } from '../dom.js'
 import { editor, editorHint, findingList } from '../editor.js'
 import { fieldsOf, inputForm, valuesToSend } from '../form.js'
@@ -101,14 +102,14 @@ function sheet(query, frame) {
     if (sent?.text !== text) sent = { text, key: randomKey() }
     return sent.key
   }
-  const start = async (isNow) => {
+  const start = async (isNow, mayReplace = false) => {
     if (isBusy) return
     isBusy = isTried = true
     problem = null
     frame.draw()
     try {
       const asked = { ...body(), ...(hold && isNow && { hold_s: Number(hold) }) } // runs of a trigger are never held
-      const made = await send('POST', '/runs', asked, { now: isNow }, { key: keyFor(JSON.stringify(asked)) })
+      const made = await send('POST', '/runs', asked, { now: isNow, create_only: !isNow && !mayReplace }, { key: keyFor(JSON.stringify(asked)) })
       forget(query)
       sent = null
       if (made.id) {
@@ -116,7 +117,8 @@ function sheet(query, frame) {
         go(address(['runs', made.id]))
       } else setUp = made
     } catch (error) {
-      problem = error
+      if (error.changes?.length) confirm('Change all future runs', changesView(error.changes), 'Apply the changes', () => start(false, true))
+      else problem = error
     }
     isBusy = false
     frame.draw()
@@ -130,15 +132,16 @@ function sheet(query, frame) {
   const buttons = () => {
     const { schedules = [], after = [] } = checked.found?.triggers ?? {}
     const isTriggered = !draft.action && !draft.isUntrusted && schedules.length + after.length > 0
-    const does = schedules.length ? 'Set up its schedule' : 'Let it run after others'
+    const isEditing = isTriggered && query.has('schedule') // only the “Change” of a schedule leads here
+    const does = schedules.length ? 'Set or change its schedule' : 'Set or change what it runs after'
     return [
       draft.commit !== undefined && h('p', {}, `This starts the text alone, not the commit ${draft.commit.slice(0, 7)}: without a checkout, a status, `,
         'or the secrets and caches of its repository. To run the commit again, ', link(address(['runs', query.get('run')]), 'retry its run'), '.'),
       draft.isUntrusted && h('p', {}, 'The run that this comes from is untrusted, so this one is, too.'),
-      isTriggered && h('p', {}, schedules.length ? 'This definition has a schedule.' : `This definition runs after ${after.map(apart).join(', ')}.`),
+      isTriggered && h('p', {}, schedules.length ? 'This definition has a schedule.' : `This definition runs after ${after.map(apart).join(', ')}.`, ' Running it once does not change that.'),
       h('p', { class: 'actions' },
-        isTriggered && h('button', { type: 'button', class: 'main', disabled: isBusy, on: { click: () => start(false) } }, does),
-        h('button', { form: 'start', class: [!isTriggered && 'main'], disabled: isBusy, title: 'Ctrl-Enter' }, isBusy ? 'Starting …' : isTriggered ? 'Run it once now' : 'Start'),
+        h('button', { form: 'start', class: [!isEditing && 'main'], disabled: isBusy, title: 'Ctrl-Enter' }, isBusy ? 'Starting …' : isTriggered ? 'Run it once now' : 'Start'),
+        isTriggered && h('button', { type: 'button', class: [isEditing && 'main'], disabled: isBusy, on: { click: () => start(false) } }, does),
         isChanged(query) && h('button', { type: 'button', on: { click: drop } }, 'Drop the changes')),
     ]
   }
@@ -193,9 +196,15 @@ function planless(found, faults, fields, { values }) {
   return faults.length ? findingList(faults, 'definition') : h('p', { class: 'quiet' }, 'There is none as long as there are errors.')
 }
 
-function setUpView({ schedules, after }) {
+function changesView(changes) {
+  return changes.map(({ kind, name, field, description }, at) => [at > 0 && h('br', {}), `${kind} ${apart(name)}, ${apart(field)}: ${apart(description)}`])
+}
+
+function setUpView({ schedules, after, changes }) {
   return [
-    h('div', { class: 'title' }, h('h1', {}, 'It is set up')),
+    h('div', { class: 'title' }, h('h1', {}, changes?.length ? 'It is changed' : 'It is set up')),
+    changes?.length > 0 && h('p', {}, changesView(changes)),
+    h('p', {}, 'No run was started.'),
     schedules.map((one) => h('p', {}, 'It runs by the schedule ', link(address(['schedules', one.name]), one.name), one.next.length > 0 && [', next ', time(one.next[0])])),
     after && h('p', {}, 'It runs ', link(address('triggers'), 'after others'), '.'),
     h('p', {}, link(address('start'), 'Start something else', { class: 'button' })),

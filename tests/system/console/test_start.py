@@ -108,10 +108,24 @@ async def test_tab_indents_while_one_writes_and_never_keeps_one_in(cluster: Serv
 async def test_a_definition_with_a_schedule_is_set_up_and_says_so(cluster: Served, page: Page) -> None:
     await page.goto("/start?new=1")
     await page.get_by_role("textbox", name="Definition").fill("name: Nightly\nrun: date\nschedule: 0 2 * * *\n")
-    await page.get_by_role("button", name="Set up its schedule").click()
+    await page.get_by_role("button", name="Set or change its schedule").click()
     await page.get_by_role("link", name="Nightly").click()
     await page.wait_for_url("**/schedules/Nightly")
     assert (await cluster.client.fetch_runs())["items"] == []
+
+
+async def test_starting_a_scheduled_run_again_leaves_its_schedule_alone(cluster: Served, page: Page) -> None:
+    text = "name: Orders\nwith: {day: ''}\nrun: echo {{ .day | q }}\nschedule: 0 2 1 1 *\n"
+    await cluster.client.submit({"definition": text})
+    first = await cluster.client.submit_run({"definition": text, "with": {"day": "monday"}})
+    await page.goto(f"/start?run={first['id']}")
+    await page.get_by_role("button", name="Set or change its schedule").click()
+    await expect(page.get_by_role("dialog")).to_contain_text('(not set) -> "monday"')
+    await page.get_by_role("button", name="Keep as it is").click()
+    await page.locator("main button.main").click()
+    await page.wait_for_url("**/runs/*")
+    assert [run["number"] for run in (await cluster.client.fetch_runs())["items"]] == [2, 1]
+    assert (await cluster.client.fetch_schedule("Orders"))["with"] == {}
 
 
 async def test_a_pasted_definition_opens_in_the_editor(cluster: Served, page: Page) -> None:

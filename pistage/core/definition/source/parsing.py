@@ -24,6 +24,7 @@ from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
+from pistage.core.definition.repository.dead_filters import check_events, check_paths
 from pistage.core.definition.repository.events import Events, events_field, parts_of_on
 from pistage.core.definition.repository.files import names_a_file, one_spelling
 from pistage.core.definition.repository.filters import NameFilter, paths_field
@@ -110,6 +111,7 @@ def parse_pistages(
     inputs = inputs_field(report, root.get("inputs"), with_)
     of_events, of_step = parts_of_on(root)
     events = events_field(report, of_events)
+    check_events(report, of_events, events)
     groups = _groups(root, report) if has_uses else _leaf(root, of_step, report)
     if name is None or not groups:
         return None
@@ -235,7 +237,7 @@ def _group_with(
         files=keys.get("files"),
         reports=keys.get("reports"),
         approve=keys.get("approve"),
-        paths=paths_field(report, keys.get("paths")),
+        paths=check_paths(report, keys.get("paths"), paths_field(report, keys.get("paths"))),
         checkout=keys.get("checkout"),
     )
 

@@ -73,7 +73,7 @@ def test_paths_need_a_changed_file_that_fits(paths: str, changed: tuple[str, ...
 
 def test_tags_and_schedules_heed_neither_paths_nor_the_message() -> None:
     for facts in (of_tag("v1"), {"event": GitEvent.SCHEDULE}):
-        assert runs("{tag: true, paths: src}", ("docs/a",), message="[skip ci]", **facts)
+        assert runs("{push: true, tag: true, paths: src}", ("docs/a",), message="[skip ci]", **facts)
 
 
 def test_a_task_that_paths_skip_holds_nobody_up() -> None:

@@ -1,0 +1,165 @@
+"""Warns of an `on` or a `paths` that is valid but can hardly ever match, so that its file or task would never run."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from string import printable
+from typing import Final
+
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.repository.events import Events
+from pistage.core.definition.repository.filters import NameFilter
+from pistage.core.paths.selection import expression_of
+from pistage.core.plans.git import GitEvent
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_true, shortened
+from pistage.core.values.scalars import ScalarKind
+
+NEVER_MATCHES: Final = "never-matches"
+
+#: An expression for patterns, what is wrong with them, and a hint. In that, `{1}` is the first group of the
+#: expression, `{key}` the key in `on`, and `{parts}` the pattern split into a list.
+_Rule = tuple[str, str, str]
+
+_NOT: Final = "!"
+_CLASS: Final = re.compile(r"\[!?\]?[^\]/]*\]")
+_SEPARATORS: Final = re.compile(r"[,;\s]+")
+_RARE: Final = "\ue000"  # a character that no pattern names
+_VARIABLE: Final[_Rule] = (r".*\$[\w{(].*", "has a variable, which is not expanded", "write the name itself")
+_OF_NAMES: Final[Sequence[_Rule]] = (
+    (r".*[,;].*", "is read as one name", "write a list: {parts}"),
+    _VARIABLE,
+    (r"(?:refs/)?(?:remotes/[^/]+|origin)/(.+)", "names a remote, but the forge has no such prefix", "write '{1}'"),
+    (r"\*/(main|master|develop)", "matches only below a prefix, not '{1}' itself", "write '{1}'"),
+    (
+        r"(?:refs/)?(?:pull|merge-requests)/.*/(?:head|merge)",
+        "is the ref of a pull request",
+        "write pull_request: true",
+    ),
+    (r"heads/(.+)", "is a ref, not a name", "write push: '{1}'"),
+    (r"refs/.*", "is a ref, not a name", "write the name alone, or {key}: true for all"),
+    (r"HEAD|@", "is not a branch or a tag", "write the name, such as main"),
+    (r".*(?:(?<![\d*?\]])\.\*|\.\+|\(.*\)).*", "looks like a regular expression", "write * for any characters"),
+    (r"-.*|(?:.*/)?\..*|.*\.lock(?:/.*)?|.*\.|.*@\{.*", "is not a name that Git allows", "write for example main"),
+    (r"all|any|always|branches", "is read as a name", "write {key}: true for all"),
+)
+_TAG_EVENT: Final = "is matched against branches, never tags"
+_RULES: Final[dict[str, Sequence[_Rule]]] = {
+    GitEvent.PUSH: (
+        (r"tags?", "is read as the name of a branch", "write tag: true"),
+        (r"tags/(.+)", _TAG_EVENT, "write tag: '{1}'"),
+        (r"(v?(?:(?:\[0-9\])?\*\.){2}(?:\[0-9\])?\*)", _TAG_EVENT, "write tag: '{1}'"),
+        (r"(?:merge|pull)_requests?", "is read as the name of a branch", "write pull_request: true"),
+        *_OF_NAMES,
+    ),
+    GitEvent.TAG: (
+        (r"created|published|(?:pre)?released|tags", "is read as the name of a tag", "write tag: true"),
+        (r"tags/(.+)", "is a ref, not a name", "write '{1}'"),
+        (r"(main|master|develop)", "is matched against tags, never branches", "write push: {1}"),
+        *_OF_NAMES,
+    ),
+    GitEvent.PULL_REQUEST: (
+        (
+            r"(?:re)?open(?:ed)?|synchroni[sz]ed?|closed?|merged?|updated?|edited|ready_for_review|converted_to_draft"
+            r"|(?:un)?(?:labeled|assigned|locked)|review_request(?:ed|_removed)|(?:de)?milestoned|(?:en|de)queued"
+            r"|auto_merge_(?:en|dis)abled",
+            "is an activity type, but is read as the name of the target branch",
+            "write pull_request: true, which runs it when a pull request is opened and for each new commit",
+        ),
+        *_OF_NAMES,
+    ),
+    "paths": (
+        (r".*[,;].*", "is read as one path", "write a list: {parts}; for a comma in a name, write [,]"),
+        (r".*\s.*", "is read as one path", "write a list: {parts}; for a space in a name, write [ ]"),
+        (r"\$[A-Z_]{2}.*|.*\$\{.*", *_VARIABLE[1:]),
+        (r"(?:~|\.git)(?:/.*)?", "is not among the files of a commit", "write a path from the root of the repository"),
+        (r"(.+)/\.\.\.", "ends with '...', which is no wildcard", "write '{1}' for all that is in it"),
+        (r":(?:!|\(exclude\))(.+)", "is a pathspec of Git", "write '!{1}'"),
+        (r".*[@+!]\(.*\).*", "is not a plain pattern", "write it with *, ?, [0-9] and **"),
+    ),
+}
+
+
+def check_events(report: DocumentReport, node: Node | None, events: Events | None) -> None:
+    """Warn of what keeps the `events`, read from `node`, from matching as they seem to."""
+    if events is None or not isinstance(node, MapNode):
+        return
+    filters = {str(kind): one for kind, one in events.filters.items()} | {"paths": events.paths}
+    for key, one in filters.items():
+        if one is not None and (value := node.get(key)) is not None and one != NameFilter():
+            _check_patterns(report, value, one, key, f"on.{key}")
+            _check_exclusions(report, value, one, key)
+    if all(_is_false(value) for key, value in node.entries.items() if key in set(GitEvent)):
+        hint = "set one to true, or remove 'on': a schedule does not need it"
+        report.warn(node, NEVER_MATCHES, "every event in 'on' is false, so none starts the file", hint)
+    elif events.paths is not None and events.filters.keys() == {GitEvent.TAG}:
+        hint = "remove 'paths', or add push or pull_request"
+        report.warn(node.entries["paths"], "no-effect", "on.paths is ignored for tags, and 'on' has only 'tag'", hint)
+
+
+def check_paths(report: DocumentReport, node: Node | None, paths: NameFilter | None) -> NameFilter | None:
+    """Warn of odd patterns in the `paths` of a task, which were read from `node`. Returns `paths`."""
+    if node is not None and paths is not None:
+        _check_patterns(report, node, paths, "paths", "paths")
+    return paths
+
+
+def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: str, label: str) -> None:
+    for item, pattern in _written(node, names):
+        text = pattern.removeprefix(_NOT)
+        plain = _CLASS.sub(lambda found: re.sub(r"[,;\s$()]", "_", found[0]), text)  # a class makes these literal
+        for expression, message, hint in _RULES[key]:
+            if found := re.fullmatch(expression, plain):
+                parts = [one for one in _SEPARATORS.split(item.text) if one not in {"", "-"}]
+                problem, fix = (one.format("", *found.groups(), key=key, parts=parts) for one in (message, hint))
+                report.warn(item, NEVER_MATCHES, f"'{shortened(item.text)}' in {label} {problem}", fix)
+                break
+
+
+def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key: str) -> None:
+    """Warn of each pattern whose matches a later `!` takes away again. A list that begins with `!` begins with `**`."""
+    later: list[tuple[str, re.Pattern[str]]] = []
+    is_alive = False
+    written = _written(node, names)
+    for item, pattern in reversed([(None, "**"), *written] if names.patterns[0].startswith(_NOT) else written):
+        if pattern.startswith(_NOT):
+            later.append((pattern, expression_of(pattern.removeprefix(_NOT), is_whole=key != "paths")))
+            continue
+        is_directory = (
+            key == "paths" and "*" not in pattern and any(one.startswith(f"{_NOT}{pattern}/") for one, _ in later)
+        )
+        samples = _samples_of(f"{pattern}/**" if is_directory else pattern)
+        if not later or any(not any(rule.fullmatch(one) for _, rule in later) for one in samples):
+            is_alive = True
+        elif item is not None:
+            message = f"all that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
+            report.warn(item, NEVER_MATCHES, message, "the last match decides: put it after the '!', or narrow that")
+        elif not is_alive:
+            report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
+
+
+def _samples_of(pattern: str) -> Iterator[str]:
+    """Short, long and deep names that match a pattern. If a list excludes all of them, it is taken to exclude all."""
+    rules = {one: expression_of(one, is_whole=True) for one in _CLASS.findall(pattern)}
+    members = {
+        one: [char for char in printable + one if rule.fullmatch(char)] or [_RARE] for one, rule in rules.items()
+    }
+    for pick, (star, depth) in enumerate(((_RARE, 1), (_RARE * 20, 8), ("", 0), (_RARE, 0))):
+        text = _with_members(pattern, members, pick)
+        parts = [name for part in text.split("/") for name in (["*"] * depth if part == "**" else [part])]
+        parts += ["*"] * (depth == 0 and text.endswith("**"))
+        yield "/".join(part.replace("*", star).replace("?", _RARE) or _RARE for part in parts)
+
+
+def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str:
+    """The pattern with a member in place of each class: for `pick` from 0 to 3, from its first to its last."""
+    return _CLASS.sub(lambda found: members[found[0]][(len(members[found[0]]) - 1) * pick // 3], pattern)
+
+
+def _written(node: Node, names: NameFilter) -> list[tuple[ScalarNode, str]]:
+    items = node.items if isinstance(node, ListNode) else (node,)
+    return [(item, one) for item, one in zip(items, names.patterns, strict=True) if isinstance(item, ScalarNode)]
+
+
+def _is_false(node: Node) -> bool:
+    return isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN and not is_true(node)

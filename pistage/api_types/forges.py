@@ -52,6 +52,7 @@ class AddedRepository(TypedDict, total=False):
     name: str
     url: str
     is_new: bool
+    moved_from: str  # its former address; "" unless that has changed
     forks: str
     poll_s: float | None  # None: its hook tells of changes
     hook: AddedHook | None  # None: it is polled, as was asked

@@ -23,7 +23,8 @@ class RepositoryHead(TypedDict, total=False):
     commit: str
     moved_at: str
     pull_request: ShownPullRequest | None
-    state: str | None  # of its runs together; None without any
+    state: str | None  # of its runs together; None without any, or if their success proves nothing about `commit`
+    summary: str  # the state in words, or why there is none
     runs: list[RunHead]  # the newest of each file
     badge: BranchBadge | None
 

@@ -312,12 +312,15 @@ class Master:
             free_bytes_min=2 * settings.disk_free_min,  # before output and submissions are refused
             refuse_unless_space=refuse_full_disk,
         )
+        watcher = Watcher(looks, StatusPoster(replica, remotes, self._url_of_run))
         return {
-            "cron_trigger": CronTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
+            "cron_trigger": CronTrigger(
+                replica, planner, refuse_unless_space=refuse_full_disk, refresh=watcher.refresh
+            ),
             "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "inbox": Inbox(MasterPath.INBOX.within(settings.data_dir)),
             "remotes": remotes,
-            "watcher": Watcher(looks, StatusPoster(replica, remotes, self._url_of_run)),
+            "watcher": watcher,
         }
 
     def _url_of_run(self, project: str, run_id: str) -> str:
@@ -439,6 +442,7 @@ def _planner(
         given=given_values,
         takes_working_trees=takes_working_trees,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
+        knows_fingerprints=lambda: replica.command_version >= versions.RESULTS_SINCE,
         recent=RecentPlans(replica.reader),
     )
 

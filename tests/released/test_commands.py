@@ -13,6 +13,16 @@ VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3,
 #: The fields that each version added to commands of earlier ones. Whoever proposes such a command leaves them empty for
 #: older masters, or `versions.version_of` says that it must wait until every master is upgraded.
 ADDED: dict[int, set[str]] = {}
+ADDED[5] = {
+    "plan.fingerprints",
+    "git.queue_branch",
+    "moves.skips",
+    "heads.skips",
+    "note_repository.is_lost",
+    "note_repository.has_caught_up",
+    "put_repository.is_move",
+    "plans.fingerprints",
+}
 ADDED[4] = {
     "info.refuses_untrusted",
     "info.refuses",

@@ -37,3 +37,4 @@ class RepositoryBody(Body):
     authority: _Authority = ""
     poll_s: float | None = Field(None, ge=1, le=86_400)
     forks: Literal["approve", "run", "ignore"] | None = None
+    move: bool = False  # the repository of this name has this address from now on

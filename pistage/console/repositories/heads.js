@@ -17,6 +17,7 @@ import { stateMark } from '../states.js'
  * @property {string} commit
  * @property {string} moved_at
  * @property {string?} state
+ * @property {string} summary
  * @property {Run[]} runs
  * @property {import('../run/git.js').Pull?} pull_request
  * @property {{path: string, url?: string}?} badge
@@ -26,7 +27,9 @@ import { stateMark } from '../states.js'
 export const CHANGES = ['repository', 'forge', 'run']
 
 /** @param {Head?} head */
-export const stateOf = (head) => (head?.state ? stateMark(head.state) : h('span', { class: 'quiet' }, 'no runs'))
+export const stateOf = (head) => (head?.state
+  ? stateMark(head.state, head.summary === head.state ? undefined : head.summary)
+  : h('span', { class: 'quiet' }, head?.summary ?? 'no runs'))
 
 /** @param {{problem: string, was_read: boolean}} repository */
 export const problemOf = ({ problem, was_read: wasRead }) => (problem

@@ -38,7 +38,10 @@ class DeleteForge:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PutRepository:
-    """Create or change a repository, as `PutForge` does; `id` is for a new one. The answer has the `id`, too."""
+    """Create or change a repository, as `PutForge` does; `id` is for a new one. The answer has the `id`, too.
+
+    Its address changes only if the command `is_move`.
+    """
 
     kind: Literal["put_repository"] = "put_repository"
     at: int = 0
@@ -49,6 +52,7 @@ class PutRepository:
     repository: Repository
     sealed: SealedSecret | None = None
     new_key: DataKey | None = None
+    is_move: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +97,8 @@ class BeginHeads:
 class NoteRepository:
     """Note the default branch of a repository, and why it cannot be read; "" if it can. None leaves either as it is.
 
-    With a `cause` there is a row in its history, for a delivery that moved no head.
+    With a `cause` there is a row in its history, for a delivery that moved no head. It `is_lost` while its server
+    refuses it. It `has_caught_up` once all heads that moved since a restored backup are noted.
     """
 
     kind: Literal["note_repository"] = "note_repository"
@@ -103,6 +108,8 @@ class NoteRepository:
     problem: str | None = None
     cause: str = ""
     reason: str = ""
+    is_lost: bool | None = None
+    has_caught_up: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -41,10 +41,13 @@ from pistage.core.commands import (
     LogOut,
     MakeLoginLink,
     MarkDebugged,
+    MoveHeads,
     NameAgent,
+    NoteRepository,
     ProjectCommand,
     PutAfter,
     PutReceiver,
+    PutRepository,
     PutRetention,
     PutSchedules,
     PutSecret,
@@ -81,7 +84,7 @@ from pistage.core.plans.plan import RETRIED_DEFAULT, Plan, Step, Task
 #: The version of the first release. A cluster stays at it as long as one of its masters does.
 FIRST: Final = 1
 #: The newest version.
-NEWEST: Final = 4
+NEWEST: Final = 5
 #: From this version on, tasks can wait for approvals.
 APPROVALS_SINCE: Final = 4
 #: From this version on, runs of different strangers and caches of registered actions are kept apart.
@@ -92,6 +95,8 @@ BOUND_TICKETS_SINCE: Final = 4
 OFFERS_SINCE: Final = 4
 #: From this version on, runs can be of commits.
 REPOSITORIES_SINCE: Final = 4
+#: From this version on, the last result of tasks is kept, and each ref has its own claim on a commit's status.
+RESULTS_SINCE: Final = 5
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = (
     dict.fromkeys(
@@ -128,6 +133,8 @@ SINCE: Final[dict[type, int]] = (
 
 def version_of(command: Command) -> int:
     """The version that a master must know to apply the command."""
+    if _uses_fields_of_version_5(command):
+        return 5
     if any(plan.git is not None or any(map(_is_of_version_4, plan.tasks)) for plan in _plans_in(command)):
         return 4
     if _uses_fields_of_version_4(command) or _speaks_of_approvals(command):
@@ -135,6 +142,19 @@ def version_of(command: Command) -> int:
     if _uses_fields_of_version_3(command):
         return 3
     return max(SINCE.get(type(command), FIRST), 2 if _uses_fields_of_version_2(command) else FIRST)
+
+
+def _uses_fields_of_version_5(command: Command) -> bool:
+    """Whether a field that masters of version 4 would ignore has another value than its default."""
+    match command:
+        case MoveHeads(moves=moves) if any(move.skips is not None for move in moves):
+            return True
+        case NoteRepository():
+            return command.is_lost is not None or command.has_caught_up
+        case PutRepository():
+            return command.is_move
+        case _:
+            return any(plan.fingerprints or (plan.git and plan.git.queue_branch) for plan in _plans_in(command))
 
 
 def _uses_fields_of_version_4(command: Command) -> bool:  # noqa: PLR0911 - one arm a command
@@ -243,5 +263,7 @@ def _plans_in(command: Command) -> Sequence[Plan]:
             return plans
         case FireSchedules(plans=fired):
             return [one.plan for one in fired]
+        case MoveHeads(moves=moves):
+            return [run.plan for move in moves for run in move.runs]
         case _:
             return ()

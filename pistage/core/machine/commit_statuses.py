@@ -1,4 +1,4 @@
-"""Notes which run each status of a commit is of, in the transaction that makes the run, so that none is lost."""
+"""Notes the run by which each ref has a part in a commit's status, in the transaction that makes the run."""
 
 from __future__ import annotations
 
@@ -6,32 +6,64 @@ from typing import Final
 
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.commands import versions
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.subjects import Subject
-from pistage.core.plans.git import GitFacts
-from pistage.core.repositories.statuses import context_of, rank_of
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.repositories.statuses import context_of, rank_of, source_ref_of
 
-_CLAIM: Final = """
-INSERT INTO commit_status (repository_id, commit_id, context, run_id, rank, is_final, posted, problem)
-SELECT id, :commit, :context, :run_id, :rank, 0, '', '' FROM repository
-WHERE id = (SELECT repository_id FROM run WHERE id = :run_id) AND forge != ''
-ON CONFLICT (repository_id, commit_id, context) DO UPDATE
-SET run_id = :run_id, rank = :rank, is_final = 0, posted = '', problem = '' WHERE rank <= :rank
+#: Whether the ref of a row is still at its commit, as an expression of SQL.
+IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
+  = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
+_AT_FORGE: Final = """
+SELECT repository.id FROM run JOIN repository ON repository.id = repository_id WHERE run.id = ? AND forge != ''
 """
+# A retry has the facts of the run that it repeats: it proves nothing about a base that the pull request got later.
+_CLAIM: Final = """
+INSERT INTO commit_status (repository_id, commit_id, context, ref, event, base, source_ref, run_id, rank, is_final,
+                           posted, problem)
+VALUES (:repository_id, :commit, :context, :ref, :event, :base, :source_ref, :run_id, :rank, 0, '', '')
+ON CONFLICT (repository_id, commit_id, context, ref, event) DO UPDATE
+SET base = :base, source_ref = :source_ref, run_id = :run_id, rank = :rank, is_final = 0, posted = '', problem = ''
+WHERE NOT :is_retry OR base = :base
+"""
+_OF_STATUS: Final = "repository_id = :repository_id AND commit_id = :commit AND context = :context"
 _WITH_OTHER_PROBLEM: Final = """
 SELECT project, name FROM commit_status JOIN repository ON repository.id = repository_id
 WHERE run_id = ? AND commit_status.problem != ?
 """
 _RECORD: Final = "UPDATE commit_status SET posted = COALESCE(?, posted), problem = ?, is_final = ? WHERE run_id = ?"
+_HAS_RUN: Final = "EXISTS (SELECT 1 FROM run WHERE run.id = run_id)"
+_LEFT: Final = "repository_id = ? AND commit_id = ? AND ref = ?"
+_POST_AGAIN: Final = f"""
+UPDATE commit_status SET is_final = 0, posted = '' WHERE {_LEFT}
+AND EXISTS (SELECT 1 FROM run WHERE run.id = run_id AND state != 'succeeded')
+AND EXISTS (SELECT 1 FROM commit_status AS other WHERE other.run_id != commit_status.run_id AND
+  (other.repository_id, other.commit_id, other.context)
+  = (commit_status.repository_id, commit_status.commit_id, commit_status.context))
+"""
+_FORGET_RUN: Final = f"""
+DELETE FROM commit_status WHERE run_id = :run_id AND (:forgets_failures OR NOT {IS_AT_HEAD}
+  OR (SELECT state = 'succeeded' AND debugged IS NULL FROM run WHERE id = :run_id))
+"""
+_TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id = ? AND problem != '' AND {IS_AT_HEAD}"
 
 
-def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None) -> None:
-    """Let the status of a commit at its forge follow a new run, in place of an older one of the same file."""
+def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, is_retry: bool = False) -> None:
+    """Let a new run speak for its ref in the status of its commit, in place of an older run of that ref and file."""
     if git is None:
         return
-    about = {"commit": git.commit, "context": context_of(git)}
-    tx.db.execute(_CLAIM, about | {"run_id": run_id, "rank": rank_of(git)})
     tx.subjects.append(Subject("repository", project, git.repository))
+    if (repository := tx.db.execute(_AT_FORGE, (run_id,)).fetchone()) is None:
+        return
+    row: dict[str, object] = {"repository_id": repository[0], "commit": git.commit, "context": context_of(git)}
+    row |= {"ref": git.ref, "event": git.event, "base": git.pull_request.base if git.pull_request else ""}
+    row |= {"source_ref": source_ref_of(git), "run_id": run_id, "rank": rank_of(git), "is_retry": is_retry}
+    if not _is_by_ref(tx):
+        _claim_alone(tx, row)
+    elif git.event is not GitEvent.SCHEDULE:  # GitHub takes only 1,000 statuses of one name for a commit
+        tx.db.execute(_CLAIM, row)
 
 
 def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
@@ -41,3 +73,31 @@ def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
         tx.subjects.append(Subject("repository", *shown))
     tx.db.execute(_RECORD, (command.posted, problem, command.is_final, command.run_id))
     return {}
+
+
+def note_departure(tx: Transaction, repository_id: str, ref: str, commit: str) -> None:
+    """A ref has left a commit. If its run there was cancelled, the runs of other refs decide the status."""
+    if _is_by_ref(tx):
+        tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT} AND NOT {_HAS_RUN}", (repository_id, commit, ref))
+        tx.db.execute(_POST_AGAIN, (repository_id, commit, ref))
+
+
+def forget_run(tx: Transaction, run_id: str) -> None:
+    """A run is about to be removed. That does not take back the failure of a head."""
+    tx.db.execute(_FORGET_RUN, {"run_id": run_id, "forgets_failures": not _is_by_ref(tx)})
+
+
+def try_again(tx: Transaction, repository_id: str) -> bool:
+    """Post the statuses of heads that were given up, since the credentials have changed. Whether there are any."""
+    return _is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0
+
+
+def _is_by_ref(tx: Transaction) -> bool:
+    return command_version(tx.db) >= versions.RESULTS_SINCE
+
+
+def _claim_alone(tx: Transaction, row: dict[str, object]) -> None:
+    """As masters of command version 4 do it: a status has one run, which is the newest of the highest rank."""
+    tx.db.execute(f"DELETE FROM commit_status WHERE {_OF_STATUS} AND rank <= :rank", row)
+    if tx.db.execute(f"SELECT 1 FROM commit_status WHERE {_OF_STATUS}", row).fetchone() is None:
+        tx.db.execute(_CLAIM, row)

@@ -7,7 +7,8 @@ from collections.abc import Collection
 from typing import assert_never
 
 from pistage.core import commands as c
-from pistage.core.machine import meta
+from pistage.core.commands import versions
+from pistage.core.machine import meta, status_scopes
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
@@ -63,6 +64,9 @@ def command_version(db: sqlite3.Connection) -> int:
 
 def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]:
     """Let newer commands come; a lower version than the one in force changes nothing."""
-    version = max(command.command_version, command_version(tx.db))
+    before = command_version(tx.db)
+    version = max(command.command_version, before)
+    if before < versions.RESULTS_SINCE <= version:
+        status_scopes.assign_all(tx.db)
     meta.put(tx.db, {"command_version": str(version)})
     return {"command_version": version}

@@ -598,6 +598,9 @@ CREATE TABLE repository (
   default_branch TEXT NOT NULL,
   has_heads INTEGER NOT NULL, -- 0 until its heads are noted, which makes no runs
   problem TEXT NOT NULL, -- why it could not be read at the last try
+  is_lost INTEGER NOT NULL DEFAULT 0, -- 1: its server says that it has moved, does not know it, or refuses it
+  is_restored INTEGER NOT NULL DEFAULT 0, -- 1: its heads are those of a backup, and may have run since
+  status_scope TEXT NOT NULL DEFAULT '', -- part of the names of its statuses, if another had its address first
   spec TEXT NOT NULL -- JSON of the Repository
 );
 CREATE UNIQUE INDEX repository_by_name ON repository (project, name);
@@ -610,6 +613,7 @@ CREATE TABLE head (
   at INTEGER NOT NULL,
   pull_request TEXT, -- JSON of the PullRequest
   files TEXT, -- JSON list of the files of the commit that events may start; NULL if they were not read
+  skips TEXT, -- JSON: those that need no run, each with the run that it relies on or ''; NULL if that is not known
   PRIMARY KEY (repository_id, ref)
 ) WITHOUT ROWID;
 
@@ -626,21 +630,39 @@ CREATE TABLE repository_event (
   PRIMARY KEY (repository_id, number)
 ) WITHOUT ROWID;
 
--- Which run each status at a forge is of, and what the forge was told of it.
+-- The run by which each ref has a part in a status at a forge, and what the forge was told.
 CREATE TABLE commit_status (
   repository_id TEXT NOT NULL,
   commit_id TEXT NOT NULL,
   context TEXT NOT NULL,
-  run_id TEXT NOT NULL,
-  rank INTEGER NOT NULL, -- no run of a lower one takes its place
+  ref TEXT NOT NULL, -- this and the next are of its run
+  event TEXT NOT NULL,
+  base TEXT NOT NULL, -- of the run's pull request; '' without one
+  source_ref TEXT NOT NULL, -- for a pull request its branch, unless that is in a fork; else the ref
+  run_id TEXT NOT NULL, -- a run that has not passed may be removed, while the ref is at this commit
+  rank INTEGER NOT NULL, -- 0: of a fork, 2: of the default branch, else 1
   is_final INTEGER NOT NULL, -- 1: the end of the run is posted, or was given up
-  posted TEXT NOT NULL, -- its state and description
+  posted TEXT NOT NULL, -- state and description of the status that it has a part in
   problem TEXT NOT NULL, -- of the last try
-  PRIMARY KEY (repository_id, commit_id, context)
+  PRIMARY KEY (repository_id, commit_id, context, ref, event)
 ) WITHOUT ROWID;
 CREATE INDEX commit_status_by_run ON commit_status (run_id);
 CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
 CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
+
+-- The last run of each task with a fingerprint, on each ref. How it ended stands in `task` and `run`.
+CREATE TABLE task_result (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  file TEXT NOT NULL,
+  task TEXT NOT NULL, -- '' for the whole file
+  run_id TEXT NOT NULL, -- which may be of the default branch, if the task has not run on this ref
+  position INTEGER, -- of the task in that run; NULL for the whole file
+  commit_id TEXT NOT NULL, -- the newest one that is known to have the same files as that run, for this task
+  definitions TEXT NOT NULL, -- JSON list, of its Fingerprint
+  PRIMARY KEY (repository_id, ref, file, task)
+);
+CREATE INDEX task_result_by_run ON task_result (run_id, task);
 
 -- Definitions that are run when runs of others have ended.
 CREATE TABLE after_rule (

@@ -61,12 +61,13 @@ class GitFacts:
     url: str = ""  # the page of the repository; "" without a forge
     commit_url: str = ""
     directory: str = ""  # the top of a working tree
+    queue_branch: str = ""  # if the commit is not the head of its pull request, but its merge in a merge queue
 
     @property
     def ref(self) -> str:
         """The head that the run is of: a branch, a tag or a pull request."""
         if self.event is GitEvent.PULL_REQUEST and self.pull_request is not None:
-            return self.pull_request.ref
+            return BRANCHES + self.queue_branch if self.queue_branch else self.pull_request.ref
         return TAGS + self.tag if self.event is GitEvent.TAG else BRANCHES + self.branch
 
     @property

@@ -17,6 +17,7 @@ from pydantic import Discriminator
 from pistage.core import limits
 from pistage.core.notices import Notify
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
@@ -424,6 +425,12 @@ class Plan:
     notify: tuple[Notify, ...] = ()  # receivers of notices about its end
     refusal: str = ""
     git: GitFacts | None = None  # if it was made from a commit
+    fingerprints: tuple[Fingerprint, ...] = ()  # if its file has `paths`
+
+    @property
+    def selected_steps(self) -> frozenset[tuple[str, str]]:
+        """The steps that no condition leaves out, by task and id. Those of a task that `paths` skips are among them."""
+        return frozenset((task.name, step.id) for task in self.tasks for step in task.steps() if not step.skip_reason)
 
     def refused(self, refusal: str) -> Plan:
         """The plan of a run that fails for this reason, in place of this one."""

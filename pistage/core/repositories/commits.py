@@ -20,7 +20,7 @@ _BYTES: Final = "latin-1"
 class Commit:
     """`files` are the definitions below `DIRECTORY`, by their paths from the root of the repository.
 
-    `changed` are the paths that the event changes; None if that is not known, and then every `paths` fits.
+    `changed` are the paths that differ from a commit at which all has passed. With None every `paths` fits.
     """
 
     git: GitFacts

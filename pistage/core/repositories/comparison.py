@@ -20,10 +20,9 @@ class SeenHead:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepositoryEvent:
-    """A commit that is new at one or more heads, or a head that is gone. Each file makes at most one run of it.
+    """A commit that is new at one or more heads, or a head that is gone.
 
-    That run is of the first move that the file asks for. A branch comes before its `pull_requests`, which are all that
-    are open, also those that have not moved.
+    A branch comes before its `pull_requests`, which are all that are open, also those that have not moved.
     """
 
     moves: tuple[HeadMove, ...]
@@ -55,8 +54,19 @@ def heads_of(commits: Mapping[str, str], pull_requests: Iterable[SeenHead]) -> d
     return heads
 
 
-def events_between(known: Mapping[str, str], seen: Mapping[str, SeenHead]) -> list[RepositoryEvent]:
-    """What has happened since the heads were at the `known` commits; the events of forks come last."""
+def events_between(
+    known: Mapping[str, str], seen: Mapping[str, SeenHead], pull_requests: Iterable[SeenHead] = ()
+) -> list[RepositoryEvent]:
+    """What has happened since the heads were at the `known` commits; the events of forks come last.
+
+    Each of the known `pull_requests` that has another base by now has moved, too.
+    """
+    bases = {about.ref: about.base for one in pull_requests if (about := one.pull_request) is not None}
+
+    def has_moved(ref: str) -> bool:
+        about = seen[ref].pull_request
+        return known.get(ref) != seen[ref].commit or (about is not None and bases.get(ref, about.base) != about.base)
+
     together: dict[str, list[str]] = {}
     for ref, head in seen.items():
         together.setdefault(head.git_ref, []).append(ref)
@@ -66,10 +76,10 @@ def events_between(known: Mapping[str, str], seen: Mapping[str, SeenHead]) -> li
         if ref not in seen
     ]
     for git_ref, refs in together.items():
-        moves = tuple(move_to(ref, seen[ref], known.get(ref, "")) for ref in refs if known.get(ref) != seen[ref].commit)
+        moves = tuple(move_to(ref, seen[ref], known.get(ref, "")) for ref in refs if has_moved(ref))
         if moves:
-            pull_requests = tuple(about for ref in refs if (about := seen[ref].pull_request) is not None)
-            events.append(RepositoryEvent(moves=moves, git_ref=git_ref, pull_requests=pull_requests))
+            opened = tuple(about for ref in refs if (about := seen[ref].pull_request) is not None)
+            events.append(RepositoryEvent(moves=moves, git_ref=git_ref, pull_requests=opened))
     return sorted(events, key=lambda event: event.is_of_fork)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import PullRequest
 from pistage.core.plans.plan import Plan
 
@@ -18,10 +19,19 @@ class FileRun:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FileSkip:
+    """A file that needs no run: its `on` does not match the head, or with a `fingerprint`, it has passed already."""
+
+    file: str
+    fingerprint: Fingerprint | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HeadMove:
     """A branch, tag or pull request has moved from one commit to another; "" is one that is not there.
 
-    `reason` says why files made no run. `files` are the pipelines of the new commit, if they were read.
+    A pull request that gets another base moves, too. `reason` says why files made no run. `files` are the pipelines of
+    the new commit, if they were read; `skips` are those of them that need no run, if that is known.
     """
 
     ref: str
@@ -31,3 +41,4 @@ class HeadMove:
     files: tuple[str, ...] | None = None
     runs: tuple[FileRun, ...] = ()
     reason: str = ""
+    skips: tuple[FileSkip, ...] | None = None

@@ -1,13 +1,18 @@
-"""The status of a commit at its forge: what the newest run of one of its files has come to."""
+"""The status of a commit at its forge: the worst that one of its files has come to, on the refs that ran it."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import PurePosixPath
+from typing import Final
 
 from pistage.core.model import State
-from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.repositories.ref_rules import ref_text
+
+_PREFIX: Final = "Pistage"
 
 
 class StatusState(StrEnum):
@@ -18,6 +23,15 @@ class StatusState(StrEnum):
     SUCCESS = "success"
     FAILURE = "failure"
     CANCELLED = "cancelled"
+
+
+_WORST_FIRST: Final = (
+    StatusState.FAILURE,
+    StatusState.CANCELLED,
+    StatusState.RUNNING,
+    StatusState.PENDING,
+    StatusState.SUCCESS,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,22 +58,75 @@ class RunStanding:
     is_debugged: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RefStanding:
+    """The part that one ref has in a status."""
+
+    ref: str
+    run_id: str
+    run: RunStanding | None  # None: it has not passed, and was removed
+    is_at_head: bool  # the ref is still at the commit
+    is_covered: bool = False  # it is of a fork, and the run of a trusted ref has all of its steps
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether its ref has gone elsewhere, and its run has ended without finding out anything about the commit."""
+        if self.is_at_head or self.run is None:
+            return False
+        return self.run.state is State.CANCELLED or (self.run.state is State.FAILED and self.run.seconds is None)
+
+    @property
+    def state_and_description(self) -> tuple[StatusState, str]:
+        if self.run is None:
+            return StatusState.FAILURE, "its run has not passed, and was removed"
+        return state_and_description(self.run)
+
+
+def verdict_of(refs: Sequence[RefStanding]) -> tuple[StatusState, str, str]:
+    """State and description of a status that these refs share, and the id of the run that decides it.
+
+    The worst state counts. But anybody can open a pull request with any commit, so a fork's run counts only if it has
+    steps that no trusted run has.
+    """
+    counted = [one for one in refs if not (one.is_abandoned or one.is_covered)] or refs
+    newest_first = sorted(counted, key=lambda one: one.run_id, reverse=True)
+    worst = min(newest_first, key=lambda one: _WORST_FIRST.index(one.state_and_description[0]))
+    state, description = worst.state_and_description
+    is_one_of_several = len(counted) > 1 and state is not StatusState.SUCCESS
+    return state, f"On {ref_text(worst.ref)}: {description}" if is_one_of_several else description, worst.run_id
+
+
 def context_of(git: GitFacts) -> str:
     """The name of a file's status. Pushes and pull requests share it, so that a forge can require it of both."""
-    name = f"Pistage/{PurePosixPath(git.file).stem}" if git.file else "Pistage"
+    name = f"{_PREFIX}/{PurePosixPath(git.file).stem}" if git.file else _PREFIX
     return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE} else name
 
 
+def in_scope(context: str, scope: str) -> str:
+    """The name of a status of a repository with this scope. No file has a slash in its name, so none can take it."""
+    if not scope:
+        return context
+    return f"{_PREFIX}/{scope}/{context.removeprefix(_PREFIX).removeprefix('/').lstrip()}"
+
+
+def source_ref_of(git: GitFacts) -> str:
+    """The ref whose pipeline at GitLab a run belongs to. A merge request shows that of its branch."""
+    is_of_branch = git.event is GitEvent.PULL_REQUEST and not (git.is_of_fork or git.queue_branch)
+    return BRANCHES + git.pull_request.branch if is_of_branch and git.pull_request is not None else git.ref
+
+
 def rank_of(git: GitFacts) -> int:
-    """Anybody can open a pull request with any commit. Its run must not hide one that had more rights."""
+    """How many rights a run has: 0 for a fork, 2 for the default branch."""
     if git.is_of_fork:
         return 0
     return 2 if git.branch and git.branch == git.default_branch else 1
 
 
 def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
-    """What a status says of a run. That somebody had a shell in it comes first, since forges cut the text."""
+    """What a status says of a run. With a shell in it, it proves nothing; that comes first, since forges cut texts."""
     state, description = _standing(run)
+    if run.is_debugged and state is StatusState.SUCCESS:
+        state, description = StatusState.FAILURE, f"#{run.number} does not count as passed; retry the whole run"
     return state, f"Debugged in a shell: {description}" if run.is_debugged else description
 
 

@@ -33,8 +33,8 @@ def undone(db: sqlite3.Connection) -> Iterator[str]:
         yield f"- schedules skip their times until now, since they may have fired for them: {count}"
     if names := effects.unseen_repositories:
         yield (
-            "- what was pushed to these repositories until the masters have read them again gets no run,"
-            f" since it may have had one; push again what is to run: {_listed(names)}"
+            "- what was pushed to these repositories until the masters have read them again gets cancelled runs,"
+            f" since it may have run already; retry what is to run: {_listed(names)}"
         )
     if agents := effects.admitted_agents:
         yield f"- these agents are admitted; revoke again those that were revoked since: {_listed(agents)}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -30,6 +30,9 @@ from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import schedule_queries
 
 log = logging.getLogger(__name__)
+
+#: Brings what the state has of the repository with an id up to date, as far as its server allows.
+Refresh = Callable[[str], Awaitable[None]]
 
 _NAMELESS: Final = "file"  # for one whose own name cannot be shown
 _NAME_CHARS_MAX: Final = limits.NAME_CHARS_MAX - 10  # of a schedule, which gets a number if its name is taken
@@ -83,6 +86,21 @@ async def follow_default_branch(
         )
     if had or command.schedules:
         await replica.propose(command)
+
+
+async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refresh | None) -> str:
+    """Why a schedule must not run the commit that the state has for it; "" if it may. Looks at its repository first.
+
+    An outage is no reason: that commit is the newest as far as anybody can tell.
+    """
+    async with replica.reader.single() as snapshot:
+        repository = await schedule_queries.repository_of(snapshot, schedule_id)
+    if repository is not None and refresh is not None:
+        await refresh(repository["id"])
+        return await refusal_of_schedule(replica, schedule_id, None)
+    if repository is None or not repository["is_lost"]:
+        return ""
+    return f"the newest commit of {repository['name']} is not known: {repository['problem']}"[: limits.REASON_CHARS_MAX]
 
 
 def scheduled_submission(commit: Commit, parameters: dict[str, Any]) -> Submission:

@@ -195,12 +195,13 @@ class Planner:
         may_share: Callable[[], bool] = lambda: True,  # False while a master is too old for plans with shared parts
         given: SecretKeeper | None = None,  # keeps the secret values of runs
         knows_approvals: Callable[[], bool] = lambda: True,  # False while a master would ignore them
+        knows_fingerprints: Callable[[], bool] = lambda: True,  # the same
         takes_working_trees: bool = False,  # its cluster is that of one person's machine
         recent: RecentPlans | None = None,  # keeps plans for the next submission of the same
     ) -> None:
         self._recent = recent
         self._takes_working_trees = takes_working_trees
-        self._given, self._knows_approvals = given, knows_approvals
+        self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
         self._state_path = state_path  # changes when a snapshot is installed
         self._waiting: deque[_Job] = deque()
@@ -237,6 +238,7 @@ class Planner:
         planned = make_plan(
             _document_of(submission, text),
             commit=submission.commit,
+            has_fingerprints=self._knows_fingerprints(),
             actions=actions,
             parameters=submission.parameters,
             start_node=submission.start_node,

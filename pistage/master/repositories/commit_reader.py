@@ -1,4 +1,4 @@
-"""Reads what the planner needs of a commit from a mirror: its facts, its definitions, and the paths that it changes."""
+"""Reads what the planner needs of a commit from a mirror: its facts and its definitions."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from pistage.core.commands import HeadMove
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts, PullRequest
+from pistage.core.repositories import merge_queue
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, kind_of, move_to
 from pistage.master.repositories.forges.interface import ForgeRepository
@@ -41,17 +42,23 @@ class CommitReader:
         )
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
-        """The commit as each move of the event sees it; none if it is no commit. PistageError as of `MasterMirror`."""
+        """The commit as each move of the event sees it; none if it is no commit. PistageError as of `MasterMirror`.
+
+        A branch of the merge queue sees it twice: as a push, and as its pull request.
+        """
         is_tag = event.git_ref.startswith(TAGS)  # they come by the hundred, mostly of commits that a branch has brought
         if not (is_tag and await self.mirror.has(event.commit)):
             await self.mirror.fetch(event.git_ref)
         if (text := await self.mirror.text_of(event.commit)) is None:
             return []
-        files, commits = await self.mirror.definitions_of(event.commit), []
-        for move in event.moves:
-            git = replace(self.facts_of(event, move), message=text.message, author=text.author)
-            commits.append(Commit(git=git, files=files, changed=await self._changed(git, move) if files else None))
-        return commits
+        files, facts = (
+            await self.mirror.definitions_of(event.commit),
+            [self.facts_of(event, one) for one in event.moves],
+        )
+        if facts[0].branch and (queued := await self._queued_in(event)) is not None:
+            push = replace(facts[0], pull_request=queued)
+            facts[:1] = [push, replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)]
+        return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
 
     async def read_default_branch(self) -> Commit | None:
         """Its newest commit, None if there is none."""
@@ -67,21 +74,12 @@ class CommitReader:
             return None
         return min(event.pull_requests, key=lambda one: one.number, default=None)
 
-    async def _changed(self, git: GitFacts, move: HeadMove) -> tuple[str, ...] | None:
-        """What a push changes. With a pull request also all that this changes: its newest run replaces the others."""
-        if git.event is GitEvent.TAG:
-            return None
-        if git.event is not GitEvent.PUSH or not move.before:
-            return await self._changed_against_base(git)
-        pushed = await self.mirror.changed_paths(move.before, git.commit, from_merge_base=False)
-        if pushed is None or git.pull_request is None:
-            return pushed
-        proposed = await self._changed_against_base(git)
-        return proposed and tuple(sorted({*pushed, *proposed}))
-
-    async def _changed_against_base(self, git: GitFacts) -> tuple[str, ...] | None:
-        """None also without a change, as for a branch that is cut from an older commit: it has yet to be tested."""
-        base = self.seen.get(BRANCHES + (self.default_branch if git.pull_request is None else git.pull_request.base))
-        if base is None or base.commit == git.commit:
-            return None
-        return await self.mirror.changed_paths(base.commit, git.commit, from_merge_base=True) or None
+    async def _queued_in(self, event: RepositoryEvent) -> PullRequest | None:
+        """The pull request in a branch of the merge queue. It is a fork's if the branch has code of any fork."""
+        about = None if self.at_forge is None else merge_queue.queued_in(event.git_ref, self.seen)
+        if about is None or about.is_fork:
+            return about
+        if (base := self.seen.get(BRANCHES + about.base)) is None:
+            return replace(about, is_fork=True)
+        added = await self.mirror.commits_between(base.commit, event.commit)
+        return replace(about, is_fork=merge_queue.has_code_of_fork(event.git_ref, added, self.seen))

@@ -1,20 +1,24 @@
-"""Plans the runs of an event of a repository: one for each file that asks for it, or a failed one that says why not."""
+"""Plans the runs of an event of a repository: those of the files that ask for it, or a failed one that says why not."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import FileRun, HeadMove
-from pistage.core.plans.git import GitFacts
+from pistage.core.definition.source.starts import is_asked_for
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import DIRECTORY, Commit
+from pistage.core.repositories.moves import FileSkip
 from pistage.master.planning.commits import plan_file
 from pistage.master.planning.planner import Planner
+from pistage.master.repositories.skipper import Skipper
 
 
 class EventRate:
@@ -35,24 +39,63 @@ class EventRate:
 
 
 async def with_runs(
-    planner: Planner, project: str, moves: Sequence[HeadMove], commits: Sequence[Commit]
+    planner: Planner, project: str, moves: Sequence[HeadMove], commits: Sequence[Commit], skipper: Skipper | None = None
 ) -> list[HeadMove]:
-    """The moves of an event with their runs. PistageError `unavailable` if a later try may succeed."""
-    runs: list[list[FileRun]] = [[] for _ in moves]
+    """The moves of an event with their runs. PistageError `unavailable` if a later try may succeed.
+
+    Without a `skipper` every `paths` fits.
+    """
+    made: defaultdict[str, list[FileRun | FileSkip]] = defaultdict(list)
     reasons = [] if commits[0].pipelines else [f"it has no file {DIRECTORY}/*.yaml"]
     for path in commits[0].pipelines:
-        said = []
-        for made, commit in zip(runs, commits, strict=True):
-            planned = await plan_file(planner, replace(commit, git=replace(commit.git, file=path)), project)
-            if isinstance(planned, FileRun):
-                made.append(planned)
-                break
-            said.append(planned)
-        else:
-            reasons.append(f"{path}: {', and '.join(dict.fromkeys(said))}")
-    files = tuple(commits[0].pipelines)
-    moved = [replace(move, runs=tuple(made), files=files) for move, made in zip(moves, runs, strict=True)]
+        of_file = [replace(commit, git=replace(commit.git, file=path)) for commit in commits]
+        if reason := await _plan(planner, project, of_file, skipper, made):
+            reasons.append(f"{path}: {reason}")
+    moved = [
+        replace(
+            move,
+            files=tuple(commits[0].pipelines),
+            runs=tuple(one for one in made[move.ref] if isinstance(one, FileRun)),
+            skips=tuple(one for one in made[move.ref] if isinstance(one, FileSkip)),
+        )
+        for move in moves
+    ]
     return [replace(moved[0], reason="; ".join(reasons)), *moved[1:]]
+
+
+async def _plan(
+    planner: Planner,
+    project: str,
+    commits: Sequence[Commit],
+    skipper: Skipper | None,
+    made: Mapping[str, list[FileRun | FileSkip]],
+) -> str:
+    """Add what one file comes to, by ref, to `made`. Returns why it has no run, or "".
+
+    The run of a push stands for the pull requests of its branch, too, unless their conditions select further steps.
+    """
+    push: FileRun | None = None
+    outcomes: list[FileRun | FileSkip] = []
+    said = []
+    for commit in commits:
+        planned, of_ref = await plan_file(planner, commit, project), made[commit.git.ref]
+        if isinstance(planned, str):
+            said.append(planned)
+            if not await asyncio.to_thread(is_asked_for, commit):
+                of_ref.append(FileSkip(file=commit.git.file))
+        elif push is not None and _covers(push.plan, planned.plan):
+            of_ref += [one for one in outcomes[:1] if isinstance(one, FileSkip)]
+        else:
+            push = planned if commit.git.event is GitEvent.PUSH else push
+            outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit)
+            outcomes.append(outcome)
+            of_ref.append(outcome)
+            said.append(reason)
+    return "" if any(isinstance(one, FileRun) for one in outcomes) else ", and ".join(dict.fromkeys(said))
+
+
+def _covers(plan: Plan, other: Plan) -> bool:
+    return bool(plan.refusal) if other.refusal else other.selected_steps <= plan.selected_steps
 
 
 def refused(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:

@@ -73,6 +73,6 @@ def _refusal(status: int) -> PistageError:
     if status == 404:
         return PistageError(Code.CONFLICT, "its server does not know it (404)", hint=f"if it is private, {_LOGIN_HINT}")
     if 300 <= status < 400:
-        hint = "redirects are not followed: remove it, and add it at its present address, which may end in .git"
+        hint = "repeat pistage repo add with its present address, which may end in .git, and with --name NAME"
         return PistageError(Code.CONFLICT, f"its server says that it has moved ({status})", hint=hint)
     return PistageError(Code.UNAVAILABLE, f"its server answered {status}")

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.commands import BeginHeads, HeadMove, MoveHeads, NoteRepository
+from pistage.core.commands import BeginHeads, HeadMove, MoveHeads, NoteRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, events_between, heads_of, move_to
 from pistage.core.repositories.settings import ForkRule
-from pistage.errors import Code, PistageError
+from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.planning.commits import follow_default_branch
 from pistage.master.planning.planner import Planner
@@ -27,11 +27,13 @@ from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.skipper import Skipper
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.wire.git import GitRemote
 
 #: Errors that every look at the same commit would meet again.
 _OF_THE_COMMIT: Final = frozenset({Code.INVALID, Code.TOO_LARGE})
+_IGNORED: Final = "it is from a fork, and the repository ignores these"
 _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
 
 
@@ -56,6 +58,8 @@ class Looker:
         self._rate = event_runs.EventRate()
         self._compared: object = None  # what the last look saw, if it did all that was due
         self._remote: tuple[int, GitRemote] | None = None  # with the fence at which it was read
+        #: Whether its server has refused to list it, the last time that it answered; None before that.
+        self.is_lost: bool | None = None
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "") -> bool:
         """Make the runs that are due; returns whether a head has moved.
@@ -79,15 +83,21 @@ class Looker:
         return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
 
     async def _sight_of(self, repository: StoredRepository) -> _Sight:
-        remote = await self._remote_of(repository)
+        try:
+            remote = await self._remote_of(repository)
+            listing = await self._lister.fetch_listing(remote)
+        except PistageError as problem:
+            self.is_lost = self.is_lost if problem.code in TRANSIENT_CODES else True
+            raise
+        self.is_lost = False
         at_forge = await self._parts.remotes.at_forge(repository)
-        sight = _Sight(remote, at_forge, await self._lister.fetch_listing(remote))
+        sight = _Sight(remote, at_forge, listing)
         if at_forge is None:
             return sight
         try:
             listed = await at_forge.fetch_pull_requests()
         except PistageError as problem:
-            if not repository.has_heads:
+            if repository.is_restored or not repository.has_heads:
                 raise
             async with self._parts.replica.reader.single() as snapshot:  # pushes do not wait for the API
                 known = await repository_queries.pull_requests(snapshot, repository.id)
@@ -122,9 +132,10 @@ class Looker:
             return False
         if repository.default_branch != reader.default_branch:
             await self._take_default_branch(repository, reader)
-        async with self._parts.replica.reader.single() as snapshot:
+        async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
-        events, problems = events_between(known, reader.seen), []
+            events = events_between(known, reader.seen, await repository_queries.pull_requests(snapshot, repository.id))
+        problems, is_behind = [], False
         for event in events:
             try:
                 await self._move(repository, reader, event, cause)
@@ -132,6 +143,9 @@ class Looker:
                 if problem.code is Code.STORAGE:  # each of the others would fill the disk again
                     raise
                 problems.append(problem)
+                is_behind = is_behind or not event.is_of_fork  # anybody can open a pull request that cannot be read
+        if repository.is_restored and not is_behind:
+            await self._parts.replica.propose(NoteRepository(repository_id=repository.id, has_caught_up=True))
         if events:
             await reader.mirror.tidy([head.git_ref for head in reader.seen.values()])
         if problems:
@@ -142,7 +156,7 @@ class Looker:
         """Note all heads, without runs. The first fetch may fail for long, and what is pushed meanwhile must run."""
         heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
         begin = BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch="", heads=heads)
-        if repository.default_branch:  # of a restore: no later look would see that its schedules are behind
+        if repository.default_branch:  # of a restore by 0.3.0: no later look would see that its schedules are behind
             await self._take_default_branch(repository, reader)
             await self._parts.replica.propose(replace(begin, default_branch=reader.default_branch))
         else:
@@ -175,20 +189,34 @@ class Looker:
     async def _planned(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent
     ) -> Sequence[HeadMove]:
-        first, planner = event.moves[0], self._parts.planner
+        first, ignores_forks = event.moves[0], repository.settings.forks is ForkRule.IGNORE
         if not event.commit:
             return [replace(first, reason="it was closed" if first.ref.startswith(PULL_REQUESTS) else "it was deleted")]
-        if event.is_of_fork and repository.settings.forks is ForkRule.IGNORE:
-            return [replace(first, reason="it is from a fork, and the repository ignores these")]
+        if event.is_of_fork and ignores_forks:
+            return [replace(first, reason=_IGNORED)]
         commits = await reader.read(event)
         if not commits:
             return [replace(first, reason="it names no commit")]
+        if (is_of_fork := commits[0].git.is_of_fork) and ignores_forks:  # in the merge queue
+            return [replace(first, reason=_IGNORED)]
         if first.ref == BRANCHES + reader.default_branch:
-            await follow_default_branch(self._parts.replica, planner, repository, commits[0])
-        moves = await event_runs.with_runs(planner, repository.project, event.moves, commits)
-        is_tag, has_runs = first.ref.startswith(TAGS), any(move.runs for move in moves)
-        is_admitted = not has_runs or self._rate.admits(is_of_fork=event.is_of_fork, is_tag=is_tag)
+            await follow_default_branch(self._parts.replica, self._parts.planner, repository, commits[0])
+        moves = await self._with_runs(repository, reader, event, commits)
+        is_counted = any(move.runs for move in moves) and not repository.is_restored  # whose runs do not start
+        is_admitted = not is_counted or self._rate.admits(is_of_fork=is_of_fork, is_tag=first.ref.startswith(TAGS))
         return moves if is_admitted else event_runs.refused(moves, _TOO_MANY)
+
+    async def _with_runs(
+        self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, commits: list[Commit]
+    ) -> list[HeadMove]:
+        replica, planner = self._parts.replica, self._parts.planner
+        if replica.command_version < versions.RESULTS_SINCE:
+            commits = [one for one in commits if not one.git.queue_branch]
+            moves = await event_runs.with_runs(planner, repository.project, event.moves, commits)
+            return [replace(move, skips=None) for move in moves]
+        has_new_base = any(move.before == move.after for move in event.moves)  # which tasks may read
+        skipper = None if has_new_base else Skipper(replica, repository.id, reader.mirror)
+        return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,8 @@ from pistage.wire.git import GitRemote
 _FETCH_S: Final = 900.0
 _MEASURE_EVERY_S: Final = 0.2
 _UNUSED_KEPT_S: Final = 30 * 86_400
-_PATH_BYTES: Final = 200  # on average, of changed paths
+_CHANGE_BYTES: Final = 250  # on average, of a changed path with its modes and ids
+_SUBMODULE_MODE: Final = "160000"
 _LINK_MODE: Final = b"120000"
 #: With these, all that is fetched lands in objects/pack, and one listing gives the size.
 _IN_PACKS: Final = {"fetch.unpackLimit": "1"}
@@ -107,17 +108,26 @@ class MasterMirror:
         return files
 
     async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:
-        """The paths that differ between two commits; None if they are too many, or `since` cannot be had."""
+        """The paths that differ between two commits; None if they are too many, or `since` cannot be had.
+
+        That of a submodule ends in a slash.
+        """
         span = f"{since}...{commit}" if from_merge_base else f"{since}..{commit}"
+        words = ("diff", "--raw", "--no-renames", "--ignore-submodules=none", "-z", span, "--")
         try:
-            if not await self.has(since):
-                await self._fetch(since)
-            most = limits.CHANGED_PATHS_MAX * _PATH_BYTES
-            listed = await self._git("diff", "--name-only", "--no-renames", "-z", span, "--", output_bytes_max=most)
+            await self._ensure(since)
+            listed = await self._git(*words, output_bytes_max=limits.CHANGED_PATHS_MAX * _CHANGE_BYTES)
         except PistageError:
             return None
-        paths = tuple(listed.decode(errors="replace").split("\0")[:-1])
+        fields = listed.decode(errors="replace").split("\0")[:-1]
+        changes = zip(fields[::2], fields[1::2], strict=True)
+        paths = tuple(f"{path}/" if _SUBMODULE_MODE in about[1:].split()[:2] else path for about, path in changes)
         return paths if len(paths) <= limits.CHANGED_PATHS_MAX else None
+
+    async def commits_between(self, since: str, commit: str) -> set[str]:
+        """The ids of the commits that `commit` has and `since` has not."""
+        await self._ensure(since)
+        return set((await self._git("rev-list", f"{since}..{commit}", "--")).decode().split())
 
     async def tidy(self, kept: Collection[str]) -> None:
         """Forget all refs but these, and have Git repack if it finds that due."""
@@ -126,6 +136,10 @@ class MasterMirror:
             if gone := set(there) - set(map(_local_name, kept)):
                 await self._git("update-ref", "--stdin", stdin="".join(f"delete {ref}\n" for ref in gone).encode())
             await self._git("gc", "--auto", "--quiet", timeout_s=_FETCH_S)
+
+    async def _ensure(self, commit: str) -> None:
+        if not await self.has(commit):
+            await self._fetch(commit)
 
     async def _fetch(self, git_ref: str) -> None:
         try:

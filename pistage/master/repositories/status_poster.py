@@ -1,22 +1,45 @@
-"""Tells a forge how the runs of a repository stand: one status after the other, and of each run only the latest."""
+"""Tells a forge how the commits of a repository stand: one status after the other, and of each only the latest."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from dataclasses import replace
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Final
 
-from pistage.core import limits
+from pistage.core import codec, limits
 from pistage.core.commands import RecordStatus
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.core.repositories.statuses import CommitStatus, state_and_description
+from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.core.repositories.statuses import CommitStatus, StatusState, in_scope, verdict_of
 from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.remotes import Remotes
+from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.queries.repositories.status_queries import OpenStatus, open_statuses
 
 log = logging.getLogger(__name__)
+
+_UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
+
+
+@dataclass(frozen=True, slots=True)
+class _Due:
+    """A status, and those of its `parts` that the forge has yet to be told of."""
+
+    status: CommitStatus
+    parts: list[OpenStatus]
+
+    @property
+    def said(self) -> str:
+        return f"{self.status.state} {self.status.description}"
+
+    @property
+    def is_posted(self) -> bool:
+        """A try that failed may have arrived."""
+        return all(one.posted == self.said and not one.problem for one in self.parts)
 
 
 class StatusPoster:
@@ -29,16 +52,23 @@ class StatusPoster:
         self._replica, self._remotes, self._url_of = replica, remotes, url_of
 
     async def load(self, repository: StoredRepository) -> list[OpenStatus]:
-        """The statuses that may still change."""
-        async with self._replica.reader.single() as snapshot:
+        """The parts of all statuses that may still change. None after a restore, until the heads are compared."""
+        if repository.is_restored:
+            return []
+        async with self._replica.reader.snapshot() as snapshot:
             return await open_statuses(snapshot, repository.id)
 
-    async def post(self, repository: StoredRepository, statuses: list[OpenStatus]) -> None:
-        """Post those that have changed. PistageError if one is left; one that the forge refuses holds up no other."""
+    async def post(self, repository: StoredRepository, statuses: list[OpenStatus], *, is_retry: bool = True) -> None:
+        """Post those that have changed; those whose last try has failed only if this `is_retry`.
+
+        PistageError if one is left. One that the forge refuses holds up no other commit.
+        """
         refusal = None
-        for one in statuses:
+        for together in await self._batches(repository, statuses):
+            if not is_retry and all(part.problem for one in together if not one.is_posted for part in one.parts):
+                together = [one for one in together if one.is_posted]  # noqa: PLW2901 - only to record their ends
             try:
-                await self._post(repository, one)
+                await self._post_together(repository, together)
             except PistageError as error:
                 if error.code in TRANSIENT_CODES and not isinstance(error, ForgeRefusalError):
                     raise
@@ -46,24 +76,75 @@ class StatusPoster:
         if refusal is not None:
             raise refusal
 
-    async def _post(self, repository: StoredRepository, one: OpenStatus) -> None:
-        state, description = state_and_description(one.run)
-        said, record = f"{state} {description}", RecordStatus(run_id=one.run_id)
-        if said == one.posted and not one.problem:  # a try that failed may have arrived
-            return
-        url = self._url_of(repository.project, one.run_id)
-        status = CommitStatus(
-            commit=one.commit, context=one.context, state=state, description=description, url=url, ref=one.ref
+    async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> Iterable[list[_Due]]:
+        """The statuses that the forge counts together: each alone, or at GitLab those of a commit and a ref."""
+        has_pipelines = bool(statuses) and await self._has_pipelines(repository)
+        shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
+        for one in statuses:
+            shared[one.commit, one.source_ref if has_pipelines else "", one.context].append(one)
+        batches: defaultdict[tuple[str, str], list[_Due]] = defaultdict(list)
+        for (commit, ref, context), parts in shared.items():
+            state, description, run_id = verdict_of([one.standing for one in parts])
+            status = CommitStatus(
+                commit=commit,
+                context=in_scope(context, repository.status_scope),
+                state=state,
+                description=description,
+                url=self._url_of(repository.project, run_id),
+                ref=ref or next(one.ref for one in parts if one.run_id == run_id),
+            )
+            batches[commit, ref or context].append(
+                _Due(status, [one for one in parts if one.problem or not one.is_final])
+            )
+        return [batch for batch in batches.values() if any(not part.is_final for one in batch for part in one.parts)]
+
+    async def _has_pipelines(self, repository: StoredRepository) -> bool:
+        async with self._replica.reader.single() as snapshot:
+            row = await forge_queries.named(snapshot, repository.project, repository.settings.forge)
+        return row is not None and codec.from_json(Forge, row["spec"]).kind is ForgeKind.GITLAB
+
+    async def _post_together(self, repository: StoredRepository, together: list[_Due]) -> None:
+        """A pipeline is green if the statuses that it has so far are. So successes come last, and after no refusal."""
+        due = sorted(
+            (one for one in together if not one.is_posted), key=lambda one: one.status.state is StatusState.SUCCESS
         )
+        for one in together:
+            if one.is_posted:
+                await self._record(one)
         try:
-            if (at_forge := await self._remotes.at_forge(repository)) is not None:
-                await at_forge.post_status(status)
+            if _must_announce_last(due):
+                await self._send(repository, replace(due[-1].status, state=StatusState.PENDING))
+            while due:
+                await self._send(repository, due[0].status)
+                await self._record(due[0])
+                del due[0]
         except PistageError as error:
-            is_old = one.finished_at is not None and self._replica.now_ms() > one.finished_at + limits.NOTICE_AGE_MAX_MS
-            if is_old or str(error) != one.problem:
-                await self._replica.propose(replace(record, problem=str(error), is_final=is_old))
-            if not is_old:
+            given_up = [await self._record_problem(part, error) for one in due for part in one.parts]
+            if not all(given_up):
                 raise
+
+    async def _send(self, repository: StoredRepository, status: CommitStatus) -> None:
+        if (at_forge := await self._remotes.at_forge(repository)) is not None:
+            await at_forge.post_status(status)
+
+    async def _record(self, due: _Due) -> None:
+        for one in due.parts:
+            if one.posted != due.said or one.problem or one.has_ended:
+                await self._replica.propose(RecordStatus(run_id=one.run_id, posted=due.said, is_final=one.has_ended))
+
+    async def _record_problem(self, one: OpenStatus, error: PistageError) -> bool:
+        """Whether it is given up. That of a head outlasts any outage: the forge may still show an older success."""
+        is_old = one.has_ended and self._replica.now_ms() > (one.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
+        is_given_up = is_old and not (one.is_at_head and error.code in TRANSIENT_CODES)
+        if (is_given_up, str(error)[: limits.REASON_CHARS_MAX]) != (one.is_final, one.problem):
+            await self._replica.propose(RecordStatus(run_id=one.run_id, problem=str(error), is_final=is_given_up))
+        if is_given_up:
             log.warning("run=%s its status is given up: %s", one.run_id, error)
-        else:
-            await self._replica.propose(replace(record, posted=said, is_final=one.finished_at is not None))
+        return is_given_up
+
+
+def _must_announce_last(due: list[_Due]) -> bool:
+    """Whether all are successes, and the first would make their pipeline green before it has the last."""
+    if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
+        return False
+    return not any(one.posted.startswith(_UNDER_WAY) for one in due[-1].parts)

@@ -15,7 +15,7 @@ from typing import Final
 
 from pistage.background import fail_future, running
 from pistage.core import limits
-from pistage.core.commands import NoteRepository
+from pistage.core.commands import NoteRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.notices import retry_delay_ms
 from pistage.core.repositories.commits import Commit
@@ -32,6 +32,8 @@ _WITHOUT_POLL_S: Final = 300.0  # a delivery may be lost
 _AFTER_DELIVERY_S: Final = 5.0  # a forge may deliver before its API or its replicas have the change
 _RETRY_S_MAX: Final = 120.0
 _UNTIL_NOTED_S: Final = 0.2
+#: How long a schedule waits for a look at its repository.
+REFRESH_S: Final = 3.0
 _UNMOVED: Final = "no branch, tag or pull request has moved since the last look"
 
 
@@ -65,6 +67,7 @@ class Watch:
         self._askers: list[asyncio.Future[Commit | None]] = []
         self._must_look, self._must_post = asyncio.Event(), asyncio.Event()
         self._by_run, self._open_runs = by_run, frozenset[str]()
+        self._next_look_is_over, self._is_slow = asyncio.Event(), False
 
     def wake(self, cause: str, sender: str) -> None:
         """Look because of a delivery."""
@@ -76,6 +79,12 @@ class Watch:
         self._askers.append(asyncio.get_running_loop().create_future())
         self._must_look.set()
         return self._askers[-1]
+
+    async def refresh(self) -> None:
+        """Look, and wait until the state has what was found; unless the server has just been slow to fail."""
+        self._must_look.set()
+        if not self._is_slow:
+            await self._next_look_is_over.wait()
 
     def note_change(self, repository: StoredRepository) -> None:
         """The state has something new of the repository: settings, heads or runs."""
@@ -102,9 +111,12 @@ class Watch:
         while True:
             self._must_look.clear()
             is_delivered = bool(self._deliveries)
+            is_over, self._next_look_is_over, began_s = self._next_look_is_over, asyncio.Event(), time.monotonic()
             async with self._slots.deliveries if is_delivered or self._askers else self._slots.polls:
                 problem = await _problem_of(self._look(cause))
             await _problem_of(self._note_problem(problem))
+            self._is_slow = time.monotonic() - began_s > REFRESH_S and problem is not None
+            is_over.set()
             failures = 0 if problem is None else failures + 1
             period_s = self._repository.settings.poll_s
             cause = "catching up" if period_s is None else "a poll"
@@ -160,18 +172,19 @@ class Watch:
 
     async def _note_problem(self, problem: PistageError | None) -> None:
         repository = self._repository
-        if (text := str(problem or "")[: limits.REASON_CHARS_MAX]) != repository.problem:
+        text = str(problem or "")[: limits.REASON_CHARS_MAX]
+        is_lost = self._looker.is_lost if self._replica.command_version >= versions.RESULTS_SINCE else None
+        if text != repository.problem or is_lost not in {None, repository.is_lost}:
             log.log(logging.WARNING if text else logging.INFO, "repository=%s %s", repository.name, text or "is read")
-            await self._note(problem=text)
+            await self._replica.propose(NoteRepository(repository_id=repository.id, problem=text, is_lost=is_lost))
 
-    async def _note(self, *, cause: str = "", reason: str = "", problem: str | None = None) -> None:
-        note = NoteRepository(repository_id=self._repository.id, problem=problem, cause=cause, reason=reason)
-        await self._replica.propose(note)
+    async def _note(self, *, cause: str, reason: str) -> None:
+        await self._replica.propose(NoteRepository(repository_id=self._repository.id, cause=cause, reason=reason))
 
     async def _post(self, *, is_retry: bool) -> None:
         statuses = await self._poster.load(self._repository) if self._repository.settings.forge else []
-        self._follow(frozenset(one.run_id for one in statuses))
-        await self._poster.post(self._repository, [one for one in statuses if is_retry or not one.problem])
+        self._follow(frozenset(one.run_id for one in statuses if not one.is_final))
+        await self._poster.post(self._repository, statuses, is_retry=is_retry)
 
     def _follow(self, run_ids: frozenset[str]) -> None:
         if run_ids - self._open_runs:  # one may have changed while it was loaded

@@ -16,7 +16,7 @@ from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.looks import Looker, LookParts
 from pistage.master.repositories.mirror import remove_mirrors
 from pistage.master.repositories.status_poster import StatusPoster
-from pistage.master.repositories.watch import ServerSlots, Watch, watch_is_gone
+from pistage.master.repositories.watch import REFRESH_S, ServerSlots, Watch, watch_is_gone
 from pistage.master.state.queries.repositories import repository_queries
 
 _SWEEP_EVERY_S: Final = 3_600.0
@@ -51,6 +51,14 @@ class Watcher:
         if (watch := self._watches.get(repository_id)) is None:
             raise watch_is_gone()
         return await watch.ask()
+
+    async def refresh(self, repository_id: str) -> None:
+        """Look, on the leader, and wait a short time for that. Whatever comes of it stands in the state."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REFRESH_S):
+                await self._is_settled.wait()
+                if (watch := self._watches.get(repository_id)) is not None:
+                    await watch.refresh()
 
     async def sweep(self) -> None:
         """Until cancelled: a master that has led keeps its mirrors."""

@@ -108,7 +108,9 @@ class CronTrigger:
         refuse_unless_space: Callable[[], None],
         now_ms: Callable[[], int] = wire.now_ms,
         boottime_ms: Callable[[], int] = clock.boottime_ms,
+        refresh: commits.Refresh | None = None,
     ) -> None:
+        self._refresh = refresh
         self._replica, self._planner, self._refuse_unless_space = replica, planner, refuse_unless_space
         #: The clock of this machine, not of the log: log time never goes back, so after one leader with a clock that
         #: was hours ahead every schedule would fire hours early.
@@ -277,6 +279,7 @@ class CronTrigger:
 
     async def _plan_file(self, about: EnabledSchedule) -> _SizedPlan | PistageError:
         """That of a repository's schedule. It is not cached, since every push changes its commit."""
+        refusal = await commits.refusal_of_schedule(self._replica, about.id, self._refresh)
         async with self._replica.reader.single() as snapshot:
             commit = await schedule_queries.commit_of(snapshot, about.id)
         if commit is None:
@@ -284,6 +287,7 @@ class CronTrigger:
         parameters = from_stored(about.schedule.parameters, about.schedule.written)
         submission = commits.scheduled_submission(commit, parameters)
         plan = await commits.plan_of(self._planner, submission, about.project)
+        plan = plan.refused(refusal) if refusal else plan
         size = len(codec.to_json(Plan, plan)) + len(submission.text)
         return _SizedPlan(FirePlan(plan=plan, source=submission.text), size)
 

@@ -22,6 +22,7 @@ class FakeGitLab(FakeForge):
     kind = ForgeKind.GITLAB
     PULL_REF = "refs/merge-requests/{}/head"
     has_merge_requests = True
+    level = 40  # of a token that may write: Maintainer
 
     async def tell(self, kept: Kept, event: str) -> list[int]:
         flag, name = _EVENTS[event]
@@ -45,7 +46,10 @@ class FakeGitLab(FakeForge):
     async def _answer_project(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:
         match request.method, below:
             case "GET", []:
-                rights = {"project_access": None, "group_access": {"access_level": 40 if self.may_write else 20}}
+                rights = {
+                    "project_access": None,
+                    "group_access": {"access_level": self.level if self.may_write else 20},
+                }
                 merges = {"merge_requests_access_level": "enabled" if self.has_merge_requests else "disabled"}
                 return web.json_response({"id": kept.id, "empty_repo": kept.is_empty, "permissions": rights} | merges)
             case "GET", ["merge_requests"] if self.has_merge_requests:

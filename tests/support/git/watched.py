@@ -39,8 +39,8 @@ class FakeForge:
     error: PistageError | None = None
     refused: int = 0
 
-    def open(self, number: int, branch: str, commit: str, *, is_fork: bool = False) -> None:
-        about = PullRequest(number=number, branch=branch, base="main", is_fork=is_fork)
+    def open(self, number: int, branch: str, commit: str, *, is_fork: bool = False, base: str = "main") -> None:
+        about = PullRequest(number=number, branch=branch, base=base, is_fork=is_fork)
         self.pull_requests[number] = OpenPullRequest(about=about, commit=commit, git_ref=f"refs/pull/{number}/head")
 
     def commit_url(self, commit: str) -> str:
@@ -91,7 +91,9 @@ class Watched:
 
 
 @asynccontextmanager
-async def a_watched(directory: Path, text: str = a_file(), **settings: Any) -> AsyncIterator[Watched]:
+async def a_watched(
+    directory: Path, text: str = a_file(), *, kind: ForgeKind = ForgeKind.GITEA, **settings: Any
+) -> AsyncIterator[Watched]:
     """`shop/prices`, whose `main` has the file `text`, after the first look."""
     async with a_git_server(directory / "git") as server, a_master(directory / "master", **settings) as api:
         url = f"{server.url}/prices"
@@ -102,7 +104,7 @@ async def a_watched(directory: Path, text: str = a_file(), **settings: Any) -> A
         remotes = api.master.context.remotes
         remotes.remote_of, remotes.at_forge = watched.forge.remote_of, watched.forge.at_forge
         about = {"project": "default", "owner": "cluster"}
-        await propose(api, c.PutForge(**about, name="git", forge=Forge(kind=ForgeKind.GITEA, url=server.url)))
+        await propose(api, c.PutForge(**about, name="git", forge=Forge(kind=kind, url=server.url)))
         repository = Repository(url=url, forge="git", path="shop/prices")
         put = c.PutRepository(**about, id=wire.new_id(), name="shop/prices", repository=repository)
         watched.id = (await propose(api, put))["id"]

@@ -30,6 +30,13 @@ uses:
     image: alpine
     run: echo "$PISTAGE_GIT_COMMIT $KEY" >>DEPLOYED
 """
+REQUIRED = """\
+on: {push: [main, preview], pull_request: true}
+image: alpine
+uses:
+  test: {when: .git.branch != 'preview', paths: [src], run: grep -q good src/state}
+  preview: {when: .git.branch == 'preview', run: 'true'}
+"""
 _PATIENCE_S = 240
 
 
@@ -113,6 +120,62 @@ async def test_each_event_has_its_run_and_its_status_once_while_leaders_are_kill
         ]
         assert deployed.read_text().splitlines() == [f"{commit} {KEY}" for commit in (first, forced, late)]
         assert "it was deleted" in await team.pistage("repo", "show", "shop/prices")
+
+
+async def test_a_required_check_lets_no_broken_commit_be_merged(tmp_path: Path) -> None:
+    """Neither by a new message, nor by a second branch, nor by a shell. The commit that fixes it is merged."""
+    make_key_file(key_file := tmp_path / "cluster.key")
+    shape = Shape(masters=1, agents=1, master_flags=("--cluster-key-file", str(key_file)))
+    async with a_gitea(tmp_path / "gitea") as gitea, a_group(tmp_path, shape) as group:
+        team = Team(gitea, group, tree := WorkingTree(tmp_path / "prices"))
+        await set_up(team)
+        first = tree.commit({FILE: REQUIRED, "src/state": "good"})
+        team.push("main")
+        await team.status(first, "success")
+        rule = {"rule_name": "main", "enable_status_check": True, "status_check_contexts": ["Pistage/ci"]}
+        await gitea.call("POST", "/repos/shop/prices/branch_protections", rule)
+
+        async def is_merged() -> bool:
+            merge = "/repos/shop/prices/pulls/1/merge"
+            await until(lambda: gitea.call("GET", "/repos/shop/prices/pulls/1"), _PATIENCE_S, is_there=is_ready)
+            try:
+                await gitea.call("POST", merge, {"Do": "merge"})
+            except AssertionError as refusal:
+                assert "status checks" in str(refusal)
+                return False
+            return True
+
+        def is_ready(pull: dict[str, Any]) -> bool:
+            return bool(pull["mergeable"]) and pull["head"]["sha"] == tree.git("rev-parse", "HEAD")
+
+        tree.git("switch", "-c", "topic")
+        broken = tree.commit({"src/state": "bad"})
+        team.push("topic")
+        await team.open_pull_request("topic")
+        await team.status(broken, "failure")
+
+        tree.git("commit", "--amend", "-m", "Reworded")
+        team.push("+topic")
+        await team.status(reworded := tree.git("rev-parse", "HEAD"), "failure")
+        failed = (await team.runs())[-1]["id"]
+        assert not await is_merged()
+
+        team.push("HEAD:refs/heads/preview")
+        await until(team.runs, _PATIENCE_S, is_there=lambda runs: runs[-1]["state"] == "succeeded")
+        await team.status(reworded, "failure", words="On pull request 1")
+        assert not await is_merged()
+
+        await team.pistage("retry", "--hold", "10m", "--detach", failed)
+        held = (await until(team.runs, _PATIENCE_S, is_there=lambda runs: runs[-1]["held"]))[-1]["id"]
+        await team.pistage("debug", held, "--", "sh", "-c", "echo good >src/state")
+        assert "its check cannot turn green" in await team.pistage("resume", held)
+        await team.status(reworded, "failure", words="does not count as passed")
+        assert not await is_merged()
+
+        fixed = tree.commit({"src/state": "good", "src/more": "1"})
+        team.push("topic")
+        await team.status(fixed, "success")
+        assert await is_merged()
 
 
 async def set_up(team: Team) -> None:

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
     FORGE/PATH is a repository of a forge, such as git/shop/prices: this makes its hook, tries a delivery, and lints
     the files. If no delivery arrives, it is polled. With --url it is a NAME for a repository of any Git server.
+
+    To move a repository, add its new address under its old name. It keeps its runs, secrets, caches and schedules.
     """,
 )
 @click.argument("target", metavar="FORGE/PATH|NAME")
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     type=click.Choice(["approve", "run", "ignore"]),
     help="Runs of pull requests from forks wait for an approval (at first), run at once, or are not made.",
 )
+@click.option("--move", "is_move", is_flag=True, help="Change its address although the former one still answers.")
 @options.duration_option("--poll", "poll_s", "Make no hook, and look so often; 30s with --url.")
 @click.option("--url", metavar="URL", help="The HTTP or HTTPS address of a repository without a forge.")
 @click.option("--username", metavar="USER", help="With --url: the user of its login.")
@@ -53,8 +56,9 @@ def add_repository(
     password_file: Path | None,
     ca_file: Path | None,
     config: Config[ClientConfig],
+    is_move: bool = False,
 ) -> None:
-    body: dict[str, Any] = {"forks": forks, "poll_s": poll_s}
+    body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
     body |= {"authority": read_secret(ca_file) if ca_file else ""}
     if url is None:
@@ -70,6 +74,8 @@ def add_repository(
 
     added = signals.run(put())
     stdio.say(f"repository {called}: {'added' if added['is_new'] else 'set anew'}, at {added['url']}")
+    if former := added.get("moved_from"):
+        stdio.say(f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow")
     if added["hook"] is not None:
         _say_hook(added["hook"])
     if added["poll_s"] is not None:

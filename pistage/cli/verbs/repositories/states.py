@@ -113,7 +113,7 @@ def _events_of(repository: Any) -> str:
 
 
 def _state_of(head: Any) -> str:
-    return str(head["state"] or "no runs") if head else "-"
+    return str(head.get("summary") or head["state"] or "no runs") if head else "-"
 
 
 def _short(one: Any) -> str:

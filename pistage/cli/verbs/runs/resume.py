@@ -50,6 +50,11 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         how = "no agent runs here now; to go on" if connection.is_embedded else "to follow it"
         done = "is left to fail" if is_failed else "is resumed"
         stdio.say(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
+        if not is_failed and run.get("debugged") and (run.get("git") or {}).get("repository"):
+            clean = f"for a result that counts, push the fix, or run: pistage retry {shlex.quote(title)}"
+            stdio.say(
+                terminal.one_line(f"note: the run had a shell, so its check cannot turn green; {clean}"), fg="yellow"
+            )
         if absent and not connection.is_embedded:
             stdio.say(f"note: {absent}, so nothing happens yet; {UNLESS_BACK}", fg="yellow")
         return run

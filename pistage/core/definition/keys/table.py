@@ -420,10 +420,10 @@ _OF_REPOSITORIES: Final = (
     ),
     KeySpec(
         "paths",
-        "Files of which the event must change one, or the task is skipped; `!` excludes.",
+        "Files that the task reads; it is skipped if it last passed with the same. `!` excludes.",
         patterns_schema(),
         Where.TASK,
-        more="See [changed files](triggers.md#changed-files).",
+        more="See [Checks](checks.md#skip-unchanged-tasks-with-paths).",
     ),
     KeySpec(
         "checkout",

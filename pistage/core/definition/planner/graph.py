@@ -75,8 +75,13 @@ def layers_of(needs: Needs) -> list[list[str]]:
 
 def upstream_of(name: str, needs: Needs) -> frozenset[str]:
     """Everything that `name` needs, directly or indirectly."""
+    return all_upstream_of([name], needs)
+
+
+def all_upstream_of(names: Iterable[str], needs: Needs) -> frozenset[str]:
+    """Everything that one of `names` needs, directly or indirectly."""
     found: set[str] = set()
-    pending = list(needs[name])
+    pending = [need for name in names for need in needs[name]]
     while pending:
         each = pending.pop()
         if each not in found:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from pistage.core.definition.planner.graph import Needs
 from pistage.core.definition.readers.schedules import Schedules
+from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.plans.plan import Concurrency, Network, Task, Volume
 from pistage.core.values.nodes import ScalarNode
 
@@ -23,3 +24,4 @@ class PlanParts:
     schedules: Schedules = field(default_factory=dict)
     start_node: ScalarNode | None = None
     images_missing: tuple[str, ...] = ()
+    paths: Mapping[str, NameFilter] = field(default_factory=dict)  # by task, and by WHOLE_FILE

@@ -28,11 +28,13 @@ from pistage.core.definition.planner.known_legs import check_legs
 from pistage.core.definition.planner.late_agents import check_late_agents
 from pistage.core.definition.planner.pipeline_json import NAMELESS, plan_pipeline
 from pistage.core.definition.planner.plan_parts import PlanParts
+from pistage.core.definition.planner.skips import fingerprints_of
 from pistage.core.definition.planner.tasks import plan_groups
 from pistage.core.definition.readers.afters import afters_field
 from pistage.core.definition.readers.schedules import Schedules, schedules_field
 from pistage.core.definition.repository.events import Events, parts_of_on
 from pistage.core.definition.repository.files import name_by_file, run_name
+from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.source.library import Actions, Library, dialect_of
 from pistage.core.definition.source.loading import Document, read_document
 from pistage.core.definition.source.parsing import parse_pistages
@@ -44,6 +46,7 @@ from pistage.core.definition.templates.secret_values import with_stored_secrets
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
 from pistage.core.definition.templates.values import TemplateError
 from pistage.core.plans.changes import with_steps
+from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Network, Plan, Step, Task, Volume
 from pistage.core.repositories.commits import DIRECTORY, Commit
@@ -109,6 +112,7 @@ def make_plan(
     secret_suffix: Callable[[str], str] | None = None,
     knows_approvals: bool = True,
     commit: Commit | None = None,
+    has_fingerprints: bool = False,
 ) -> Planned:
     """Plan a document; PistageError `invalid` has every finding in its details.
 
@@ -124,7 +128,8 @@ def make_plan(
     Unless every master `knows_approvals`, they are errors.
 
     With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
-    facts and its tasks a checkout; whether the event fits `on` is not asked.
+    facts and its tasks a checkout; whether the event fits `on` is not asked. If it `has_fingerprints`, `with_skips` can
+    apply its `paths`.
     """
     lint_report = LintReport(is_stored=(is_stored or is_unattended) and commit is None, homes=HOMES)
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
@@ -136,6 +141,8 @@ def make_plan(
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
+    if has_fingerprints and commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.LOCAL}:
+        plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
     return Planned(plan=plan, findings=planner.lint_report.warnings, secrets=planner.renderer.secrets.values)
 
 
@@ -214,6 +221,7 @@ class _Planner:
         self.schedules: Schedules = {}
         self.afters: tuple[After, ...] = ()
         self.events: Events | None = None
+        self.paths: Mapping[str, NameFilter] = {}
 
     def plan(
         self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
@@ -328,7 +336,7 @@ class _Planner:
     def _assembled(
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
-        self.schedules = parts.schedules
+        self.schedules, self.paths = parts.schedules, parts.paths
         start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
         fields = _plan_fields(root, report, dialect)

@@ -35,6 +35,7 @@ from pistage.core.definition.source.parsing import Definition, GroupSource
 from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, names_of_group
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.scope import Scope
+from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix
 from pistage.core.plans.left_files import names_env
@@ -69,6 +70,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         for name, needed in needs.items()
     )
     check_that_they_wait(definition, tasks)
+    paths = {group.name: group.paths for group in definition.groups}
+    paths[WHOLE_FILE] = None if definition.events is None else definition.events.paths
     return PlanParts(
         tasks=with_isolation_checked(tasks, expander.action_uses, expander.declared_in),
         needs=needs,
@@ -76,6 +79,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         volumes=expander.volumes,
         images_missing=tuple(expander.images_missing),
         concurrency=concurrency,
+        paths={name: one for name, one in paths.items() if one is not None},
     )
 
 

@@ -31,7 +31,9 @@ EVENTS: Final = level_of(
     KeySpec("push", "Branches whose pushes start it: true, a pattern, or a list; `!` excludes.", _REFS),
     KeySpec("tag", "Tags that start it, written like branches.", _REFS),
     KeySpec("pull_request", "Pull requests that start it, by the branch that they go into.", _REFS),
-    KeySpec("paths", "Files of which a push or a pull request must change one; `!` excludes.", patterns_schema()),
+    KeySpec(
+        "paths", "Files that it reads; no run is made if it last passed with the same. `!` excludes.", patterns_schema()
+    ),
 )
 _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
@@ -50,7 +52,7 @@ _FOREIGN: Final[Mapping[str, str]] = {
         ("workflow_dispatch manual", _BY_HAND),
         ("workflow_call", "take it out: other files use this one by dep: ./FILE"),
         ("workflow_run", "write both as groups of one file, with 'needs'"),
-        ("merge_group", "write push: with the pattern of the merge queue's branches"),
+        ("merge_group", "write pull_request: true, which also runs it in the merge queue"),
     )
     for name in names.split()
 }
@@ -77,7 +79,10 @@ class Events:
 
 def skip_asked_in(git: GitFacts) -> str | None:
     """The words by which the message of a commit asks for no runs. They count for pushes and pull requests alone."""
-    found = _SKIP.search(git.message) if git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST} else None
+    may_skip = (
+        git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST} and not git.queue_branch
+    )  # a queue would wait for ever
+    found = _SKIP.search(git.message) if may_skip else None
     return None if found is None else found[0]
 
 

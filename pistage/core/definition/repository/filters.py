@@ -14,7 +14,7 @@ from pistage.core.definition.document.fields import describe_node
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.template import is_template
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
-from pistage.core.paths.selection import expression_of
+from pistage.core.paths.selection import Selection, expression_of
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
@@ -39,8 +39,16 @@ class NameFilter:
         return self._takes_any([name], is_whole=True)
 
     def takes_a_file_of(self, paths: Sequence[str]) -> bool:
-        """Whether one of the files passes. A directory stands for all that is in it."""
-        return self._takes_any(paths, is_whole=False)
+        """Whether one of the files passes. A directory stands for all that is in it.
+
+        A path that ends in a slash is a submodule: any file in it may have changed.
+        """
+        if submodules := [path[:-1] for path in paths if path.endswith("/")]:
+            wanted = Selection(one for one in self.patterns if not one.startswith(_NOT))
+            unwanted = Selection(one[1:] for one in self.patterns[-1:] if one.startswith(_NOT))
+            if any(wanted.enters(path) and not unwanted.takes(path) for path in submodules):
+                return True
+        return self._takes_any([path.removesuffix("/") for path in paths], is_whole=False)
 
     def _takes_any(self, names: Sequence[str], *, is_whole: bool) -> bool:
         rules = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 from pistage.core.definition.document.findings import LintReport, StopError
 from pistage.core.definition.keys.levels import HOMES
@@ -17,6 +18,11 @@ def has_schedule(content: bytes) -> bool:
         document = read_document(content, LintReport(homes=HOMES))
         return document is not None and document.root.get("schedule") is not None
     return False
+
+
+def is_asked_for(commit: Commit) -> bool:
+    """Whether the event would make a run of `commit.git.file`, if its message did not say `[skip ci]`."""
+    return reason_for_no_run(replace(commit, git=replace(commit.git, message=""))) is None
 
 
 def reason_for_no_run(commit: Commit) -> str | None:

@@ -11,6 +11,7 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.commands import CancelRun, DropOutput
 from pistage.core.machine import meta
+from pistage.core.machine.commit_statuses import IS_AT_HEAD
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import attempts, cancellation, legs, outputs, stored_bytes
 from pistage.core.model import Result, State
@@ -34,6 +35,8 @@ _RUNNING: Final = f"""
 SELECT task.attempt_id, {legs.SPEC} FROM task JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY task.attempt_id
 """
+# A retry that is lost may have left a status pending. Not for tags: they may be thousands, and gate no merge.
+_POST_AGAIN: Final = f"UPDATE commit_status SET is_final = 0, posted = '' WHERE event != 'tag' AND {IS_AT_HEAD}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,8 +60,8 @@ def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> N
 
 def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
     """For a backup: since then browsers may have logged out, pushes were run, and schedules have fired up to `at`."""
-    db.execute("DELETE FROM head")
-    db.execute("UPDATE repository SET has_heads = 0")
+    db.execute("UPDATE repository SET is_restored = has_heads")
+    db.execute(_POST_AGAIN)
     db.execute("DELETE FROM login")
     db.execute("DELETE FROM login_link")
     db.execute("UPDATE schedule SET decided_until = MAX(decided_until, ?)", (at,))

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
+from posixpath import splitext
 from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.core.cron.schedules import Schedule
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import heads
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
 from pistage.core.machine.triggers import schedules
-from pistage.core.repositories.commits import StoredCommit
+from pistage.core.repositories.commits import ENDINGS, StoredCommit
 from pistage.errors import Code, PistageError
 
 _OWN: Final = "SELECT definition, id, name, file, spec FROM schedule WHERE repository_id = ? ORDER BY id"
 _IS_TAKEN: Final = "SELECT 1 FROM schedule WHERE project = ? AND name = ?"
 _MARK: Final = "UPDATE schedule SET repository_id = ?, file = ? WHERE project = ? AND name = ?"
+_RENAME: Final = "UPDATE schedule SET definition = ?, file = ? WHERE id = ?"
 _SET_SOURCE: Final = "UPDATE schedule SET source = ? WHERE repository_id = ? AND file = ?"
 _PUT_COMMIT: Final = "INSERT OR REPLACE INTO scheduled_commit (repository_id, spec) VALUES (?, ?)"
 _DELETE_COMMIT: Final = "DELETE FROM scheduled_commit WHERE repository_id = ?"
@@ -27,6 +32,8 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
     """Set, change and delete the schedules of a repository. What a limit refuses is noted in its history."""
     repository = repository_with_id(tx, command.repository_id)
     wanted = {_definition_of(repository, one): one for one in command.schedules}
+    if command_version(tx.db) >= versions.RESULTS_SINCE:
+        _follow_endings(tx, repository, wanted)
     known: dict[str, tuple[str, str]] = {}
     for definition, schedule_id, name, file, spec in tx.db.execute(_OWN, (repository.id,)).fetchall():
         if definition in wanted or file in command.broken:
@@ -55,6 +62,16 @@ def delete_all(tx: Transaction, repository_id: str) -> None:
 def _definition_of(repository: StoredRepository, one: c.FileSchedule) -> str:
     """What the schedule is known by. No name begins with a blank, so nothing that people submit replaces it."""
     return f" {codec.canonical_json([repository.id, one.file, one.key])}"
+
+
+def _follow_endings(tx: Transaction, repository: StoredRepository, wanted: dict[str, c.FileSchedule]) -> None:
+    """A schedule stays the same, with its pause and its history, if its file goes from `.yaml` to `.yml` or back."""
+    ids = {row[0]: row[1] for row in tx.db.execute(_OWN, (repository.id,)).fetchall()}
+    for definition, one in wanted.items():
+        for ending in ENDINGS:
+            former = _definition_of(repository, replace(one, file=splitext(one.file)[0] + ending))
+            if definition not in ids and former in ids and former not in wanted:
+                tx.db.execute(_RENAME, (definition, one.file, ids[former]))
 
 
 def _put(

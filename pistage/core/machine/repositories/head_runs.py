@@ -25,6 +25,7 @@ WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reaso
   AND +pull_request IS NOT NULL AND +git_ref <> ?
 ORDER BY +id
 """
+_RESTORED: Final = "it is newer than the backup that was restored, and may have run already; a retry runs it"
 
 
 def make_runs_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> list[str]:
@@ -41,7 +42,7 @@ def make_runs_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove
 def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
     """Cancel the runs of a pull request that has a newer commit, or is closed. Those of the default branch go on.
 
-    A run of a push makes way only for one of its file: `paths` may keep the newer push from testing what it changed.
+    A run of a push makes way only for one of its file, since the newer push may have asked for none.
     It also outlasts the pull request, which whoever may read the repository can open and close.
     """
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
@@ -64,7 +65,11 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun) -> None
     except PistageError as refusal:  # its concurrency group is full
         draft = makers.refused(tx, draft, refusal.message)
         make_runs(tx, origin, [(run.run_id, draft)])
-    if origin.needs_approval and draft.has_due_tasks:  # ask at once, so that one decision finds all runs of the commit
+    if repository.is_restored:
+        cancellation.cancel(tx, c.CancelRun(run_id=run.run_id, owner="restore", reason=_RESTORED, is_final=True))
+    elif (
+        origin.needs_approval and draft.has_due_tasks
+    ):  # ask at once, so that one decision finds all runs of the commit
         first = c.Resolution(run_id=run.run_id, position=APPROVAL_POSITION)
         late_tasks.resolve(tx, c.ResolveTasks(resolutions=(first,)))
 

@@ -7,6 +7,7 @@ from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.machine import commit_statuses, task_results
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.head_runs import make_runs_of
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
@@ -14,12 +15,15 @@ from pistage.core.machine.subjects import Subject
 from pistage.core.plans.git import PullRequest
 from pistage.errors import Code, PistageError
 
-_COMMIT: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = ?"
+_PLACE: Final = "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
 _PUT: Final = """
-INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files) VALUES (?, ?, ?, ?, ?, ?)
+INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files, skips)
+VALUES (?, ?, ?, ?, ?, ?, ?)
 """
 _NOTE: Final = """
-UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem) WHERE id = ?
+UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem),
+  is_lost = COALESCE(?, is_lost), is_restored = is_restored AND NOT ?
+WHERE id = ?
 """
 _LAST_EVENT: Final = "SELECT COALESCE(MAX(number), 0) FROM repository_event WHERE repository_id = ?"
 _ADD_EVENT: Final = """
@@ -38,7 +42,8 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
         case c.BeginHeads():
             _begin(tx, repository, command)
         case c.NoteRepository():
-            tx.db.execute(_NOTE, (command.default_branch, command.problem, repository.id))
+            noted = (command.default_branch, command.problem, command.is_lost, command.has_caught_up)
+            tx.db.execute(_NOTE, (*noted, repository.id))
             if command.cause:
                 _record(tx, repository, command.cause, c.HeadMove(ref="", before="", after="", reason=command.reason))
         case _:
@@ -60,10 +65,15 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
     if not repository.has_heads or repository.fence != command.fence:
         raise _changed()
     for move in command.moves:
-        (commit,) = tx.db.execute(_COMMIT, (repository.id, move.ref)).fetchone() or ("",)
-        if commit != move.before:
+        commit, base = tx.db.execute(_PLACE, (repository.id, move.ref)).fetchone() or ("", None)
+        is_repeat = (
+            move.skips is not None and move.pull_request and (commit, base) == (move.after, move.pull_request.base)
+        )
+        if commit != move.before or is_repeat:
             raise _changed()
         _put(tx, repository, move)
+        if commit not in {"", move.after}:
+            commit_statuses.note_departure(tx, repository.id, move.ref, commit)
         made = make_runs_of(tx, repository, move)
         if made or move.reason:
             _record(tx, repository, command.cause, move, made)
@@ -72,10 +82,15 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
 def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
     if not move.after:
         tx.db.execute("DELETE FROM head WHERE repository_id = ? AND ref = ?", (repository.id, move.ref))
+        task_results.forget_ref(tx, repository.id, move.ref)
         return
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     files = None if move.files is None else codec.canonical_json(move.files)
-    tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files))
+    passed = {one.file: one.fingerprint for one in move.skips or () if one.fingerprint is not None}
+    relied = {one.file: passed[one.file].relies_on if one.file in passed else "" for one in move.skips or ()}
+    skips = None if move.skips is None else codec.canonical_json(relied)
+    tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files, skips))
+    task_results.note_skips(tx, move.ref, move.after, passed.values())
 
 
 def _record(

@@ -11,7 +11,9 @@ from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
 
 #: The columns for `StoredRepository.of`.
-COLUMNS: Final = "id, project, name, owner, fence, default_branch, has_heads, problem, spec"
+COLUMNS: Final = (
+    "id, project, name, owner, fence, default_branch, has_heads, problem, is_lost, is_restored, status_scope, spec"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +29,9 @@ class StoredRepository:
     has_heads: bool
     problem: str
     settings: Repository
+    is_lost: bool = False
+    is_restored: bool = False
+    status_scope: str = ""
 
     @staticmethod
     def of(row: tuple[object, ...]) -> StoredRepository:

@@ -6,7 +6,9 @@ from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine import secrets
+from pistage.core.commands import versions
+from pistage.core.machine import commit_statuses, secrets, status_scopes
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import file_schedules
 from pistage.core.machine.runs import kept_files
@@ -20,7 +22,7 @@ _PUT_FORGE: Final = """
 INSERT INTO forge (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
 """
-_OF_FORGE: Final = "SELECT name FROM repository WHERE project = ? AND forge = ? ORDER BY name"
+_OF_FORGE: Final = "SELECT id, name FROM repository WHERE project = ? AND forge = ? ORDER BY name"
 _PUT_REPOSITORY: Final = """
 INSERT INTO repository (id, project, name, forge, owner, fence, created_at, at, default_branch, has_heads, problem,
                         spec)
@@ -29,6 +31,7 @@ ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence 
 """
 _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM commit_status WHERE repository_id = ?",
+    "DELETE FROM task_result WHERE repository_id = ?",
     "DELETE FROM head WHERE repository_id = ?",
     "DELETE FROM repository_event WHERE repository_id = ?",
     "DELETE FROM repository WHERE id = ?",
@@ -68,6 +71,9 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     tx.db.execute(
         _PUT_FORGE, (command.project, command.name, command.owner, tx.at, codec.to_json(Forge, command.forge))
     )
+    for repository_id, name in tx.db.execute(_OF_FORGE, key).fetchall():
+        if commit_statuses.try_again(tx, repository_id):
+            tx.subjects.append(Subject("repository", command.project, name))
     tx.subjects.append(Subject("forge", command.project, command.name))
     return {"is_new": is_new}
 
@@ -88,26 +94,33 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     if repository.forge and not _has_forge(tx, project, repository.forge):
         raise _no_forge(repository.forge)
     known = tx.db.execute("SELECT id, spec FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()
-    if known is None:
+    before: Repository | None = known and codec.from_json(Repository, known[1])
+    if before is None:
         _refuse_too_many(tx)
-    else:
-        refuse_other_address(name, codec.from_json(Repository, known[1]), repository)
+    elif not command.is_move:
+        refuse_other_address(name, before, repository)
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
     about = {"id": command.id, "project": project, "name": name, "forge": repository.forge, "owner": command.owner}
     spec = codec.to_json(Repository, repository)
     tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at, "spec": spec})
+    repository_id = command.id if known is None else known[0]
     if known is not None:
-        schedules.hand_over(tx, known[0], command.owner)
+        schedules.hand_over(tx, repository_id, command.owner)
+        commit_statuses.try_again(tx, repository_id)
+    is_elsewhere = before is None or command.is_move or not before.forge
+    if is_elsewhere and repository.forge and command_version(tx.db) >= versions.RESULTS_SINCE:
+        status_scopes.assign(tx.db, repository_id)
     tx.subjects.append(Subject("repository", project, name))
-    return {"id": command.id if known is None else known[0], "is_new": known is None}
+    return {"id": repository_id, "is_new": known is None}
 
 
 def refuse_other_address(name: str, known: Repository, new: Repository) -> None:
     """PistageError `conflict` if a name would stand for another repository: secrets and caches go by it."""
     if known.url != new.url:
         message = f"there is a repository {name!r} already, at another address"
-        raise PistageError(Code.CONFLICT, message, hint="give this one another name, or remove that one")
+        hint = "give this one another name; if it is the same repository, add --move to keep its secrets and schedules"
+        raise PistageError(Code.CONFLICT, message, hint=hint)
 
 
 def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str, object]:
@@ -126,7 +139,7 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
 
 
 def _refuse_with_repositories(tx: Transaction, project: str, forge: str, refused: str = "") -> None:
-    if names := [name for (name,) in tx.db.execute(_OF_FORGE, (project, forge))]:
+    if names := [name for _, name in tx.db.execute(_OF_FORGE, (project, forge))]:
         listed = ", ".join(names[:5]) + (", …" if len(names) > 5 else "")
         message = f"{refused}the forge {forge!r} has repositories: {listed}"
         raise PistageError(Code.CONFLICT, message, hint="remove them first with pistage repo rm")

@@ -6,6 +6,7 @@ from typing import Final
 
 from pistage.core import commands as c
 from pistage.core import limits
+from pistage.core.machine import commit_statuses
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.subjects import Subject
@@ -31,7 +32,7 @@ _ROWS = (
     "DELETE FROM approval WHERE run_id = ?",
     "DELETE FROM event WHERE run_id = ?",
     "DELETE FROM delivery WHERE run_id = ?",
-    "DELETE FROM commit_status WHERE run_id = ?",
+    "DELETE FROM task_result WHERE run_id = ?",
     "DELETE FROM artifact WHERE run_id = ?",
     "DELETE FROM test_report WHERE run_id = ?",
     "DELETE FROM run WHERE id = ?",
@@ -74,6 +75,7 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     tx.deliveries.extend((run_id, position) for (position,) in tx.db.execute(_WAITING, (run_id,)).fetchall())
     (project,) = tx.db.execute("SELECT project FROM run WHERE id = ?", (run_id,)).fetchone()
     stored_bytes.count(tx, project, -stored_bytes.of_run(tx.db, run_id))
+    commit_statuses.forget_run(tx, run_id)
     for sql in _ROWS:
         tx.db.execute(sql, (run_id,))
     told = (run_id, tx.at, reason[: limits.REASON_CHARS_MAX])

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core import demand as demands
-from pistage.core.machine import commit_statuses
+from pistage.core.machine import commit_statuses, task_results
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, strangers
@@ -117,7 +117,8 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     debug_marks.hand_to_retry(tx, command)
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
-    commit_statuses.claim(tx, project, command.run_id, plan.git)
+    commit_statuses.claim(tx, project, command.run_id, plan.git, is_retry=True)
+    task_results.note_run(tx, command.run_id, plan, is_retry=True)
     _keep(tx, command, f"kept from {name}#{old_number}")
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))

@@ -16,7 +16,7 @@ from pistage.core import commands as c
 from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
-from pistage.core.machine import commit_statuses, meta, notices
+from pistage.core.machine import commit_statuses, meta, notices, task_results
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction, WrittenRun
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
@@ -160,6 +160,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         for kind, fields in draft.events:
             tx.record_text(run_id, kind, fields)
         commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
+        task_results.note_run(tx, run_id, draft.plan)
         tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
         if draft.state.is_terminal:
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))

@@ -15,10 +15,11 @@ from aiohttp import web
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES
+from pistage.core.repositories.head_states import head_state_of
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
-from pistage.master.api.views.repositories import badge_key, state_of_all
+from pistage.master.api.views.repositories import badge_key
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries.repositories import head_queries
 from pistage.master.web.permissions import Permission
@@ -68,12 +69,13 @@ class BadgeHandlers:
             if not self._is_open(repository, branch, request.query.get("key", "")):
                 raise _no_badge()
             head = await head_queries.head(snapshot, repository["id"], BRANCHES + branch)
-            newest = {} if head is None else await head_queries.newest_runs(snapshot, repository, head)
-            run_ids = [run_id for path, run_id in newest.items() if not file or file in _names_of(path)]
-            runs = await head_queries.states_of(snapshot, run_ids)
-        label = PurePosixPath(file).stem if file and run_ids else "pistage"
-        state = state_of_all([run["state"] for run in runs])
-        image = badge_image(label, state, is_debugged=any(run["debugged"] for run in runs))
+            runs = [] if head is None else await head_queries.runs_of_head(snapshot, repository, head)
+        due = {} if head is None else head_queries.due_files(head)
+        if file:
+            runs = [run for run in runs if file in _names_of(run.file)]
+            due = {path: is_due for path, is_due in due.items() if file in _names_of(path)}
+        found = head_state_of(runs, due, is_lost=repository["is_lost"])
+        image = badge_image(PurePosixPath(file).stem if file and runs else "pistage", found.state, text=found.summary)
         headers = _HEADERS | {"ETag": f'"{hashlib.sha256(image.encode()).hexdigest()[:32]}"'}
         if headers["ETag"] in request.headers.get("If-None-Match", ""):
             return web.Response(status=304, headers=headers)
@@ -85,9 +87,9 @@ class BadgeHandlers:
         return is_public or (key.isascii() and hmac.compare_digest(key, badge_key(repository["id"], branch)))
 
 
-def badge_image(label: str, state: State | None, *, is_debugged: bool = False) -> str:
-    """SVG with any label at the left, and the state at the right. A success with a shell in it is not green."""
-    label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], str(state or "no runs")
+def badge_image(label: str, state: State | None, *, is_debugged: bool = False, text: str = "") -> str:
+    """SVG with any label at the left, and the state or its `text` at the right. A debugged success is not green."""
+    label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], str(text or state or "no runs")
     colour = _COLOURS.get(state, _OTHER_COLOUR)
     if is_debugged and state is State.SUCCEEDED:
         word, colour = f"{word} (debugged)", _COLOURS[State.QUEUED]

@@ -26,6 +26,7 @@ from pistage.core.machine.repositories.setup import refuse_other_address
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
 from pistage.core.repositories.addresses import checked_path, checked_url, refuse_unless_name
 from pistage.core.repositories.settings import ForkRule, Repository
+from pistage.core.repositories.statuses import in_scope
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
@@ -61,6 +62,12 @@ class _Addition:
     sent: RepositoryBody
     known: StoredRepository | None
 
+    def is_move_to(self, settings: Repository) -> bool:
+        """PistageError `conflict` for another address, unless that is asked for or the former one is lost."""
+        if self.known is not None and not (self.sent.move or self.known.is_lost):
+            refuse_other_address(self.name, self.known.settings, settings)
+        return self.known is not None and self.known.settings.url != settings.url
+
     @property
     def forks(self) -> ForkRule:
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
@@ -92,7 +99,8 @@ class RepositorySetupHandlers:
         answers={201: AddedRepository, 200: AddedRepository},
     )
     @summary("""Add a repository, or mend it: {"forge", "path"}, or for operators {"url", "username", "password",
-    "authority"}; "poll_s", "forks". Makes its hook, tries a delivery, and lints the files of its default branch.""")
+    "authority"}; "poll_s", "forks". Makes its hook, tries a delivery, and lints the files of its default branch. Its
+    address changes with "move": true, or if its server does not have it at the former one.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         refuse_unless_name(name, "a repository", has_slashes=True)
@@ -101,6 +109,8 @@ class RepositorySetupHandlers:
         if sent.url:
             self.callers.require(request, Permission.OPERATOR)
         until = asyncio.get_running_loop().time() + _ANSWER_S
+        if (known := await self._load(project, name)) is not None and not sent.move:
+            await self.watcher.refresh(known.id)  # whether it is lost
         async with self._alone_with(project, name) as known:
             addition = _Addition(
                 project=project, name=name, owner=self.callers.owner_of(request), sent=sent, known=known
@@ -111,6 +121,8 @@ class RepositorySetupHandlers:
             raise PistageError(Code.NOT_FOUND, "the repository was removed with its project just now")
         settings = repository.settings
         added |= {"name": name, "url": settings.url, "is_new": known is None, "forks": settings.forks}
+        added |= {"moved_from": known.settings.url if known and known.settings.url != settings.url else ""}
+        added["warnings"] += _about_scope(repository)
         added |= {"poll_s": settings.poll_s, **await self._read(repository, until)}
         return http.answer(added, status=201 if known is None else 200)
 
@@ -155,14 +167,15 @@ class RepositorySetupHandlers:
         settings = Repository(
             url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=sent.poll_s, forks=addition.forks
         )
-        if known is not None:
-            refuse_other_address(addition.name, known.settings, settings)
+        is_move = addition.is_move_to(settings)
         if not self.secrets.is_shared:
             raise not_shared()
         async with _asking(at_forge):
             access = await at_forge.fetch_access()
         warnings = [] if access.may_post else ["the forge's token may not write to it, so commits get no statuses"]
+        warnings += [access.warning] if access.warning else []
         if sent.poll_s is None:
+            warnings += await self._remove_hook(known) if known is not None and is_move and not known.is_lost else []
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
@@ -171,7 +184,8 @@ class RepositorySetupHandlers:
     async def _add_with_hook(
         self, addition: _Addition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
     ) -> AddedHook:
-        hook = self._hook_of(at_forge, addition.project, addition.name, addition.known)
+        same = None if addition.is_move_to(settings) else addition.known  # elsewhere its id is that of another hook
+        hook = self._hook_of(at_forge, addition.project, addition.name, same)
         secret = secrets.token_urlsafe(32)
         async with _asking(at_forge):
             hook_id, shown = await hook.make(secret)
@@ -190,6 +204,7 @@ class RepositorySetupHandlers:
         command = PutRepository(
             id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
         )
+        command = replace(command, is_move=addition.is_move_to(settings))
         if credentials is None:
             return str((await self.replica.propose(command)).value["id"])
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
@@ -241,6 +256,13 @@ async def _asking(at_forge: ForgeRepository) -> AsyncIterator[None]:
             yield
     except TimeoutError:
         raise PistageError(Code.CONFLICT, f"{at_forge.url} does not answer in time", hint="try again") from None
+
+
+def _about_scope(repository: StoredRepository) -> list[str]:
+    if not (repository.status_scope and repository.settings.forge):
+        return []
+    context = in_scope("Pistage/ci", repository.status_scope)
+    return [f"it was added elsewhere first, so its statuses have names of their own: {context} for ci.yaml"]
 
 
 def _refuse_unless_one(sent: RepositoryBody) -> None:

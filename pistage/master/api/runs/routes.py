@@ -48,6 +48,7 @@ from pistage.master.api.views.runs import plan_view
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
 from pistage.master.planning.runners import hold_needs_editor
+from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries import run_queries
@@ -81,6 +82,7 @@ class RunHandlers:
     planner: Planner
     why_waiting: runs.WhyWaiting
     refuse_unless_space: Callable[[], None]
+    watcher: Watcher | None = None
 
     @Route(
         "POST",
@@ -129,7 +131,8 @@ class RunHandlers:
         project, name = self.callers.project_of(request), request.match_info["name"]
         sent = await self._read_request(request, kind=f"schedule\0{name}\0".encode())
         refuse_in_body(sent.body, ("with", "start_node"), "for other values than the schedule's use POST /api/v1/runs")
-        submission = await load_scheduled_submission(self.replica, project, name)
+        refresh = None if self.watcher is None else self.watcher.refresh
+        submission = await load_scheduled_submission(self.replica, project, name, refresh)
         return await self._submit(sent, lambda _: submission)
 
     async def _submit(

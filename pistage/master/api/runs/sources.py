@@ -25,7 +25,7 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.views.git import facts_view
 from pistage.master.group.replica import Replica
-from pistage.master.planning.commits import scheduled_submission
+from pistage.master.planning.commits import Refresh, refusal_of_schedule, scheduled_submission
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import run_queries, schedule_queries
 from pistage.master.web import http
@@ -87,9 +87,13 @@ class SourceHandlers:
         return http.answer(_source_view(row["source"] or None, row["action"], row["start_node"], given))
 
 
-async def load_scheduled_submission(replica: Replica, project: str, name: str) -> Submission:
-    """What a schedule submits at its times; PistageError `not_found`."""
+async def load_scheduled_submission(
+    replica: Replica, project: str, name: str, refresh: Refresh | None = None
+) -> Submission:
+    """What a schedule submits at its times. PistageError `not_found`, or `conflict` if its repository is lost."""
     row, schedule = await _schedule(replica, project, name)
+    if refusal := await refusal_of_schedule(replica, row["id"], refresh):
+        raise PistageError(Code.CONFLICT, refusal)
     parameters = from_stored(schedule.parameters, schedule.written)
     async with replica.reader.single() as snapshot:
         commit = await schedule_queries.commit_of(snapshot, row["id"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
@@ -12,9 +12,10 @@ from urllib.parse import quote, urlencode
 
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
+from pistage.core.repositories.head_states import HeadRun, head_state_of
 from pistage.core.repositories.settings import Repository
+from pistage.core.repositories.statuses import in_scope
 from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
 from pistage.master.state.database import Snapshot
@@ -23,7 +24,6 @@ from pistage.master.state.timestamps import rfc3339
 
 #: How the refs of each kind of head begin.
 HEAD_KINDS: Final = {"branch": BRANCHES, "tag": TAGS, "pull_request": PULL_REQUESTS}
-_WORST_FIRST: Final = (State.FAILED, State.LOST, State.RUNNING, State.QUEUED, State.CANCELLED, State.SUCCEEDED)
 _KEY_CHARS: Final = 32
 _UNPOSTED_MAX: Final = 5
 
@@ -55,15 +55,15 @@ class RepositoryView:
             "default_branch": row["default_branch"],
             "was_read": bool(row["has_heads"]),
             "problem": row["problem"],
-            "unposted": [_unposted(status) for status in unposted],
+            "unposted": [_unposted(status, row["status_scope"]) for status in unposted],
             "head": None if head is None else (await self.heads([head]))[0],
         }
 
     async def heads(self, heads: Sequence[Row]) -> list[dict[str, Any]]:
         """Heads, each with the newest run of each file."""
-        newest = [(await head_queries.newest_runs(self.snapshot, self.row, head)).values() for head in heads]
-        runs = await runs_of(self.snapshot, [run_id for ids in newest for run_id in ids])
-        return [self._head(head, [runs[run_id] for run_id in ids]) for head, ids in zip(heads, newest, strict=True)]
+        newest = [await head_queries.runs_of_head(self.snapshot, self.row, head) for head in heads]
+        shown = await runs_of(self.snapshot, [run.id for runs in newest for run in runs])
+        return [self._head(head, runs, shown) for head, runs in zip(heads, newest, strict=True)]
 
     async def deliveries(self, rows: Sequence[Row]) -> list[dict[str, Any]]:
         """Deliveries, each with those of its runs that are not removed."""
@@ -76,14 +76,16 @@ class RepositoryView:
             for row in rows
         ]
 
-    def _head(self, head: Row, runs: list[dict[str, Any]]) -> dict[str, Any]:
+    def _head(self, head: Row, runs: list[HeadRun], shown: Mapping[str, Any]) -> dict[str, Any]:
         named, about = _named(head["ref"]), head["pull_request"]
+        found = head_state_of(runs, head_queries.due_files(head), is_lost=self.row["is_lost"])
         return named | {
             "commit": head["commit_id"],
             "moved_at": rfc3339(head["at"]),
             "pull_request": None if about is None else pull_request_view(codec.from_json(PullRequest, about)),
-            "state": state_of_all([run["state"] for run in runs]),
-            "runs": runs,
+            "state": found.state,
+            "summary": found.summary,
+            "runs": [shown[run.id] for run in runs],
             "badge": self._badge(named["name"]) if named["kind"] == "branch" else None,
         }
 
@@ -95,11 +97,6 @@ class RepositoryView:
         return {"path": path} | ({"url": self.public_url + path} if self.public_url else {})
 
 
-def state_of_all(states: Collection[str]) -> State | None:
-    """The state of a head whose runs have these: a failure goes first, then what goes on. None without runs."""
-    return next((state for state in _WORST_FIRST if state in states), None)
-
-
 def badge_key(repository_id: str, branch: str) -> str:
     """Opens the badge of one branch. The id has 80 random bits, and unlike tokens and keys it is never rotated."""
     return hmac.new(repository_id.encode(), f"badge {branch}".encode(errors="replace"), "sha256").hexdigest()[
@@ -107,8 +104,8 @@ def badge_key(repository_id: str, branch: str) -> str:
     ]
 
 
-def _unposted(status: Row) -> dict[str, Any]:
-    about = {"commit": status["commit_id"], "context": status["context"], "run": status["run_id"]}
+def _unposted(status: Row, scope: str) -> dict[str, Any]:
+    about = {"commit": status["commit_id"], "context": in_scope(status["context"], scope), "run": status["run_id"]}
     return about | {"problem": status["problem"], "is_given_up": bool(status["is_final"])}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
@@ -64,6 +65,7 @@ class GitHubApi:
         self._http = ForgeHttp(session, api_url_of(forge.url), forge.authority)
         self._url, self._credentials = forge.url, credentials
         self._app: GitHubApp | None = None
+        self._by_owner: defaultdict[str, ForgeHttp] = defaultdict(self._http.with_own_limit)
         if forge.app_id:
             from pistage.master.repositories.forges import github_app  # noqa: PLC0415 - takes long to import
 
@@ -76,7 +78,9 @@ class GitHubApi:
             await self._app.check()
 
     def repository(self, path: str) -> ForgeRepository:
-        return _Repository(self._http, path, self._url, self._credentials, self._app)
+        # An App has a rate limit for each installation, and an account has one installation.
+        http = self._http if self._app is None else self._by_owner[path.partition("/")[0].lower()]
+        return _Repository(http, path, self._url, self._credentials, self._app)
 
 
 class _Repository(RestRepository):

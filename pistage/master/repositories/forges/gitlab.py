@@ -25,6 +25,11 @@ _STATES: Final = {
 }
 _EVENTS: Final = ("push_events", "tag_push_events", "merge_requests_events")
 _DEVELOPER: Final = 30  # the least access level that sets statuses
+_MAINTAINER: Final = 40  # the least one that may push to a protected branch by default, which its statuses need
+_OF_DEVELOPER: Final = (
+    "the forge's token has the role Developer, so GitLab refuses statuses on protected branches that Developers may"
+    " neither push nor merge to; give it the role Maintainer"
+)
 _CHARS_MAX: Final = 255  # of each text of a status
 
 
@@ -85,7 +90,9 @@ class _Repository(RestRepository):
     async def fetch_access(self) -> ForgeAccess:
         about = await self._fetch_about()
         levels = [member.access_level for member in (about.permissions or {}).values() if member is not None]
-        return ForgeAccess(may_post=max(levels, default=_DEVELOPER) >= _DEVELOPER, can_test=not about.empty_repo)
+        level = max(levels, default=_MAINTAINER)
+        warning = _OF_DEVELOPER if _DEVELOPER <= level < _MAINTAINER else ""
+        return ForgeAccess(may_post=level >= _DEVELOPER, can_test=not about.empty_repo, warning=warning)
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         try:

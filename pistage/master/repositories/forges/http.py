@@ -11,6 +11,7 @@ import ssl
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from email.utils import mktime_tz, parsedate_tz
 from functools import cache
@@ -104,6 +105,12 @@ class ForgeHttp:
         self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._paused_until = 0.0
         self._pages: OrderedDict[str, _Page] = OrderedDict()
+
+    def with_own_limit(self) -> ForgeHttp:
+        """The same API, for credentials whose rate limit the forge counts apart. The turns are shared."""
+        other = copy(self)
+        other._paused_until = 0.0
+        return other
 
     async def fetch(self, kind: type[T], path: str, token: str, body: object = None) -> T:
         """GET, or with a `body` POST, for JSON of this kind."""

@@ -34,6 +34,7 @@ class ForgeAccess:
 
     may_post: bool  # False only if the forge says that they may not set statuses
     can_test: bool  # it sends a test delivery, which some forges cannot do without a commit
+    warning: str = ""  # of statuses that they may not set, although they may set others
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -114,7 +114,7 @@ def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects
         due_count=_count(db, "delivery WHERE state = 'waiting'") + _count(db, "after_due WHERE outcome = ''"),
         skipping_schedule_count=_count(db, "schedule WHERE is_enabled AND decided_until > ?", mark.state_at),
         open_invitation_count=_count(db, f"agent_invitation WHERE {IS_OPEN}", mark.at),
-        unseen_repositories=_column(db, "SELECT name FROM repository WHERE NOT has_heads ORDER BY project, name"),
+        unseen_repositories=_column(db, "SELECT name FROM repository WHERE is_restored ORDER BY project, name"),
     )
 
 

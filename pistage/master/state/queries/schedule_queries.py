@@ -67,6 +67,11 @@ async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
     return stored.for_file(row["file"])
 
 
+async def repository_of(snapshot: Snapshot, schedule_id: str) -> Row | None:
+    """`id`, `name`, `is_lost` and `problem` of the repository that has a schedule; None for any other schedule."""
+    return await snapshot.row(_REPOSITORY, (schedule_id,))
+
+
 async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[str]:
     """The files of a repository that have set any."""
     rows = await snapshot.rows("SELECT file FROM schedule WHERE repository_id = ?", (repository_id,))
@@ -85,6 +90,10 @@ WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_r
 """
 _COMMIT: Final = """
 SELECT scheduled_commit.spec, schedule.file FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?
+"""
+_REPOSITORY: Final = """
+SELECT repository.id, repository.name, is_lost, problem FROM schedule JOIN repository ON repository.id = repository_id
+WHERE schedule.id = ?
 """
 _ENABLED: Final = """
 SELECT id, project, name, fence, decided_until, spec, action, start_node, sha256, file, repository_id FROM schedule

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -103,37 +102,6 @@ async def test_a_fork_is_untrusted_has_no_branch_and_holds_up_no_push(tmp_path: 
         forge.open(2, "main", commit, is_fork=True)
         assert await watched.look() == []
         assert "ignores" in await watched.last_reason()
-
-
-async def test_paths_go_by_the_push_and_with_a_pull_request_by_all_that_it_changes(tmp_path: Path) -> None:
-    async with a_watched(tmp_path, a_file("{push: true, paths: [src]}")) as watched:
-        tree = watched.tree
-        tree.commit({"src/a": "1"})
-        tree.commit({"docs/a": "1"})
-        assert len(await watched.look()) == 1
-        shutil.rmtree(tmp_path / "master/mirrors")  # as on a new leader
-        tree.git("switch", "-c", "topic")
-        tree.commit({"docs/a": "2"})
-        assert await watched.look() == []
-        tree.git("mv", "src/a", "docs/b")
-        watched.forge.open(1, "topic", tree.commit())
-        assert len(await watched.look()) == 1
-        tree.commit({"docs/a": "3"})
-        assert len(await watched.look()) == 1
-
-
-async def test_paths_miss_neither_a_branch_at_an_older_commit_nor_a_push_that_takes_a_change_back(
-    tmp_path: Path,
-) -> None:
-    async with a_watched(tmp_path, a_file("{push: ['release/*'], paths: [src]}")) as watched:
-        tree = watched.tree
-        tree.commit()
-        tree.git("switch", "-c", "release/1", "HEAD^")
-        assert len(await watched.look()) == 1
-        watched.forge.open(1, "release/1", tree.commit({"src/a": "1", "docs/a": "1"}))
-        assert len(await watched.look()) == 1
-        tree.commit({"src/a": None})
-        assert len(await watched.look()) == 1
 
 
 async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_red_status(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_s
         async with a_master(tmp_path / "trial") as api:
             assert (await api.call("GET", "/api/v1/repositories/shop%2Fprices"))[0] == 200
             with closing(open_read_only(api.master.context.replica.reader.path)) as db:
-                assert "push again what is to run: shop/prices" in "".join(undone(db))
+                assert "retry what is to run: shop/prices" in "".join(undone(db))
         assert (server.requests, (tmp_path / "trial/mirrors").exists()) == ([], False)
 
         restore(tmp_path / "restored", tmp_path / "backups")
@@ -124,7 +124,11 @@ async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_s
             remotes = api.master.context.remotes
             remotes.remote_of, remotes.at_forge = forge.remote_of, forge.at_forge
             after = Watched(api, server, tree, forge, before.id)
-            assert await after.look() == []
+            assert len(await after.look()) == 2
+            assert await after.rows("SELECT state, started_at FROM run") == [("cancelled", None)] * 2
+            assert (await api.call("GET", "/api/v1/repositories/shop%2Fprices"))[1]["head"]["state"] == "cancelled"
             assert await after.rows("SELECT name FROM schedule") == [("shop/prices/night",)]
             commit = tree.commit()
             assert [plan.git.commit for plan in await after.look()] == [commit]
+            (lost,), *_ = await after.rows("SELECT id FROM run ORDER BY id")
+            assert (await api.call("POST", f"/api/v1/runs/{lost}/retry"))[1]["state"] == "queued"

@@ -57,7 +57,7 @@ async def test_a_status_says_that_somebody_had_a_shell(tmp_path: Path) -> None:
         await watched.api.call("POST", f"/api/v1/runs/{run_id}/shells", json={"task": assign.task.name})
         await says(watched, "running Debugged in a shell: #1 runs")
         await agent.finish(assign)
-        await says(watched, "success Debugged in a shell: #1 succeeded in")
+        await says(watched, "failure Debugged in a shell: #1 does not count as passed")
 
 
 async def test_a_forge_that_comes_back_is_told_only_the_latest(tmp_path: Path) -> None:
@@ -85,8 +85,10 @@ async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_
         watched.forge.open(1, "main", commit)
         watched.forge.open(2, "main", commit, is_fork=True)
         assert len(await watched.look()) == 3
-        told = dict(await watched.rows("SELECT context, run_id FROM commit_status"))
-        assert (sorted(told), told["Pistage/ci"]) == (["Pistage/ci", "Pistage/ci (tag)"], run_id)
+        await watched.api.call("POST", f"/api/v1/runs/{run_id}/cancel")
+        await until(lambda: watched.rows(f"SELECT 1 FROM commit_status WHERE run_id = '{run_id}' AND is_final"), 60)
+        told = {one.context: f"{one.state} {one.description}"[:32] for one in watched.forge.statuses}
+        assert told == {"Pistage/ci": "cancelled On branch main: #1 was", "Pistage/ci (tag)": "pending #3 waits"}
 
 
 async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_path: Path) -> None:
@@ -98,7 +100,7 @@ async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_
 
 
 async def test_a_run_whose_tasks_are_all_skipped_says_so(tmp_path: Path) -> None:
-    async with a_watched(tmp_path, "on: push\nuses: {test: {paths: [src], image: alpine, run: x}}") as watched:
+    async with a_watched(tmp_path, "on: push\nuses: {test: {when: false, image: alpine, run: x}}") as watched:
         await a_push(watched)
         (status,) = await until(lambda: watched.forge.statuses, 60)
         assert (status.state, status.description) == ("success", "#1 had nothing to do")

@@ -6,42 +6,47 @@ import json
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.plans.git import PULL_REQUESTS
+from pistage.core import codec
+from pistage.core.model import State
+from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
+from pistage.core.repositories.head_states import HeadRun
+from pistage.core.repositories.statuses import context_of
 from pistage.master.state.database import Snapshot
 
 _REPOSITORIES: Final = """
 SELECT id, repository.project, repository.name, repository.owner, created_at, default_branch, has_heads, problem,
-       repository.spec, json_extract(forge.spec, '$.url') AS forge_url
+       is_lost, status_scope, repository.spec, json_extract(forge.spec, '$.url') AS forge_url
 FROM repository LEFT JOIN forge ON forge.project = repository.project AND forge.name = repository.forge
 WHERE repository.project = ?
 """
-_HEADS: Final = "SELECT ref, commit_id, at, pull_request, files FROM head WHERE repository_id = ?"
-# It steps from file to file in the index, and so does not read the older runs. A schedule does not hide a push.
-_OF_REF: Final = """
+_HEADS: Final = "SELECT ref, commit_id, at, pull_request, files, skips FROM head WHERE repository_id = ?"
+_RUN: Final = "SELECT id, git_file, git_event, state, debugged FROM run"
+_BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
+# Runs outlast their repository, and another may take its name. A run for a former base says nothing of a pull request.
+_OF_COMMIT: Final = f"""{_RUN} WHERE id IN (
+  SELECT MAX(id) FROM run INDEXED BY run_by_commit
+  WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5)
+    AND (?6 IS NULL OR git_event != 'pull_request' OR {_BASE} = ?6)
+  GROUP BY git_file, git_ref, git_event, IIF(git_event = 'push', {_BASE}, ''))
+"""
+_REMOVED: Final = """
+SELECT context FROM commit_status WHERE repository_id = ? AND commit_id = ? AND ref IN (?, ?)
+AND NOT EXISTS (SELECT 1 FROM run WHERE run.id = run_id)
+"""
+# It steps from file to file in the index, and so does not read the older runs.
+_OF_REF: Final = f"""
 WITH RECURSIVE file (path) AS (
   SELECT ''
   UNION ALL
   SELECT (SELECT MIN(git_file) FROM run INDEXED BY run_by_file
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file > path)
   FROM file WHERE path IS NOT NULL)
-SELECT COALESCE(
-  (SELECT id FROM run INDEXED BY run_by_commit
-   WHERE project = ?1 AND git_commit = ?4 AND git_file = path AND repository = ?2 AND git_ref = ?3
-   ORDER BY git_event = 'schedule', id DESC LIMIT 1),
-  (SELECT MAX(id) FROM run INDEXED BY run_by_file
-   WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path)) AS run_id
-FROM file WHERE path IS NOT NULL
+{_RUN} WHERE +repository_id = ?4 AND id IN (
+  SELECT (SELECT MAX(id) FROM run INDEXED BY run_by_file
+          WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path)
+  FROM file WHERE path IS NOT NULL)
 """
-_OF_PULL_REQUEST: Final = """
-SELECT COALESCE(MAX(id) FILTER (WHERE git_commit = ?4), MAX(id)) AS run_id
-FROM run INDEXED BY run_by_pull_request
-WHERE project = ?1 AND repository = ?2 AND pull_request = ?3 GROUP BY git_file
-"""
-# Runs outlast their repository, and another may take its name.
-_OWN: Final = """
-SELECT git_file, run_id FROM ({newest}) CROSS JOIN run ON run.id = run_id
-WHERE repository_id = ?5 ORDER BY git_file
-"""
+_WITH_IDS: Final = f"{_RUN} WHERE id IN (SELECT value FROM json_each(?))"
 _UNPOSTED: Final = """
 SELECT commit_id, context, run_id, is_final, problem FROM commit_status INDEXED BY commit_status_failing
 WHERE repository_id = ?1 AND problem != '' AND commit_id IN (SELECT commit_id FROM head WHERE repository_id = ?1)
@@ -76,24 +81,56 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
     return await snapshot.rows(sql, (repository_id, prefix, prefix[:-1] + "0", at, at, ref, count))  # "0" follows "/"
 
 
-async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[str, str]:
-    """By file, the id of its newest run of the head's commit, else of the head. Deleted files do not count.
+async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
+    """For each file, its newest runs of the head's commit; else the run that `paths` relies on; else its newest run.
 
-    The file "" stands for all of a commit that could not be read.
+    Those of its branch count for a pull request. A schedule does not hide a push. Deleted files do not count, and the
+    file "" stands for all of a commit that could not be read. No success is current beside a failure that was removed.
     """
-    ref = head["ref"]
-    is_pull_request = ref.startswith(PULL_REQUESTS)
-    sql, key = (_OF_PULL_REQUEST, int(ref.removeprefix(PULL_REQUESTS))) if is_pull_request else (_OF_REF, ref)
-    given = (repository["project"], repository["name"], key, head["commit_id"], repository["id"])
-    rows = await snapshot.rows(_OWN.format(newest=sql), given)
-    files = None if head["files"] is None else json.loads(head["files"])
-    return {file: run_id for file, run_id in rows if (file if files is None else file in files)}
+    project, ref = repository["project"], head["ref"]
+    about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])
+    branch = ref if about is None or about.is_fork else BRANCHES + about.branch
+    commit, repository_id = head["commit_id"], repository["id"]
+    own = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, about and about.base))
+    relied = await snapshot.rows(_WITH_IDS, (json.dumps([*json.loads(head["skips"] or "{}").values()]),))
+    older: dict[str, Row] = {}
+    for one in {ref, branch}:
+        rows = await snapshot.rows(_OF_REF, (project, repository["name"], one, repository_id))
+        older |= {row["git_file"]: row for row in rows if row["id"] > older.get(row["git_file"], {"id": ""})["id"]}
+    unpassed = {row["context"] for row in await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))}
+    found = [
+        _run_of(row, is_current=row["state"] != State.SUCCEEDED or _context_of(row) not in unpassed)
+        for row in (*own, *relied)
+    ]
+    pushed = {run.file for run in found if not run.is_scheduled}
+    found = [run for run in found if not (run.is_scheduled and run.file in pushed)]
+    found += [_run_of(older[file], is_current=False) for file in older.keys() - {run.file for run in found}]
+    files = {run.file for run in found if run.file} if head["files"] is None else json.loads(head["files"])
+    shown = (run for run in found if run.file in files and not (about and run.is_scheduled))
+    return sorted(shown, key=lambda run: (run.file, run.id))
 
 
-async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[Row]:
-    """The `state` of each of these runs, and its mark `debugged`."""
-    sql = "SELECT state, debugged FROM run WHERE id IN (SELECT value FROM json_each(?))"
-    return await snapshot.rows(sql, (json.dumps(run_ids),))
+def due_files(head: Row) -> dict[str, bool]:
+    """For each file, whether the head's commit has asked for a run of it; empty if that is not known."""
+    if head["skips"] is None:
+        return {}
+    skips = json.loads(head["skips"])
+    return {file: skips.get(file) != "" for file in json.loads(head["files"])}
+
+
+def _context_of(run: Row) -> str:
+    return context_of(GitFacts(repository="", commit="", event=GitEvent(run["git_event"]), file=run["git_file"]))
+
+
+def _run_of(row: Row, *, is_current: bool) -> HeadRun:
+    return HeadRun(
+        id=row["id"],
+        file=row["git_file"],
+        state=State(row["state"]),
+        is_current=is_current,
+        is_scheduled=row["git_event"] == GitEvent.SCHEDULE,
+        is_debugged=row["debugged"] is not None,
+    )
 
 
 async def unposted_statuses(snapshot: Snapshot, repository_id: str, count: int) -> list[Row]:

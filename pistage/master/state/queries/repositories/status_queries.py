@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import defaultdict
+from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Final
 
+from pistage.core.machine.commit_statuses import IS_AT_HEAD
 from pistage.core.model import State
-from pistage.core.repositories.statuses import RunStanding
+from pistage.core.repositories.statuses import RefStanding, RunStanding
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries import run_queries
 
-_OPEN: Final = """
-SELECT run.id, commit_id, context, posted, problem, git_ref, number, state, reason, started_at, finished_at, debugged,
+_OPEN: Final = f"""
+SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
+  number, state, reason, started_at, finished_at, debugged,
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND approval.state = 'waiting') AS is_asking
-FROM commit_status INDEXED BY commit_status_open JOIN run ON run.id = run_id
-WHERE commit_status.repository_id = ? AND is_final = 0 ORDER BY run_id
+FROM commit_status LEFT JOIN run ON run.id = run_id
+WHERE commit_status.repository_id = ?1 AND commit_id IN (
+  SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
+ORDER BY run_id
 """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenStatus:
-    """A status whose run has not ended, or whose end is not posted. `posted` and `problem` are of the last tries."""
+    """The part of one ref in a status of a commit. `posted` and `problem` are of the last tries."""
 
     run_id: str
     commit: str
@@ -28,32 +34,70 @@ class OpenStatus:
     ref: str
     posted: str
     problem: str
-    run: RunStanding
+    run: RunStanding | None  # None: it was removed
     finished_at: int | None
+    source_ref: str = ""
+    is_final: bool = False  # the end of its run is posted, or was given up
+    is_at_head: bool = True
+    is_of_fork: bool = False
+    is_covered: bool = False
+
+    @property
+    def has_ended(self) -> bool:
+        return self.run is None or self.finished_at is not None
+
+    @property
+    def standing(self) -> RefStanding:
+        return RefStanding(
+            ref=self.ref, run_id=self.run_id, run=self.run, is_at_head=self.is_at_head, is_covered=self.is_covered
+        )
 
 
 async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStatus]:
-    """Those of a repository, the oldest run first."""
-    return [_status_of(row) for row in await snapshot.rows(_OPEN, (repository_id,))]
+    """All parts of the statuses of commits that have one whose end is not posted, the oldest run first."""
+    found = [_status_of(row) for row in await snapshot.rows(_OPEN, (repository_id,))]
+    trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    for one in found:
+        if not one.is_of_fork and one.run is not None and not one.standing.is_abandoned:
+            trusted[one.commit, one.context].append(one.run_id)
+    for at, one in enumerate(found):
+        if one.is_of_fork and one.run is not None and (others := trusted[one.commit, one.context]):
+            found[at] = replace(one, is_covered=await _is_covered(snapshot, one.run_id, others))
+    return found
+
+
+async def _is_covered(snapshot: Snapshot, run_id: str, others: list[str]) -> bool:
+    left = (await run_queries.plan_of(snapshot, run_id)).selected_steps
+    for other in others:
+        if not (left := left - (await run_queries.plan_of(snapshot, other)).selected_steps):
+            break
+    return not left
 
 
 def _status_of(row: Row) -> OpenStatus:
+    return OpenStatus(
+        run_id=row["run_id"],
+        commit=row["commit_id"],
+        context=row["context"],
+        ref=row["ref"],
+        posted=row["posted"],
+        problem=row["problem"],
+        run=None if row["state"] is None else _standing_of(row),
+        finished_at=row["finished_at"],
+        source_ref=row["source_ref"],
+        is_final=bool(row["is_final"]),
+        is_at_head=bool(row["is_at_head"]),
+        is_of_fork=row["rank"] == 0,
+    )
+
+
+def _standing_of(row: Row) -> RunStanding:
     started_at, finished_at = row["started_at"], row["finished_at"]
-    run = RunStanding(
+    return RunStanding(
         number=row["number"],
         state=State(row["state"]),
         reason=row["reason"],
         seconds=round((finished_at - started_at) / 1000) if started_at and finished_at else None,
         waits_for_approval=bool(row["is_asking"]),
         is_debugged=row["debugged"] is not None,
-    )
-    return OpenStatus(
-        run_id=row["id"],
-        commit=row["commit_id"],
-        context=row["context"],
-        ref=row["git_ref"],
-        posted=row["posted"],
-        problem=row["problem"],
-        run=run,
-        finished_at=finished_at,
     )

@@ -84,6 +84,25 @@ async def test_a_token_that_only_reads_gets_polling_and_a_warning(forge: FakeGit
     assert "no statuses" in added["warnings"][0]
 
 
+async def test_a_token_of_a_developer_at_gitlab_gets_a_warning_about_protected_branches(tmp_path: Path) -> None:
+    async with a_forge(FakeGitLab, tmp_path / "forge") as forge, a_master_of(forge, tmp_path) as api:
+        await forge.add_repository(PATH)
+        assert (await add_repository(api, PATH, poll_s=60))["warnings"] == []
+        forge.level = 30
+        (warning,) = (await add_repository(api, PATH, poll_s=60))["warnings"]
+        assert ("protected branches" in warning, "Maintainer" in warning) == (True, True)
+
+
+async def test_a_repository_that_is_moved_takes_its_hook_along(forge: FakeGitHub, api: Api) -> None:
+    await add_repository(api, PATH)
+    before = await stored(api)
+    await forge.add_repository("shop/store")
+    await forge.push("shop/store", {".pistage/ci.yaml": CI})
+    assert (await api.call("PUT", ROUTE, json=AT_FORGE | {"path": "shop/store", "move": True}))[0] == 200
+    assert [len(one.hooks) for one in forge.repositories.values()] == [0, 1]
+    assert ((after := await stored(api)).id, after.settings.path) == (before.id, "shop/store")
+
+
 async def test_the_hook_begins_with_the_public_url_and_names_its_project(tmp_path: Path) -> None:
     async with a_forge(FakeGitLab, tmp_path / "forge") as gitlab:
         await gitlab.add_repository(PATH)  # empty, so that nothing is sent to that URL

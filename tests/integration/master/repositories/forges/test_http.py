@@ -237,6 +237,21 @@ async def test_git_gets_a_token_of_the_app_that_only_reads_that_repository(
     assert (await repository.fetch_git_login())[1] != token
 
 
+async def test_the_rate_limit_of_one_installation_of_the_app_pauses_no_other(github: FakeGitHub, session: Any) -> None:
+    async def interfere(request: web.Request) -> web.Response | None:
+        is_spent = request.path.startswith("/api/v3/repos/shop/") and request.path.endswith("/pulls")
+        return refusal(403, "API rate limit exceeded", **{"Retry-After": "3000"}) if is_spent else None
+
+    for path in ("shop/other", "data/loads"):
+        await github.add_repository(path)
+    github.interfere, forge = interfere, Forge(kind=ForgeKind.GITHUB, url=github.url, app_id=APP_ID)
+    api = GitHubApi(session, forge, ForgeCredentials(app_key=github.body["app_key"]))
+    assert isinstance(await error_of(api.repository(PATH).fetch_pull_requests()), RateLimitedError)
+    assert isinstance(await error_of(api.repository("shop/other").fetch_hooks()), RateLimitedError)
+    assert await api.repository("data/loads").fetch_pull_requests() == []
+    assert (await api.repository(PATH).fetch_git_login())[1] in github.issued
+
+
 async def test_gitlab_has_groups_in_groups_and_a_ref_for_each_status(session: Any, tmp_path: Path) -> None:
     async with a_forge(FakeGitLab, tmp_path) as gitlab:
         await gitlab.add_repository(path := "shop/web/prices")

@@ -1,0 +1,45 @@
+-- From schema 9. Statements end with a semicolon at the end of a line.
+ALTER TABLE repository ADD COLUMN is_lost INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE repository ADD COLUMN is_restored INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE repository ADD COLUMN status_scope TEXT NOT NULL DEFAULT '';
+ALTER TABLE head ADD COLUMN skips TEXT;
+ALTER TABLE commit_status RENAME TO former_status;
+CREATE TABLE commit_status (
+  repository_id TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  context TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  event TEXT NOT NULL,
+  base TEXT NOT NULL,
+  source_ref TEXT NOT NULL,
+  run_id TEXT NOT NULL,
+  rank INTEGER NOT NULL,
+  is_final INTEGER NOT NULL,
+  posted TEXT NOT NULL,
+  problem TEXT NOT NULL,
+  PRIMARY KEY (repository_id, commit_id, context, ref, event)
+) WITHOUT ROWID;
+INSERT INTO commit_status (repository_id, commit_id, context, ref, event, base, source_ref, run_id, rank, is_final,
+                           posted, problem)
+SELECT former.repository_id, commit_id, context, git_ref, git_event, COALESCE(json_extract(about, '$.base'), ''),
+       IIF(git_event = 'pull_request' AND rank, COALESCE('refs/heads/' || json_extract(about, '$.branch'), git_ref), git_ref),
+       run_id, rank, is_final, posted, problem
+FROM former_status AS former JOIN (
+  SELECT id, git_ref, git_event, IIF(json_valid(plan), json_extract(plan, '$.git.pull_request'), NULL) AS about FROM run
+) AS run ON run.id = run_id;
+DROP TABLE former_status;
+CREATE INDEX commit_status_by_run ON commit_status (run_id);
+CREATE INDEX commit_status_failing ON commit_status (repository_id, run_id) WHERE problem != '';
+CREATE INDEX commit_status_open ON commit_status (repository_id, run_id) WHERE is_final = 0;
+CREATE TABLE task_result (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  file TEXT NOT NULL,
+  task TEXT NOT NULL,
+  run_id TEXT NOT NULL,
+  position INTEGER,
+  commit_id TEXT NOT NULL,
+  definitions TEXT NOT NULL,
+  PRIMARY KEY (repository_id, ref, file, task)
+);
+CREATE INDEX task_result_by_run ON task_result (run_id, task);

@@ -1,0 +1,33 @@
+"""Gives a repository its own names for statuses if another one has the same address, as in a second project."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+# Forges ignore the case of letters in a path.
+_OTHERS: Final = """
+SELECT other.status_scope FROM repository AS own JOIN repository AS other ON other.id != own.id AND other.forge != ''
+WHERE own.id = ? AND lower(json_extract(other.spec, '$.url')) = lower(json_extract(own.spec, '$.url'))
+"""
+_LATER_ONES: Final = """
+SELECT id FROM (
+  SELECT id, created_at,
+         row_number() OVER (PARTITION BY lower(json_extract(spec, '$.url')) ORDER BY created_at, id) AS number
+  FROM repository WHERE forge != '')
+WHERE number > 1 ORDER BY created_at, id
+"""
+
+
+def assign(db: sqlite3.Connection, repository_id: str) -> None:
+    """Give a repository at a new address the shortest scope that is free. It keeps that: forges require the names."""
+    project, name = db.execute("SELECT project, name FROM repository WHERE id = ?", (repository_id,)).fetchone()
+    taken = {scope.casefold() for (scope,) in db.execute(_OTHERS, (repository_id,))}
+    scope = next((one for one in ("", project, f"{project}/{name}") if one.casefold() not in taken), repository_id)
+    db.execute("UPDATE repository SET status_scope = ? WHERE id = ?", (scope, repository_id))
+
+
+def assign_all(db: sqlite3.Connection) -> None:
+    """For repositories that were added before scopes were: of those with one address, the first keeps its names."""
+    for (repository_id,) in db.execute(_LATER_ONES).fetchall():
+        assign(db, repository_id)

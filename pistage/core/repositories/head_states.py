@@ -1,0 +1,54 @@
+"""The state of a branch, tag or pull request. It has succeeded only if that is proven of the commit at its head."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from pistage.core.model import State
+
+_WORST_FIRST: Final = (State.FAILED, State.LOST, State.RUNNING, State.QUEUED, State.CANCELLED, State.SUCCEEDED)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeadRun:
+    """The newest run of a file on a head."""
+
+    id: str
+    file: str
+    state: State
+    is_current: bool  # it is of the head's commit, or `paths` relies on it for that
+    is_scheduled: bool = False
+    is_debugged: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class HeadState:
+    """`summary` is the state in words, or why there is none."""
+
+    state: State | None
+    summary: str
+
+
+def state_of_all(states: Collection[str]) -> State | None:
+    """The state of a head whose runs have these: a failure goes first, then what goes on. None without runs."""
+    return next((state for state in _WORST_FIRST if state in states), None)
+
+
+def head_state_of(runs: Sequence[HeadRun], due: Mapping[str, bool], *, is_lost: bool = False) -> HeadState:
+    """The state of a head with these runs. `due` says of a file whether the head's commit has asked for a run of it."""
+    state = state_of_all([run.state for run in runs])
+    current = [run for run in runs if run.is_current]
+    if state is None:
+        return HeadState(None, "no runs")
+    if state is not State.SUCCEEDED:
+        return HeadState(state, state if any(run.state is state for run in current) else f"{state} (older commit)")
+    if is_lost:
+        return HeadState(None, "unknown")
+    asked = {run.file for run in runs if due.get(run.file, not run.is_scheduled)} | {file for file in due if due[file]}
+    if not current or not asked <= {run.file for run in current if not run.is_scheduled}:
+        return HeadState(None, "not run")
+    return (
+        HeadState(None, "succeeded (debugged)") if any(run.is_debugged for run in current) else HeadState(state, state)
+    )

@@ -1,0 +1,148 @@
+"""`paths` skips only what has passed with the same files and the same definition."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.git.checked import a_checked
+from tests.support.git.watched import FILE
+
+PARTS = """\
+on: {push: true, pull_request: true}
+image: alpine
+uses:
+  api: {paths: [api], run: 'make api:{{ .git.short_commit }}'}
+  web: {paths: [web, '!**/*.md'], run: make web}
+"""
+OF_FILE = "on: {push: true, pull_request: true, paths: [src]}\nimage: alpine\nuses:\n  test: {run: make}\n"
+DOCS = {"docs/a": "1"}
+
+
+async def test_a_task_is_skipped_once_it_has_passed_and_names_that_run(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, PARTS) as ci:
+        assert await ci.push(DOCS) == ["api", "web"]
+        assert await ci.push({"api/a": "1", "web/notes.md": "1"}) == ["api"]
+        shutil.rmtree(tmp_path / "master/mirrors")  # as on a new leader
+        assert await ci.push({"docs/a": "2"}) == []
+        reasons = [task["reason"].partition(" since ")[2] for task in (await ci.on_run("GET", 3))["tasks"]]
+        assert reasons == ["it passed in shop/prices/ci#2", "it passed in shop/prices/ci#1"]
+        assert await ci.status() == "success #3 had nothing to do"
+        await ci.on_run("DELETE", 1)
+        assert await ci.push({"docs/a": "3"}) == ["web"]
+
+
+async def test_a_failure_is_not_skipped_by_a_new_message_by_documentation_or_by_another_part(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, PARTS) as ci:
+        assert await ci.push({"api/a": "bad"}, fails=["api"]) == ["api", "web"]
+        ci.watched.tree.git("commit", "--amend", "-m", "Reworded")
+        assert await ci.work(fails=["api"]) == ["api"]
+        assert await ci.push(DOCS, fails=["api"]) == ["api"]
+        assert await ci.push({"web/a": "1"}, fails=["api"]) == ["api", "web"]
+        assert ((await ci.status())[:7], (await ci.head())["state"]) == ("failure", "failed")
+
+
+async def test_what_was_not_tested_runs_with_the_next_push_and_so_does_a_revert(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, PARTS) as ci:
+        await ci.push({"api/a": "1"})
+        assert await ci.push({"api/a": "2"}, message="Later [skip ci]") == []
+        assert ((head := await ci.head())["state"], head["summary"]) == (None, "not run")
+        assert await ci.push(DOCS) == ["api"]
+        assert await ci.push({"api/a": "1"}) == ["api"]
+
+
+async def test_a_change_of_a_task_or_of_what_it_uses_runs_that_task_alone(tmp_path: Path) -> None:
+    text = PARTS + "  site: {paths: [site], dep: ./lib/site.yaml}\n"
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push({".pistage/lib/site.yaml": "run: make site"})
+        text = "# A comment\n" + text.replace("make web", "make -k web")
+        assert await ci.push({FILE: text}) == ["web"]
+        assert await ci.push({".pistage/lib/site.yaml": "run: make pages"}) == ["site"]
+        text = text.replace("[api]", "[api, lib]")
+        assert await ci.push({FILE: text}) == ["api"]
+        assert await ci.push({FILE: text + "env: {A: b}\n"}) == ["api", "site", "web"]
+
+
+async def test_a_new_ref_begins_with_the_results_of_the_default_branch_and_keeps_them(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, PARTS) as ci:
+        tree = ci.watched.tree
+        await ci.push({"api/a": "1"}, fails=["web"])
+        tree.git("switch", "-c", "topic")
+        assert await ci.push(DOCS) == ["web"]
+        tree.git("switch", "--ignore-other-worktrees", "main")
+        assert await ci.push({"api/a": "2"}) == ["api", "web"]
+        tree.git("switch", "topic")
+        assert await ci.push({"docs/a": "2"}) == []
+        tree.git("switch", "--detach")
+        tree.git("branch", "-D", "topic")
+        await ci.work()
+        assert await ci.watched.rows("SELECT DISTINCT ref FROM task_result") == [("refs/heads/main",)]
+
+
+async def test_nothing_relies_on_a_run_that_has_not_ended_was_cancelled_or_had_a_shell(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, PARTS) as ci:
+        ci.watched.tree.commit({"api/a": "1"})
+        await ci.watched.look()
+        assert await ci.push(DOCS, has_shell=True) == ["api", "api", "web", "web"]
+        assert await ci.push({"docs/a": "2"}) == ["api", "web"]
+
+
+@pytest.mark.parametrize("body", [{}, {"failed": True}])
+async def test_a_retry_is_the_last_run(tmp_path: Path, body: dict[str, bool]) -> None:
+    async with a_checked(tmp_path, PARTS) as ci:
+        await ci.push({"api/a": "1"}, fails=["api"])
+        await ci.on_run("POST", 1, "/retry", **body)
+        await ci.work()
+        assert await ci.push(DOCS) == []
+
+
+async def test_a_task_that_fails_in_a_scheduled_run_is_not_skipped_afterwards(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, PARTS + "schedule: '0 3 1 1 *'\n") as ci:
+        await ci.push({"api/a": "1"})
+        await ci.watched.api.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/run")
+        assert await ci.work(fails=["web"]) == ["api", "web"]
+        assert await ci.push(DOCS) == ["web"]
+
+
+async def test_the_paths_of_a_file_follow_the_same_rule(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, OF_FILE + "  ship: {when: .git.branch == 'main', run: ship}\n") as ci:
+        assert await ci.push({"src/a": "1"}, fails=["test"]) == ["ship", "test"]
+        assert await ci.push(DOCS) == ["ship", "test"]
+        assert (await ci.push({"docs/a": "2"}), await ci.status()) == ([], "")
+        assert (await ci.watched.last_reason()).endswith("since it passed in shop/prices/ci#2")
+        ci.watched.tree.git("switch", "-c", "topic")
+        assert await ci.push({"docs/a": "3"}) == []
+        for head in (await ci.head(), await ci.head("topic")):
+            assert (head["state"], [run["number"] for run in head["runs"]]) == ("succeeded", [2])
+        assert await ci.push({FILE: OF_FILE.replace("make", "make -k")}) == ["test"]
+
+
+async def test_a_submodule_may_have_changed_any_file_below_it(tmp_path: Path) -> None:
+    text = PARTS.replace("[api]", "[vendor/lib/src]")
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push(DOCS)
+        ci.watched.tree.git("update-index", "--add", "--cacheinfo", f"160000,{'a' * 40},vendor/lib")
+        ci.watched.tree.git("commit", "-m", "Bump")
+        assert await ci.work() == ["api"]
+
+
+async def test_tasks_that_hand_on_files_run_together(tmp_path: Path) -> None:
+    text = PARTS.replace("make web}", "make web, artifacts: {out: out}}") + (
+        "  pack: {paths: [pack], needs: [web], files: {in/: web.out}, run: pack}\n"
+        "  build: {paths: [lib], volumes: ['out:/out'], run: build}\n"
+        "  ship: {paths: [ship], needs: [build, api], volumes: ['out:/out'], run: ship}\n"
+    )
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push(DOCS)
+        assert await ci.push({"pack/a": "1"}) == await ci.push({"web/a": "1"}) == ["pack", "web"]
+        assert await ci.push({"ship/a": "1"}) == ["build", "ship"]
+        assert await ci.push({"api/a": "1"}) == ["api"]
+
+
+async def test_the_default_of_an_output_does_not_hide_the_failure_of_its_reader(tmp_path: Path) -> None:
+    text = PARTS.replace("[api], ", "[api], outputs: {tag: {default: none}}, ")
+    text += "  ship: {needs: [api], env: {TAG: '{{ .needs.api.outputs.tag }}'}, run: ship}\n"
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push({"api/a": "1"}, fails=["ship"])
+        assert await ci.push(DOCS) == ["api", "ship"]
+        assert await ci.push({"docs/a": "2"}) == ["ship"]

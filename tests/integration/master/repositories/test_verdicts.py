@@ -1,0 +1,234 @@
+"""A failure is replaced only by proof, and each forge gets statuses as it counts them."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, Repository
+from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.master.repositories.forges.http import ForgeRefusalError
+from tests.support.chaos.group import until
+from tests.support.git.checked import Checked, a_checked
+from tests.support.git.watched import a_file, a_watched
+from tests.support.master.people import a_project, propose
+
+BY_EVENT = """\
+on: {push: 'preview/*', pull_request: true}
+image: alpine
+uses:
+  test: {when: .git.event == 'pull_request', run: test}
+  preview: {when: .git.event == 'push', run: preview}
+"""
+BY_BASE = """\
+on: pull_request
+image: alpine
+uses:
+  quick: {run: quick}
+  full: {when: .git.pull_request.base == 'main', run: full}
+"""
+QUEUE = "gh-readonly-queue/main/pr-"
+
+
+def a_pull_request(ci: Checked, number: int = 1, *, is_fork: bool = False, base: str = "main") -> str:
+    """Of one commit on top of `main`, at which the tree stays."""
+    tree = ci.watched.tree
+    tree.git("switch", "--detach", "main")
+    commit = tree.commit({f"change-{number}": "1"})
+    tree.git("update-ref", f"refs/pull/{number}/head" if is_fork else f"refs/heads/topic-{number}", commit)
+    ci.watched.forge.open(number, f"topic-{number}", commit, is_fork=is_fork, base=base)
+    return commit
+
+
+async def set_forks(ci: Checked, forks: ForkRule) -> None:
+    settings = Repository(url=ci.watched.forge.remote.url, forge="git", path="shop/prices", forks=forks)
+    put = c.PutRepository(id="", project="default", owner="cluster", name="shop/prices", repository=settings)
+    await propose(ci.watched.api, put)
+
+
+async def test_only_its_own_ref_replaces_a_failure_even_if_that_is_closed_or_its_run_is_removed(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_EVENT) as ci:
+        commit = a_pull_request(ci)
+        await ci.work(fails=["test"])
+        ci.watched.tree.git("branch", "preview/a")
+        assert await ci.work() == ["preview"]
+        assert (await ci.status()).startswith("failure On pull request 1: #1 failed")
+        del ci.watched.forge.pull_requests[1]
+        await ci.work()
+        assert (await ci.status()).startswith("failure")
+        ci.watched.forge.open(1, "topic-1", commit)
+        await ci.work(fails=["test"])
+        await ci.status()
+        await ci.on_run("DELETE", 3)
+        await ci.on_run("POST", 2, "/retry")
+        await ci.work()
+        assert await ci.status() == "failure On pull request 1: its run has not passed, and was removed"
+        await ci.on_run("POST", 1, "/retry")
+        await ci.work()
+        assert (await ci.status()).startswith("success #5")
+
+
+async def test_a_cancelled_run_counts_until_its_ref_has_left_the_commit(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_EVENT.replace("run: test", "agent: {is: missing}, run: test")) as ci:
+        a_pull_request(ci)
+        await ci.watched.look()
+        await ci.on_run("POST", 1, "/cancel")
+        ci.watched.tree.git("branch", "preview/a")
+        await ci.work()
+        assert (await ci.status()).startswith("cancelled On pull request 1")
+        del ci.watched.forge.pull_requests[1]
+        await ci.work()
+        assert (await ci.status()).startswith("success #2")
+
+
+async def test_a_fork_counts_beside_a_trusted_run_only_for_the_steps_that_this_lacks(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_EVENT) as ci:
+        await set_forks(ci, ForkRule.RUN)
+        commit = a_pull_request(ci, is_fork=True)
+        await ci.work(fails=["test"])
+        ci.watched.tree.git("branch", "preview/a")
+        await ci.work()
+        assert (await ci.status()).startswith("failure On pull request 1")
+        ci.watched.forge.open(2, "preview/a", commit)
+        await ci.work()
+        assert (await ci.status()).startswith("success #3")
+
+
+async def test_a_run_with_a_shell_fails_its_check_and_a_clean_retry_passes_it(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_BASE) as ci:
+        a_pull_request(ci)
+        await ci.work(has_shell=True, fails=["full"])
+        await ci.on_run("POST", 1, "/retry", failed=True)
+        assert await ci.work() == ["full"]
+        assert (await ci.status()).startswith("failure Debugged in a shell: #2 does not count")
+        assert StatusState.SUCCESS not in {one.state for one in ci.watched.forge.statuses}
+        await ci.on_run("POST", 2, "/retry")
+        await ci.work()
+        assert (await ci.status()).startswith("success #3")
+
+
+async def test_a_new_base_runs_again_and_a_retry_for_the_old_one_proves_nothing(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_BASE.replace("{run: quick", "{paths: [src], run: quick")) as ci:
+        commit = a_pull_request(ci, base="lower")
+        assert await ci.work() == ["quick"]
+        ci.watched.forge.open(1, "topic-1", commit)
+        assert await ci.work(fails=["full"]) == ["full", "quick"]
+        await ci.on_run("POST", 1, "/retry")
+        assert await ci.work() == ["quick"]
+        assert (await ci.status()).startswith("failure #2")
+        heads = (await ci.watched.api.call("GET", "/api/v1/repositories/shop%2Fprices/heads?kind=pull_request"))[1]
+        assert [(one["pull_request"]["base"], one["state"]) for one in heads["items"]] == [("main", "failed")]
+
+
+async def test_the_run_of_a_push_stands_for_its_pull_request_unless_that_has_further_steps(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_EVENT.replace("'preview/*'", "true")) as ci:
+        a_pull_request(ci)
+        assert await ci.work(fails=["test"]) == ["preview", "test"]
+        assert (await ci.status()).startswith("failure On pull request 1")
+        await ci.on_run("DELETE", 2)
+        heads = (await ci.watched.api.call("GET", "/api/v1/repositories/shop%2Fprices/heads?kind=pull_request"))[1]
+        assert [one["summary"] for one in heads["items"]] == ["not run"]
+
+
+async def test_a_second_project_has_statuses_of_its_own_for_good(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as watched:
+        api, url = watched.api, watched.forge.remote.url
+        await a_project(api, "data")
+        forge = c.PutForge(
+            project="data", owner="cluster", name="git", forge=Forge(kind=ForgeKind.GITEA, url=watched.server.url)
+        )
+        settings = Repository(url=url.upper(), forge="git", path="shop/prices")
+        put = c.PutRepository(id=wire.new_id(), project="data", owner="cluster", name="prices", repository=settings)
+        for command in (forge, put, again := replace(put, id=wire.new_id(), name="again")):
+            await propose(api, command)
+
+        async def contexts() -> set[str]:
+            for one in (put, again):
+                await api.master.context.watcher.look_now(one.id)
+            commit = watched.tree.commit()
+            for (repository_id,) in (there := await watched.rows("SELECT id FROM repository")):
+                await api.master.context.watcher.look_now(repository_id)
+            return await until(
+                lambda: {one.context for one in watched.forge.statuses if one.commit == commit},
+                60,
+                is_there=lambda found: len(found) == len(there),
+            )
+
+        assert await contexts() == {"Pistage/ci", "Pistage/data/ci", "Pistage/data/again/ci"}
+        await propose(api, c.DeleteRepository(project="default", name="shop/prices"))
+        await propose(api, put)
+        assert await contexts() == {"Pistage/data/ci", "Pistage/data/again/ci"}
+
+
+async def test_gitlab_has_no_green_pipeline_before_its_last_status(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file(), kind=ForgeKind.GITLAB) as ci:
+        forge, is_down = ci.watched.forge, True
+
+        async def post_status(status: CommitStatus) -> None:
+            if is_down:
+                raise ForgeRefusalError(forge.url, "POST", 503, "")
+            forge.statuses.append(status)
+
+        forge.post_status = post_status
+        other = a_file(name="Other").replace("test:", "other:")
+        for fails in (["other"], []):
+            is_down, forge.statuses[:] = True, []
+            await ci.push({".pistage/other.yaml": other}, fails=fails)
+            is_down = False
+            await ci.status()
+            pipeline, green = {}, []
+            for one in forge.statuses:
+                pipeline[one.context] = one.state
+                green += [len(pipeline)] if set(pipeline.values()) == {StatusState.SUCCESS} else []
+            assert (len(pipeline), green) == (2, [] if fails else [2])
+
+
+async def test_at_gitlab_each_ref_gets_the_end_of_its_own_run(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_EVENT, kind=ForgeKind.GITLAB) as ci:
+        a_pull_request(ci)
+        await ci.watched.look()
+        ci.watched.tree.git("branch", "preview/a")
+        await ci.work(fails=["test"])
+        await ci.status()
+        ends = {one.ref: one.state for one in ci.watched.forge.statuses}
+        assert ends == {"refs/heads/topic-1": "failure", "refs/heads/preview/a": "success"}
+
+
+async def test_a_schedule_posts_no_status(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file() + "schedule: '0 3 1 1 *'\n") as ci:
+        await ci.watched.api.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/run")
+        assert await ci.work() == ["test"]
+        await ci.on_run("POST", 1, "/retry")
+        await ci.work()
+        assert (await ci.status(), ci.watched.forge.statuses) == ("", [])
+
+
+async def test_the_merge_queue_runs_as_its_pull_request_and_behind_a_fork_as_a_fork(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file("{push: [main], pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
+        tree = ci.watched.tree
+        for number in (1, 2, 3):
+            a_pull_request(ci, number, is_fork=number == 2)
+        await ci.work()
+        tree.git("switch", "--detach", "main")
+
+        def enqueue(number: int) -> str:
+            onto = tree.git("rev-parse", "HEAD")
+            tree.commit({f"change-{number}": "1"}, "A squash [skip ci]")
+            tree.git("branch", branch := f"{QUEUE}{number}-{onto}")
+            return branch
+
+        first, second, third = (enqueue(number) for number in (1, 2, 3))
+        assert await ci.work() == ["test"]
+        asked = "SELECT git_ref, git_event, pull_request, is_untrusted, needs_approval FROM run WHERE number > 3"
+        assert sorted(await ci.watched.rows(asked)) == [
+            (f"refs/heads/{first}", "pull_request", 1, None, None),
+            (f"refs/heads/{second}", "pull_request", 2, 1, 1),
+            (f"refs/heads/{third}", "pull_request", 3, 1, 1),
+        ]
+        assert (await ci.status(first)).startswith("success")
+        tree.git("branch", "-D", second, third)  # and one comes behind the fork that has left
+        tree.git("switch", "--detach", "HEAD^")
+        stale = enqueue(1)
+        await set_forks(ci, ForkRule.IGNORE)
+        assert (await ci.work(), await ci.status(stale)) == ([], "")
+        assert await ci.watched.rows("SELECT 1 FROM run WHERE finished_at IS NULL AND number > 3") == []

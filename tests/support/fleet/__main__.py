@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import subprocess
 import sys
 import time
 
@@ -24,7 +23,8 @@ def main() -> int:
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     options = parser.parse_args()
     if options.mutants:
-        return _table(options.mutants[1:] or list(mutants.BY_NAME), options.seeds)
+        chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
+        return mutants.print_table("tests.support.fleet", chosen, options.seeds)
     if options.mutant:
         mutants.BY_NAME[options.mutant].install()  # before anything imports the program
     logging.disable(logging.CRITICAL)  # of the program under test, which has reason for many
@@ -44,24 +44,6 @@ def _run(options: argparse.Namespace) -> int:
     took_s = time.process_time() - start
     print(f"{took_s:.1f} s, {report.events / took_s:,.0f} events/s", file=sys.stderr)
     return 1 if report.failures else 0
-
-
-def _table(names: list[str], seeds: str) -> int:
-    """Each mutant in a process of its own: what is imported cannot be taken back."""
-    print(f"{'mutant':36} {'seed':>5}  fell")
-    alive = []
-    for name in names:
-        command = [sys.executable, "-m", "tests.support.fleet", "--seeds", seeds, "--mutant", name]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=3_600, check=False)
-        found = [line for line in done.stdout.splitlines() if line.startswith("seed ")]
-        if not found:
-            alive.append(name)
-        seed, _, rest = found[0].removeprefix("seed ").partition(": ") if found else ("-", "", "ALIVE")
-        print(f"{name:36} {seed:>5}  {rest.partition(':')[0]:10} {mutants.BY_NAME[name].bug}", flush=True)
-        if done.returncode not in (0, 1):
-            print(done.stderr)
-    print(f"{len(names) - len(alive)} of {len(names)} killed by seeds {seeds}")
-    return 1 if alive else 0
 
 
 if __name__ == "__main__":

@@ -7,6 +7,8 @@ are left to the tests of their own: a gang that does not look for more memory wh
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from dataclasses import dataclass
 
 from tests.support.sim.mutating import Edit, install
@@ -26,6 +28,24 @@ class Mutant:
     def install(self) -> None:
         """From here on this process has the fault; RuntimeError if its modules are imported already."""
         install(self.edits)
+
+
+def print_table(simulator: str, chosen: list[Mutant], seeds: str) -> int:
+    """Each mutant in a process of its own: what is imported cannot be taken back. Returns the exit code."""
+    print(f"{'mutant':36} {'seed':>5}  fell")
+    alive = []
+    for name, bug in ((one.name, one.bug) for one in chosen):
+        command = [sys.executable, "-m", simulator, "--seeds", seeds, "--mutant", name]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=3_600, check=False)
+        found = [line for line in done.stdout.splitlines() if line.startswith("seed ")]
+        if not found:
+            alive.append(name)
+        seed, _, rest = found[0].removeprefix("seed ").partition(": ") if found else ("-", "", "ALIVE")
+        print(f"{name:36} {seed:>5}  {rest.partition(':')[0]:10} {bug}", flush=True)
+        if done.returncode not in (0, 1):
+            print(done.stderr)
+    print(f"{len(chosen) - len(alive)} of {len(chosen)} killed by seeds {seeds}")
+    return 1 if alive else 0
 
 
 def _view(name: str, bug: str, module: str, old: str, new: str) -> Mutant:

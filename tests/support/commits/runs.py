@@ -1,0 +1,47 @@
+"""Plays seeds, and reports what they reached and which invariants fell."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest import mock
+
+from pistage.git import program
+from tests.support.commits.world import World
+from tests.support.sim.violation import Violation
+
+EVENTS = 250  # of a seed
+
+
+@dataclass
+class CommitsReport:
+    events: int = 0
+    reached: Counter[str] = field(default_factory=Counter)
+    failures: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        reached = ", ".join(f"{what} {count}" for what, count in sorted(self.reached.items()))
+        return "\n".join([f"{self.events:,} events; {reached}", *self.failures])
+
+
+def run(seeds: Iterable[int], *, events: int = EVENTS) -> CommitsReport:
+    """Until the first seed that fails."""
+    report = CommitsReport()
+    for seed in seeds:
+        # The forge's repository is a directory, which the product never fetches from.
+        with TemporaryDirectory() as directory, mock.patch.dict(program._ENVIRONMENT, GIT_ALLOW_PROTOCOL="file"):
+            world = World(seed, Path(directory))
+            try:
+                asyncio.run(world.play(events))
+            except Violation as violation:
+                last = " ".join(world.history[-12:])
+                report.failures.append(f"seed {seed}: {violation}; event {len(world.history)}, after: {last}")
+        report.events += len(world.history)
+        report.reached += world.reached
+        if report.failures:
+            break
+    return report

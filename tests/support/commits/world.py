@@ -1,0 +1,306 @@
+"""One history: a seed chooses the forge, the pipelines, and each event at the forge, on the agent and on the leader."""
+
+from __future__ import annotations
+
+import inspect
+import sqlite3
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.access import Role
+from pistage.core.model import AgentInfo, Capacity, Feature, Result, State
+from pistage.core.partial_retry import kept_when_retrying_failed
+from pistage.core.plans.git import BRANCHES
+from pistage.core.plans.plan import FailureClass
+from pistage.core.repositories.head_states import head_state_of
+from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, Repository
+from pistage.core.retention import Drop
+from pistage.errors import PistageError
+from pistage.master.state.queries import run_queries
+from pistage.master.state.queries.repositories import head_queries
+from tests.support.commits.contents import TaskModel, first_contents
+from tests.support.commits.developers import MAIN, RELEASE, Developers
+from tests.support.commits.forge import SimForge
+from tests.support.commits.leader import Leader, LeaderDiedError
+from tests.support.commits.oracle import QUEUE, Oracle
+from tests.support.sim.violation import Violation
+
+_PASSED = Result(state=State.SUCCEEDED, exit_code=0)
+_FAILED = Result(state=State.FAILED, failure=FailureClass.FAILURE, exit_code=1, reason="exit code 1")
+_TASKS = """
+SELECT task.run_id, task.position, task.name, task.state, task.attempt_id, attempt.fence, run.retry_of, git_ref,
+  git_commit, git_event, git_file, is_untrusted, (SELECT name FROM task AS matrix
+  WHERE matrix.run_id = task.run_id AND matrix.position = COALESCE(task.leg_of, task.position)) AS model
+FROM task JOIN run ON run.id = task.run_id LEFT JOIN attempt ON attempt.id = task.attempt_id
+WHERE task.state IN ('queued', 'running') ORDER BY run.rowid, task.position
+"""
+_ABOUT = {"project": "default", "owner": "cluster"}
+
+
+class World:
+    """`history` has the name of each event so far."""
+
+    def __init__(self, seed: int, directory: Path) -> None:
+        self._rng = rng = Random(seed)
+        self.forge = forge = SimForge(directory / "forge.git", list(ForgeKind)[seed % len(ForgeKind)])
+        first = forge.commit(first_contents(rng))
+        for ref in (MAIN, RELEASE):
+            forge.set_ref(ref, first)
+        self.oracle, self.leader, self.people = Oracle(forge), Leader(directory, forge), Developers(forge, rng)
+        forge.on_post, forge.post_fails = self.oracle.check_post, self._post_fails
+        self.history: list[str] = []
+        self._backup: sqlite3.Connection | None = None
+        self._with_shell: set[str] = set()  # attempts
+        self._started: list[sqlite3.Row] = []
+        self._is_calm = self._was_restored = False
+
+    @property
+    def reached(self) -> Counter[str]:
+        return self.oracle.reached
+
+    async def play(self, events: int) -> None:
+        """Violation if an invariant falls."""
+        self._set_up()
+        await self.look()
+        actions = self.people.actions() | self._own_actions()
+        weights = [
+            one * self._rng.choice((1, 1, 1, 5) if one < 5 else (1,)) for one in actions.values()
+        ]  # rare ones meet
+        for action in self._rng.choices(list(actions), weights, k=events):
+            self.history.append(action.__name__)
+            try:
+                if inspect.isawaitable(done := action()):
+                    await done
+            except LeaderDiedError:
+                self.reached["leader died"] += 1
+                self.leader.elect(has_mirror=self._rng.random() < 0.5)
+            self.oracle.note_forge()
+        await self.come_to_rest()
+
+    def _own_actions(self) -> dict[Callable[[], object], float]:
+        return {
+            self.look: 16,  # a delivery only wakes the leader: one that is lost, late or out of order is a look later
+            self.post: 16,
+            self.work: 26,
+            self.open_shell: 2,
+            self.retry: 3,
+            self.cancel: 1.5,
+            self.decide: 2,
+            self.remove_run: 1.5,
+            self.show: 4,
+            self.upset_api: 1,
+            self.change_leader: 1.5,
+            self.back_up: 0.4,
+            self.restore: 0.3,
+            self.come_to_rest: 2,
+            self.push_documentation: 1,
+        }
+
+    def _set_up(self) -> None:
+        forks = self._rng.choice((ForkRule.APPROVE, ForkRule.RUN))
+        repository = Repository(url=self.forge.url, forge="git", path="shop/app", forks=forks)
+        room = Capacity(cpus_milli=1 << 20, memory_bytes=1 << 40, slots=10_000)
+        agent = AgentInfo(
+            id="a", name="a", incarnation="1", version="1", runtimes=("docker",), capacity=room, features=tuple(Feature)
+        )
+        for command in (
+            c.RaiseVersion(command_version=self.leader.command_version),
+            c.PutForge(**_ABOUT, name="git", forge=Forge(kind=self.forge.kind, url="https://git.example.org")),
+            c.PutRepository(**_ABOUT, id="r", name="shop/app", repository=repository),
+            c.RegisterAgent(info=agent),
+        ):
+            assert self.leader.apply(command).error is None
+
+    # --- the leader and the forge's API -------------------------------------------------------------------------------
+
+    async def look(self) -> None:
+        try:
+            await self.leader.look()
+        except PistageError:
+            if not self.forge.is_api_down and self.forge.stale_pulls is None:
+                raise
+        else:
+            if self.forge.stale_pulls is None:
+                self.oracle.note_look()
+
+    async def post(self) -> None:
+        with suppress(PistageError):
+            await self.leader.post(is_retry=self._is_calm or self._rng.random() < 0.5)
+
+    def _post_fails(self) -> str:
+        return "" if self._is_calm or self._rng.random() < 0.9 else self._rng.choice(("before", "after"))
+
+    def upset_api(self) -> None:
+        """It goes down, or lags behind Git; or it is well again."""
+        forge, chance = self.forge, self._rng.random()
+        forge.is_api_down = chance < 0.3
+        if chance > 0.7 and forge.stale_pulls is None:
+            forge.stale_pulls = forge.listed_pulls()
+
+    def change_leader(self) -> None:
+        self.leader.fuse = self._rng.randint(1, 6)
+
+    def back_up(self) -> None:
+        self._backup = self.leader.back_up()
+
+    def restore(self) -> None:
+        """The attempts that go on are those of the backup, with the shells that they had then."""
+        if self._backup is not None:
+            self.leader.restore(self._backup)
+            self.oracle.note_restore()
+            self.forge.stale_pulls, self._was_restored = None, True
+            marked = self.leader.rows(
+                "SELECT attempt.id FROM attempt JOIN run ON run.id = run_id AND debugged NOT NULL"
+            )
+            self._with_shell &= {row["id"] for row in marked}
+            self.reached["restore"] += 1
+
+    # --- the agent ---------------------------------------------------------------------------------------------------
+
+    async def work(self) -> bool:
+        """Some tasks begin, and some end. Returns whether there was anything to do."""
+        has_resolved = await self.leader.resolve()
+        tasks = self.leader.rows(_TASKS)
+        for task in (one for one in tasks if self._is_calm or self._rng.random() < 0.6):
+            if task["state"] == "queued":
+                self._begin(task)
+            else:
+                self._end(task)
+        return has_resolved or bool(tasks)
+
+    def _begin(self, task: sqlite3.Row) -> None:
+        run_id, attempt_id, commit = task["run_id"], wire.new_id(), task["git_commit"]
+        given = c.Assignment(
+            attempt_id=attempt_id, run_id=run_id, position=task["position"], agent_id="a", agent_epoch=1
+        )
+        answer = self.leader.apply(c.AssignTasks(assignments=(given,))).value
+        if answer["refused"]:
+            return
+        accepted = c.Accepted(at=self.leader.at, attempt_id=attempt_id, fence=answer["fence"], runtime="docker")
+        self.leader.apply(c.RecordEvents(events=(accepted,)))
+        self._started.append(task)
+        if task["retry_of"] is None:
+            self.oracle.note_start(run_id, (task["git_ref"], commit, task["git_event"]), task["git_file"])
+        if task["git_ref"].startswith(QUEUE) and commit in self.people.of_forks:
+            self.reached["fork in the queue"] += 1
+            if not task["is_untrusted"]:
+                raise Violation("trust", f"{task['git_ref']} has code of a fork, and runs trusted")
+        source = self._model_of(task).files_from
+        if source and not self.leader.rows(
+            "SELECT 1 FROM task WHERE run_id = ? AND name = ? AND state = 'succeeded'", run_id, source
+        ):
+            raise Violation("files", f"{task['name']} of {commit} begins without the files of {source}")
+
+    def _end(self, task: sqlite3.Row) -> None:
+        """In a shell somebody has made it pass. Now and then a task fails for no fault of its commit."""
+        contents, model = self.forge.commits[task["git_commit"]].contents, self._model_of(task)
+        passes = contents.passes(model) and (self._is_calm or self._rng.random() < 0.97)
+        if passes and task["attempt_id"] not in self._with_shell:
+            leg = "".join(filter(str.isdigit, task["name"]))
+            self.oracle.note_pass(task["git_commit"], contents.file_at(task["git_file"]), model, leg)
+        passes = passes or task["attempt_id"] in self._with_shell
+        about = {"at": self.leader.at, "attempt_id": task["attempt_id"], "fence": task["fence"]}
+        outputs = '{"found": "yes"}' if passes and model.name == "api" else ""
+        self.leader.apply(
+            c.RecordEvents(events=(c.Finished(**about, result=_PASSED if passes else _FAILED, outputs=outputs),))
+        )
+
+    def _model_of(self, task: sqlite3.Row) -> TaskModel:
+        file = self.forge.commits[task["git_commit"]].contents.file_at(task["git_file"])
+        return next(one for one in file.tasks if one.name == task["model"])
+
+    # --- users of Pistage --------------------------------------------------------------------------------------------
+
+    def open_shell(self) -> None:
+        if running := [one for one in self.leader.rows(_TASKS) if one["state"] == "running"]:
+            task = self._rng.choice(running)
+            about = {"run_id": task["run_id"], "task": task["name"], "attempt_id": task["attempt_id"]}
+            if self.leader.apply(c.MarkDebugged(**about, step="1", owner="ada", agent_id="a")).error is None:
+                self._with_shell.add(task["attempt_id"])
+                self.reached["shell"] += 1
+
+    async def retry(self) -> None:
+        if run_id := self._a_run("finished_at NOT NULL"):
+            kept: tuple[str, ...] = ()
+            async with self.leader.snapshot() as snapshot:
+                with suppress(PistageError):  # nothing has failed
+                    kept = kept_when_retrying_failed((await run_queries.run_to_retry(snapshot, run_id)).tasks)
+            command = c.RetryRun(run_id=wire.new_id(), retry_of=run_id, owner="ada", kept=self._rng.choice((kept, ())))
+            self.reached["retry"] += self.leader.apply(command).error is None
+
+    def cancel(self) -> None:
+        if run_id := self._a_run("finished_at IS NULL"):
+            self.leader.apply(c.CancelRun(run_id=run_id, owner="ada", reason="by hand"))
+
+    def decide(self) -> bool:
+        """Approve or reject the commit of a fork. Returns whether one has waited."""
+        waiting = self.leader.rows(
+            "SELECT run_id FROM approval JOIN run ON id = run_id WHERE approval.state = 'waiting' ORDER BY run.rowid"
+        )
+        for (run_id,) in waiting[:1]:
+            about = {"run_id": run_id, "task": "approval", "owner": "cluster", "role_max": Role.ADMIN}
+            assert self.leader.apply(c.DecideApproval(**about, is_approved=self._rng.random() < 0.8)).error is None
+        return bool(waiting)
+
+    def remove_run(self) -> None:
+        if run_id := self._a_run("finished_at NOT NULL"):
+            self.leader.apply(c.RemoveRuns(removals=(Drop(run_id=run_id, reason="by hand"),), owner="ada"))
+
+    def _a_run(self, condition: str) -> str:
+        rows = self.leader.rows(f"SELECT id FROM run WHERE {condition} ORDER BY rowid DESC LIMIT 10")
+        return self._rng.choice(rows)["id"] if rows else ""
+
+    async def show(self) -> dict[str, str]:
+        """Check the heads that Pistage shows as succeeded, and return their commits."""
+        green = {}
+        async with self.leader.snapshot() as snapshot:
+            repository = await head_queries.repository(snapshot, "default", "shop/app")
+            for head in self.leader.rows("SELECT * FROM head ORDER BY ref"):
+                runs = await head_queries.runs_of_head(snapshot, repository, head)
+                if head_state_of(runs, head_queries.due_files(head)).state is State.SUCCEEDED:
+                    self.oracle.check_shown(head["ref"], head["commit_id"])
+                    green[head["ref"]] = head["commit_id"]
+        return green
+
+    # --- checks that need calm ---------------------------------------------------------------------------------------
+
+    async def come_to_rest(self) -> None:
+        self.forge.is_api_down, self.forge.stale_pulls, self.leader.fuse, self._is_calm = False, None, None, True
+        self.oracle.note_forge()
+        await self.look()
+        while await self.work() or self.decide():
+            await self.post()
+        await self.post()
+        self.oracle.check_at_rest(was_restored=self._was_restored)
+        await self.show()
+        refused = self.leader.rows("SELECT reason FROM run WHERE json_extract(plan, '$.refusal') != ''")
+        assert not refused, f"a file that cannot be planned tests nothing: {refused[0][0]}"
+        self._is_calm = False
+
+    async def push_documentation(self) -> None:
+        """Twice: the first push finds the branch in any state, and may have to run what a retry or a removal left."""
+        await self.come_to_rest()
+        ref = self._rng.choice([one for one in self.forge.refs if one.startswith(BRANCHES) and QUEUE not in one])
+        if self._rng.random() < 0.4:
+            self.forge.set_ref(ref := f"{BRANCHES}docs/{len(self.history)}", self.forge.refs[MAIN])
+        self.people.push_readme(ref)
+        await self.come_to_rest()
+        if ref in await self.show():
+            if ref != MAIN and self._rng.random() < 0.5:  # whose results it may rely on
+                self.people.push(MAIN)
+                await self.come_to_rest()
+            self._started.clear()
+            self.people.push_readme(ref)
+            await self.come_to_rest()
+            for task in (one for one in self._started if one["git_ref"] == ref):
+                file = self.forge.commits[task["git_commit"]].contents.file_at(task["git_file"])
+                if file.has_paths or self._model_of(task).has_paths:
+                    raise Violation("skip", f"a push of documentation to {ref} runs {file.path} {task['name']}")
+            self.reached["documentation skips"] += 1
+        if ref.startswith(f"{BRANCHES}docs/"):
+            self.forge.set_ref(ref, None)

@@ -428,9 +428,14 @@ class Plan:
     fingerprints: tuple[Fingerprint, ...] = ()  # if its file has `paths`
 
     @property
-    def selected_steps(self) -> frozenset[tuple[str, str]]:
-        """The steps that no condition leaves out, by task and id. Those of a task that `paths` skips are among them."""
-        return frozenset((task.name, step.id) for task in self.tasks for step in task.steps() if not step.skip_reason)
+    def selected_steps(self) -> frozenset[tuple[object, ...]]:
+        """The steps that no condition leaves out, with what they execute; also those of tasks that `paths` skips."""
+        return frozenset(
+            (task.name, task.matrix, step.id, step.script, step.command, step.program and step.program.text)
+            for task in self.tasks
+            for step in task.steps()
+            if step.skip_reason is None
+        )
 
     def refused(self, refusal: str) -> Plan:
         """The plan of a run that fails for this reason, in place of this one."""

@@ -28,6 +28,7 @@ class RepositoryEvent:
     moves: tuple[HeadMove, ...]
     git_ref: str = ""
     pull_requests: tuple[PullRequest, ...] = ()
+    has_new_base: bool = False  # one of these has
 
     @property
     def commit(self) -> str:
@@ -62,11 +63,9 @@ def events_between(
     Each of the known `pull_requests` that has another base by now has moved, too.
     """
     bases = {about.ref: about.base for one in pull_requests if (about := one.pull_request) is not None}
-
-    def has_moved(ref: str) -> bool:
-        about = seen[ref].pull_request
-        return known.get(ref) != seen[ref].commit or (about is not None and bases.get(ref, about.base) != about.base)
-
+    retargeted = {
+        ref for ref, base in bases.items() if ref in seen and (now := seen[ref].pull_request) and now.base != base
+    }
     together: dict[str, list[str]] = {}
     for ref, head in seen.items():
         together.setdefault(head.git_ref, []).append(ref)
@@ -76,10 +75,13 @@ def events_between(
         if ref not in seen
     ]
     for git_ref, refs in together.items():
-        moves = tuple(move_to(ref, seen[ref], known.get(ref, "")) for ref in refs if has_moved(ref))
-        if moves:
+        moved = (ref for ref in refs if known.get(ref) != seen[ref].commit or ref in retargeted)
+        if moves := tuple(move_to(ref, seen[ref], known.get(ref, "")) for ref in moved):
             opened = tuple(about for ref in refs if (about := seen[ref].pull_request) is not None)
-            events.append(RepositoryEvent(moves=moves, git_ref=git_ref, pull_requests=opened))
+            has_new_base = not retargeted.isdisjoint(refs)
+            events.append(
+                RepositoryEvent(moves=moves, git_ref=git_ref, pull_requests=opened, has_new_base=has_new_base)
+            )
     return sorted(events, key=lambda event: event.is_of_fork)
 
 

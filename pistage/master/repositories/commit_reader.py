@@ -24,6 +24,7 @@ class CommitReader:
     seen: Mapping[str, SeenHead]
     default_branch: str
     sender: str
+    were_open: tuple[SeenHead, ...] = ()  # pull requests, at the look before: one may be merged during this look
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
         """What is known of a move without its commit."""
@@ -76,10 +77,13 @@ class CommitReader:
 
     async def _queued_in(self, event: RepositoryEvent) -> PullRequest | None:
         """The pull request in a branch of the merge queue. It is a fork's if the branch has code of any fork."""
-        about = None if self.at_forge is None else merge_queue.queued_in(event.git_ref, self.seen)
+        if self.at_forge is None or merge_queue.queued_in(event.git_ref, {}) is None:
+            return None
+        pulls = {one.number: one for head in (*self.were_open, *self.seen.values()) if (one := head.pull_request)}
+        about = merge_queue.queued_in(event.git_ref, pulls)
         if about is None or about.is_fork:
             return about
         if (base := self.seen.get(BRANCHES + about.base)) is None:
             return replace(about, is_fork=True)
         added = await self.mirror.commits_between(base.commit, event.commit)
-        return replace(about, is_fork=merge_queue.has_code_of_fork(event.git_ref, added, self.seen))
+        return replace(about, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))

@@ -134,8 +134,8 @@ class Looker:
             await self._take_default_branch(repository, reader)
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
-            events = events_between(known, reader.seen, await repository_queries.pull_requests(snapshot, repository.id))
-        problems, is_behind = [], False
+            reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
+        events, problems, is_behind = events_between(known, reader.seen, reader.were_open), [], False
         for event in events:
             try:
                 await self._move(repository, reader, event, cause)
@@ -214,8 +214,7 @@ class Looker:
             commits = [one for one in commits if not one.git.queue_branch]
             moves = await event_runs.with_runs(planner, repository.project, event.moves, commits)
             return [replace(move, skips=None) for move in moves]
-        has_new_base = any(move.before == move.after for move in event.moves)  # which tasks may read
-        skipper = None if has_new_base else Skipper(replica, repository.id, reader.mirror)
+        skipper = None if event.has_new_base else Skipper(replica, repository.id, reader.mirror)  # tasks may read it
         return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
 
 

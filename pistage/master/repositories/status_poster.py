@@ -70,14 +70,14 @@ class StatusPoster:
             try:
                 await self._post_together(repository, together)
             except PistageError as error:
-                if error.code in TRANSIENT_CODES and not isinstance(error, ForgeRefusalError):
+                if _is_outage(error):
                     raise
                 refusal = error
         if refusal is not None:
             raise refusal
 
     async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> Iterable[list[_Due]]:
-        """The statuses that the forge counts together: each alone, or at GitLab those of a commit and a ref."""
+        """The statuses that the forge may count together: those of a commit, at GitLab those of a commit and a ref."""
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
         for one in statuses:
@@ -93,9 +93,8 @@ class StatusPoster:
                 url=self._url_of(repository.project, run_id),
                 ref=ref or next(one.ref for one in parts if one.run_id == run_id),
             )
-            batches[commit, ref or context].append(
-                _Due(status, [one for one in parts if one.problem or not one.is_final])
-            )
+            untold = [one for one in parts if not one.is_final or (one.problem and one.is_at_head)]
+            batches[commit, ref].append(_Due(status, untold))
         return [batch for batch in batches.values() if any(not part.is_final for one in batch for part in one.parts)]
 
     async def _has_pipelines(self, repository: StoredRepository) -> bool:
@@ -104,24 +103,33 @@ class StatusPoster:
         return row is not None and codec.from_json(Forge, row["spec"]).kind is ForgeKind.GITLAB
 
     async def _post_together(self, repository: StoredRepository, together: list[_Due]) -> None:
-        """A pipeline is green if the statuses that it has so far are. So successes come last, and after no refusal."""
+        """Successes come last, and after no refusal.
+
+        A pipeline at GitLab, and a required pattern at Gitea, is green if the statuses that it has so far are.
+        """
         due = sorted(
             (one for one in together if not one.is_posted), key=lambda one: one.status.state is StatusState.SUCCESS
         )
         for one in together:
             if one.is_posted:
                 await self._record(one)
-        try:
-            if _must_announce_last(due):
-                await self._send(repository, replace(due[-1].status, state=StatusState.PENDING))
-            while due:
-                await self._send(repository, due[0].status)
-                await self._record(due[0])
-                del due[0]
-        except PistageError as error:
-            given_up = [await self._record_problem(part, error) for one in due for part in one.parts]
-            if not all(given_up):
-                raise
+        refusal, is_given_up = None, True
+        for one in due:
+            try:
+                if refusal is not None and one.status.state is StatusState.SUCCESS:
+                    raise refusal
+                if one is due[0] and _must_announce_last(due):
+                    await self._send(repository, replace(due[-1].status, state=StatusState.PENDING))
+                await self._send(repository, one.status)
+            except PistageError as error:
+                refusal = error
+                is_given_up = all([is_given_up, *[await self._record_problem(part, error) for part in one.parts]])
+                if _is_outage(error):
+                    raise
+            else:
+                await self._record(one)
+        if refusal is not None and not is_given_up:
+            raise refusal
 
     async def _send(self, repository: StoredRepository, status: CommitStatus) -> None:
         if (at_forge := await self._remotes.at_forge(repository)) is not None:
@@ -143,8 +151,13 @@ class StatusPoster:
         return is_given_up
 
 
+def _is_outage(error: PistageError) -> bool:
+    """Whether other statuses would meet the same error."""
+    return error.code in TRANSIENT_CODES and not isinstance(error, ForgeRefusalError)
+
+
 def _must_announce_last(due: list[_Due]) -> bool:
-    """Whether all are successes, and the first would make their pipeline green before it has the last."""
+    """Whether all are successes, and the first would make their commit green before it has the last."""
     if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
         return False
     return not any(one.posted.startswith(_UNDER_WAY) for one in due[-1].parts)

@@ -78,7 +78,7 @@ MUTANTS = (
         "a-base-is-no-move",
         "a pull request that gets another base does not run again",
         "core.repositories.comparison",
-        "bases.get(ref, about.base) != about.base",
+        "now.base != base",
         "False",
     ),
     _mutant(
@@ -134,8 +134,8 @@ MUTANTS = (
         "the-queue-is-trusted",
         "a pull request behind a fork's in the merge queue runs trusted",
         "core.repositories.merge_queue",
-        "return is_behind_unknown or any(is_fork for _, is_fork in known)",
-        "return False",
+        "    return any(about.is_fork",
+        "    return False and any(about.is_fork",
     ),
     _mutant(
         "an-older-run-is-shown",

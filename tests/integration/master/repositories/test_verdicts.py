@@ -3,6 +3,8 @@
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, Repository
@@ -120,6 +122,21 @@ async def test_a_new_base_runs_again_and_a_retry_for_the_old_one_proves_nothing(
         assert [(one["pull_request"]["base"], one["state"]) for one in heads["items"]] == [("main", "failed")]
 
 
+async def test_a_new_base_that_comes_with_a_push_skips_nothing(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_BASE.replace("{run: quick", "{paths: [src], run: quick")) as ci:
+        a_pull_request(ci, base="lower")
+        await ci.work()
+        ci.watched.tree.git("switch", "topic-1")
+        ci.watched.forge.open(1, "topic-1", ci.watched.tree.commit(), base="other")
+        assert await ci.work() == ["quick"]
+
+
+async def test_a_command_that_names_the_event_runs_for_the_push_and_for_the_pull_request(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file().replace("'true'", "'make {{ .git.event }}'")) as ci:
+        a_pull_request(ci)
+        assert await ci.work() == ["test", "test"]
+
+
 async def test_the_run_of_a_push_stands_for_its_pull_request_unless_that_has_further_steps(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT.replace("'preview/*'", "true")) as ci:
         a_pull_request(ci)
@@ -160,8 +177,9 @@ async def test_a_second_project_has_statuses_of_its_own_for_good(tmp_path: Path)
         assert await contexts() == {"Pistage/data/ci", "Pistage/data/again/ci"}
 
 
-async def test_gitlab_has_no_green_pipeline_before_its_last_status(tmp_path: Path) -> None:
-    async with a_checked(tmp_path, a_file(), kind=ForgeKind.GITLAB) as ci:
+@pytest.mark.parametrize("kind", [ForgeKind.GITLAB, ForgeKind.GITEA])
+async def test_a_commit_is_not_green_before_its_last_status(tmp_path: Path, kind: ForgeKind) -> None:
+    async with a_checked(tmp_path, a_file(), kind=kind) as ci:
         forge, is_down = ci.watched.forge, True
 
         async def post_status(status: CommitStatus) -> None:

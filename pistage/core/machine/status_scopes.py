@@ -20,10 +20,12 @@ WHERE number > 1 ORDER BY created_at, id
 
 
 def assign(db: sqlite3.Connection, repository_id: str) -> None:
-    """Give a repository at a new address the shortest scope that is free. It keeps that: forges require the names."""
-    project, name = db.execute("SELECT project, name FROM repository WHERE id = ?", (repository_id,)).fetchone()
+    """Give a repository at a new address a scope that is free; its own if that is, since forges require the names."""
+    project, name, own = db.execute(
+        "SELECT project, name, status_scope FROM repository WHERE id = ?", (repository_id,)
+    ).fetchone()
     taken = {scope.casefold() for (scope,) in db.execute(_OTHERS, (repository_id,))}
-    scope = next((one for one in ("", project, f"{project}/{name}") if one.casefold() not in taken), repository_id)
+    scope = next((one for one in (own, project, f"{project}/{name}") if one.casefold() not in taken), repository_id)
     db.execute("UPDATE repository SET status_scope = ? WHERE id = ?", (scope, repository_id))
 
 

@@ -6,6 +6,7 @@ A row only names the run, so it has a result as soon as the task has one, and no
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
 from pistage.core import codec
@@ -24,18 +25,30 @@ WHERE run_id = :relies_on AND task = :task ORDER BY ref LIMIT 1
 _WITH_HEAD: Final = """
 SELECT repository_id FROM run JOIN head USING (repository_id) WHERE run.id = ? AND head.ref = run.git_ref
 """
+_OF_OTHER_RUNS: Final = """
+SELECT task FROM task_result JOIN run ON run.id = run_id
+WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file)
+AND :retry_of NOT IN (run.id, COALESCE(retry_of, ''))
+"""
 _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of IS NULL"
 
 
-def note_run(tx: Transaction, run_id: str, plan: Plan, *, is_retry: bool = False) -> None:
-    """Make a new run the last one of the tasks that it does not skip. Nothing is kept for a ref that is gone."""
+def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
+    """Make a new run the last one of the tasks that it does not skip. Nothing is kept for a ref that is gone.
+
+    The retry of an older run leaves no result to rely on: it must not hide a later failure, and may have undone a
+    later deployment.
+    """
     if plan.git is None or not plan.fingerprints or (head := tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()) is None:
         return
     git, positions = plan.git, dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": head[0], "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
-    running = (one for one in plan.fingerprints if not one.relies_on)
+    running = [one for one in plan.fingerprints if not one.relies_on]
+    if retry_of is not None:
+        later = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
+        running = [replace(one, definitions=()) if one.task in later else one for one in running]
     tx.db.executemany(_RUNS, [about | _values_of(one) | {"position": positions.get(one.task)} for one in running])
-    if not is_retry:  # later runs may have come between
+    if retry_of is None:
         note_skips(tx, git.ref, git.commit, [one for one in plan.fingerprints if one.relies_on])
 
 

@@ -21,7 +21,7 @@ from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
-from pistage.core.plans.late_values import LateValue, Matrix, Output
+from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
 
 
 class When(StrEnum):
@@ -429,13 +429,17 @@ class Plan:
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
-        """The steps that no condition leaves out, with what they execute; also those of tasks that `paths` skips."""
-        return frozenset(
-            (task.name, task.matrix, step.id, step.script, step.command, step.program and step.program.text)
-            for task in self.tasks
-            for step in task.steps()
-            if step.skip_reason is None
-        )
+        """The steps that no condition leaves out, each with its command and with what decides later whether it runs.
+
+        Those of tasks that `paths` skips are among them.
+        """
+        found: set[tuple[object, ...]] = set()
+        for task in self.tasks:
+            late = [(one.at, one.text) for one in task.late if one.kind in {LateKind.WHEN, LateKind.MATRIX}]
+            about = (task.name, task.matrix, repr(late))  # these have mappings, which cannot be hashed
+            steps = (step for step in task.steps() if step.skip_reason is None)
+            found |= {(about, one.id, one.script, one.command, one.program and one.program.text) for one in steps}
+        return frozenset(found)
 
     def refused(self, refusal: str) -> Plan:
         """The plan of a run that fails for this reason, in place of this one."""

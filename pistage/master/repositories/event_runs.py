@@ -87,7 +87,8 @@ async def _plan(
             of_ref += [one for one in outcomes[:1] if isinstance(one, FileSkip)]
         else:
             push = planned if commit.git.event is GitEvent.PUSH else push
-            outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit)
+            stands_for = [one.git.ref for one in commits[1:] if push is planned]
+            outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit, stands_for)
             outcomes.append(outcome)
             of_ref.append(outcome)
             said.append(reason)
@@ -96,6 +97,13 @@ async def _plan(
 
 def _covers(plan: Plan, other: Plan) -> bool:
     return bool(plan.refusal) if other.refusal else other.selected_steps <= plan.selected_steps
+
+
+def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
+    """The moves as masters of command version 4 take them: a status has one run there, so each file keeps its first."""
+    first = {run.plan.git and run.plan.git.file: run.run_id for move in reversed(moves) for run in move.runs}
+    kept = set(first.values())
+    return [replace(move, runs=tuple(run for run in move.runs if run.run_id in kept), skips=None) for move in moves]
 
 
 def refused(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:

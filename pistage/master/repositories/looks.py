@@ -33,6 +33,7 @@ from pistage.wire.git import GitRemote
 
 #: Errors that every look at the same commit would meet again.
 _OF_THE_COMMIT: Final = frozenset({Code.INVALID, Code.TOO_LARGE})
+_RESTORE_LOOKS_MAX: Final = 3
 _IGNORED: Final = "it is from a fork, and the repository ignores these"
 _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
 
@@ -55,7 +56,7 @@ class Looker:
 
     def __init__(self, parts: LookParts, lister: HeadLister) -> None:
         self._parts, self._lister = parts, lister
-        self._rate = event_runs.EventRate()
+        self._rate, self._looks_since_restore = event_runs.EventRate(), 0
         self._compared: object = None  # what the last look saw, if it did all that was due
         self._remote: tuple[int, GitRemote] | None = None  # with the fence at which it was read
         #: Whether its server has refused to list it, the last time that it answered; None before that.
@@ -135,22 +136,37 @@ class Looker:
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
-        events, problems, is_behind = events_between(known, reader.seen, reader.were_open), [], False
+        events, unread = events_between(known, reader.seen, reader.were_open), []
         for event in events:
             try:
                 await self._move(repository, reader, event, cause)
             except PistageError as problem:
                 if problem.code is Code.STORAGE:  # each of the others would fill the disk again
                     raise
-                problems.append(problem)
-                is_behind = is_behind or not event.is_of_fork  # anybody can open a pull request that cannot be read
-        if repository.is_restored and not is_behind:
-            await self._parts.replica.propose(NoteRepository(repository_id=repository.id, has_caught_up=True))
+                unread.append((event, problem))
+        if repository.is_restored:
+            await self._catch_up(repository, unread, cause)
         if events:
             await reader.mirror.tidy([head.git_ref for head in reader.seen.values()])
-        if problems:
-            raise problems[0]
+        if unread:
+            raise unread[0][1]
         return bool(events)
+
+    async def _catch_up(
+        self, repository: StoredRepository, unread: Sequence[tuple[RepositoryEvent, PistageError]], cause: str
+    ) -> None:
+        """End a restore. A head that cannot be read is at last noted without runs, or it would hold up all others."""
+        self._looks_since_restore += 1
+        if unread and self._looks_since_restore < _RESTORE_LOOKS_MAX:
+            return
+        for event, problem in unread:
+            moves = tuple(
+                replace(one, reason=f"it could not be read after the restore: {problem}") for one in event.moves
+            )
+            await self._parts.replica.propose(
+                MoveHeads(repository_id=repository.id, fence=repository.fence, cause=cause, moves=moves)
+            )
+        await self._parts.replica.propose(NoteRepository(repository_id=repository.id, has_caught_up=True))
 
     async def _begin(self, repository: StoredRepository, reader: CommitReader) -> None:
         """Note all heads, without runs. The first fetch may fail for long, and what is pushed meanwhile must run."""
@@ -212,8 +228,9 @@ class Looker:
         replica, planner = self._parts.replica, self._parts.planner
         if replica.command_version < versions.RESULTS_SINCE:
             commits = [one for one in commits if not one.git.queue_branch]
-            moves = await event_runs.with_runs(planner, repository.project, event.moves, commits)
-            return [replace(move, skips=None) for move in moves]
+            return event_runs.for_version_4(
+                await event_runs.with_runs(planner, repository.project, event.moves, commits)
+            )
         skipper = None if event.has_new_base else Skipper(replica, repository.id, reader.mirror)  # tasks may read it
         return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
 

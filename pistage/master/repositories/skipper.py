@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -24,12 +25,15 @@ class Skipper:
         self._replica, self._repository_id, self._mirror = replica, repository_id, mirror
         self._changed: dict[str, tuple[str, ...] | None] = {}  # by the commit that it was compared with
 
-    async def apply(self, run: FileRun, commit: Commit) -> tuple[FileRun | FileSkip, str]:
-        """The run without the tasks that have passed already, or the skip of its whole file with the reason."""
+    async def apply(self, run: FileRun, commit: Commit, stands_for: Sequence[str]) -> tuple[FileRun | FileSkip, str]:
+        """The run without the tasks that have passed already, or the skip of its whole file with the reason.
+
+        The run of a push also `stands_for` the refs of its pull requests.
+        """
         if not run.plan.fingerprints:
             return run, ""
-        async with self._replica.reader.single() as snapshot:
-            results = await last_results(snapshot, self._repository_id, commit.git)
+        async with self._replica.reader.snapshot() as snapshot:
+            results = await last_results(snapshot, self._repository_id, commit.git, stands_for)
         since = {
             other: replace(commit, changed=await self._changed_between(other, commit.git.commit))
             for other in commits_to_compare(run.plan, results)

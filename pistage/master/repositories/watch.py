@@ -81,7 +81,7 @@ class Watch:
         return self._askers[-1]
 
     async def refresh(self) -> None:
-        """Look, and wait until the state has what was found; unless the server has just been slow to fail."""
+        """Look, and wait until the state has what was found; unless the last look was slow."""
         self._must_look.set()
         if not self._is_slow:
             await self._next_look_is_over.wait()
@@ -115,7 +115,7 @@ class Watch:
             async with self._slots.deliveries if is_delivered or self._askers else self._slots.polls:
                 problem = await _problem_of(self._look(cause))
             await _problem_of(self._note_problem(problem))
-            self._is_slow = time.monotonic() - began_s > REFRESH_S and problem is not None
+            self._is_slow = time.monotonic() - began_s > REFRESH_S
             is_over.set()
             failures = 0 if problem is None else failures + 1
             period_s = self._repository.settings.poll_s

@@ -49,7 +49,8 @@ class TaskModel:
         task |= {"when": _CONDITIONS[self.when]} if self.when else {}
         task |= {"matrix": {"n": [1, 2]}} if self.has_matrix else {}
         if other := self.after_output_of:
-            task |= {"needs": [other], "when": f".needs.{other}.outputs.found == 'yes'"}
+            conditions = (f".needs.{other}.outputs.found == 'yes'", task.get("when"))
+            task |= {"needs": [other], "when": " and ".join(map(str, filter(None, conditions)))}
         if other := self.files_from:
             task |= {"needs": [other], "files": {"in/": f"{other}.out"}}
         return task
@@ -95,7 +96,8 @@ class Contents:
         return next(file for file in self.files if file.path == path)
 
     def read_by(self, task: TaskModel) -> tuple[str, ...]:
-        return tuple(self.parts[PARTS.index(part)] for part in task.reads)
+        """A task that begins with the files of another reads what that has read."""
+        return tuple(self.parts[PARTS.index(part)] for part in (*task.reads, *filter(None, [task.files_from])))
 
     def passes(self, task: TaskModel) -> bool:
         return task.command != "false" and all(version.startswith("good") for version in self.read_by(task))
@@ -109,8 +111,8 @@ def first_contents(rng: Random) -> Contents:
         TaskModel("merge", ("api",), when="into main", has_paths=rng.random() < 0.5),
         TaskModel("preview", (), when="push"),
         TaskModel("ship", ("docs",), when="on main", has_paths=True),
-        TaskModel("each", ("api",), after_output_of="api", command="check each"),
-        TaskModel("pack", ("web",), files_from="api", has_paths=True),
+        TaskModel("each", ("api",), after_output_of="api", when=rng.choice(("", "pull_request"))),
+        TaskModel("pack", ("web",), files_from="api", has_paths=True, when=rng.choice(("", "pull_request"))),
     )
     always = TaskModel("api", ("api",), True), TaskModel("web", ("web",), True, has_matrix=rng.random() < 0.3)
     ci = FileModel("ci", (*always[: rng.choice((1, 2, 2))], *(one for one in more if rng.random() < 0.4)))

@@ -39,6 +39,10 @@ SELECT task.run_id, task.position, task.name, task.state, task.attempt_id, attem
 FROM task JOIN run ON run.id = task.run_id LEFT JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state IN ('queued', 'running') ORDER BY run.rowid, task.position
 """
+_CONTESTED = """
+SELECT git_commit FROM run WHERE git_commit IN (SELECT commit_id FROM head) GROUP BY git_commit, git_file
+HAVING MAX(state = 'failed') AND MAX(state = 'succeeded')
+"""
 _ABOUT = {"project": "default", "owner": "cluster"}
 
 
@@ -252,6 +256,9 @@ class World:
             self.leader.apply(c.RemoveRuns(removals=(Drop(run_id=run_id, reason="by hand"),), owner="ada"))
 
     def _a_run(self, condition: str) -> str:
+        """A recent one. Half of the time it is of a head with a failed run and a successful one."""
+        if self._rng.random() < 0.5:
+            condition += f" AND git_commit IN ({_CONTESTED})"
         rows = self.leader.rows(f"SELECT id FROM run WHERE {condition} ORDER BY rowid DESC LIMIT 10")
         return self._rng.choice(rows)["id"] if rows else ""
 

@@ -58,6 +58,16 @@ def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
             known = known[name]
 
 
+def facts_read_by(segments: Sequence[Segment], facts: Value) -> Value:
+    """The part of `.git` that a template reads. A late value keeps only that, so it is the same for other commits."""
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `problems_of_facts`
+
+    read = {path[1:2] for one in _expressions_in(segments) for path in paths_of({GIT}, one.tree)}
+    if () in read or not isinstance(facts, dict):
+        return facts
+    return {name: value for name, value in facts.items() if (name,) in read}
+
+
 def free_texts_in(
     segments: Sequence[Segment], scope: Scope, *, trusts_quoting: bool = False
 ) -> Iterator[tuple[str, ...]]:

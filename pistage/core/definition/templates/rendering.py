@@ -12,7 +12,9 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_expressions import hint_for_template
 from pistage.core.definition.templates.git_values import (
     GIT,
+    facts_read_by,
     free_texts_in,
+    has_facts,
     how_scripts_read_text,
     problems_of_facts,
 )
@@ -405,6 +407,8 @@ class Renderer:
         values = {name: scope.entries[name].value for name in used}
         inner = {name: value.late for name, value in values.items() if isinstance(value, LateString)}
         given = {name: value for name, value in values.items() if name not in inner}
+        if GIT in given and has_facts(scope):
+            given[GIT] = facts_read_by(template.segments, given[GIT])
         return replace(node, text=late_string(node.text, inner, given))
 
     def _secret_text(

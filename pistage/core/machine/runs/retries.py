@@ -118,7 +118,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     commit_statuses.claim(tx, project, command.run_id, plan.git, is_retry=True)
-    task_results.note_run(tx, command.run_id, plan, is_retry=True)
+    task_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))

@@ -132,3 +132,21 @@ async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_s
             assert [plan.git.commit for plan in await after.look()] == [commit]
             (lost,), *_ = await after.rows("SELECT id FROM run ORDER BY id")
             assert (await api.call("POST", f"/api/v1/runs/{lost}/retry"))[1]["state"] == "queued"
+
+
+async def test_a_head_that_cannot_be_read_after_a_restore_holds_up_no_other(tmp_path: Path) -> None:
+    async with a_watched(tmp_path) as before:
+        await back_up(before.api, tmp_path / "backups")
+        restore(tmp_path / "restored", tmp_path / "backups")
+        before.forge.open(1, "lost", "a" * 40, is_fork=True)
+        async with a_master(tmp_path / "restored") as api:
+            remotes = api.master.context.remotes
+            remotes.remote_of, remotes.at_forge = before.forge.remote_of, before.forge.at_forge
+            after = Watched(api, before.server, before.tree, before.forge, before.id)
+            for _ in range(3):
+                with suppress(PistageError):
+                    await after.look()
+            assert "could not be read after the restore" in await after.last_reason()
+            before.tree.commit()
+            await after.look()
+            assert await after.rows("SELECT state FROM run") == [("queued",)]

@@ -101,6 +101,7 @@ async def test_a_task_that_fails_in_a_scheduled_run_is_not_skipped_afterwards(tm
         await ci.push({"api/a": "1"})
         await ci.watched.api.call("POST", "/api/v1/schedules/shop%2Fprices%2Fci/run")
         assert await ci.work(fails=["web"]) == ["api", "web"]
+        assert (await ci.head())["state"] == "failed"
         assert await ci.push(DOCS) == ["web"]
 
 
@@ -146,3 +147,41 @@ async def test_the_default_of_an_output_does_not_hide_the_failure_of_its_reader(
         await ci.push({"api/a": "1"}, fails=["ship"])
         assert await ci.push(DOCS) == ["api", "ship"]
         assert await ci.push({"docs/a": "2"}) == ["ship"]
+
+
+async def test_a_task_runs_if_it_has_not_passed_with_what_its_source_makes_now(tmp_path: Path) -> None:
+    text = PARTS.replace("make web}", "make web, artifacts: {out: out}}")
+    text += "  e2e: {paths: [e2e], when: .git.message != 'quick', needs: [web], files: {in/: web.out}, run: e2e}\n"
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push(DOCS)
+        assert await ci.push({"web/a": "1"}, message="quick") == ["web"]
+        assert await ci.push({"docs/a": "2"}) == ["e2e", "web"]
+
+
+async def test_late_values_do_not_keep_a_task_from_being_skipped(tmp_path: Path) -> None:
+    text = PARTS.replace("[api], ", "[api], outputs: {go: {default: 'no'}}, ") + (
+        "  image: {paths: [api], matrix: {os: [a]}, env: {T: '{{ .git.commit }}-{{ .matrix.os }}'}, run: build}\n"
+        "  ship: {paths: [api], needs: [api], when: .needs.api.outputs.go == 'yes', run: ship}\n"
+    )
+    async with a_checked(tmp_path, text) as ci:
+        assert len(await ci.push({"api/a": "1"}, message="One")) == 3
+        assert await ci.push(DOCS, message="Two") == []
+
+
+async def test_the_retry_of_an_older_run_does_not_hide_a_later_failure(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, PARTS) as ci:
+        await ci.push({"api/a": "1"})
+        await ci.push({"api/a": "2"})
+        await ci.push({"api/a": "1"}, fails=["api"])
+        await ci.on_run("POST", 1, "/retry")
+        await ci.work()
+        assert await ci.push(DOCS) == ["api"]
+
+
+async def test_a_push_does_not_skip_what_has_failed_in_its_pull_request(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, OF_FILE.replace(", paths: [src]", "").replace("{run", "{paths: [src], run")) as ci:
+        ci.watched.tree.git("switch", "-c", "topic")
+        await ci.push({"src/a": "1"})
+        ci.watched.forge.open(1, "topic", ci.watched.tree.git("rev-parse", "HEAD"))
+        await ci.work(fails=["test"])
+        assert [await ci.push({"docs/a": version}) for version in "12"] == [["test"], []]

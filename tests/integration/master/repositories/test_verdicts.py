@@ -7,6 +7,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, Repository
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.http import ForgeRefusalError
@@ -131,10 +132,34 @@ async def test_a_new_base_that_comes_with_a_push_skips_nothing(tmp_path: Path) -
         assert await ci.work() == ["quick"]
 
 
-async def test_a_command_that_names_the_event_runs_for_the_push_and_for_the_pull_request(tmp_path: Path) -> None:
-    async with a_checked(tmp_path, a_file().replace("'true'", "'make {{ .git.event }}'")) as ci:
+@pytest.mark.parametrize(
+    ("task", "has_own"),
+    [
+        ("{run: 'make {{ .git.event }}'}", True),
+        ("{matrix: {n: [1]}, steps: [{when: \".git.event == 'pull_request' and .matrix.n\", run: x}]}", True),
+        ("{env: {BRANCH: '{{ .git.branch }}'}, run: make}", False),
+    ],
+)
+async def test_a_pull_request_has_its_own_run_only_for_other_commands_or_conditions(
+    tmp_path: Path, task: str, has_own: bool
+) -> None:
+    async with a_checked(tmp_path, f"on: [push, pull_request]\nimage: alpine\nuses:\n  a: {task}\n") as ci:
         a_pull_request(ci)
-        assert await ci.work() == ["test", "test"]
+        await ci.watched.look()
+        events = [event for (event,) in await ci.watched.rows("SELECT git_event FROM run ORDER BY id")]
+        assert events == (["push", "pull_request"] if has_own else ["push"])
+
+
+async def test_until_all_masters_are_upgraded_a_push_has_one_run_and_nothing_is_skipped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(versions, "NEWEST", 4)
+    text = BY_EVENT.replace("'preview/*'", "true").replace("run: preview", "paths: [src], run: preview")
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push({"src/a": "1"})
+        a_pull_request(ci)
+        assert await ci.work(fails=["preview"]) == ["preview"]
+        assert (await ci.status()).startswith("failure #2")
 
 
 async def test_the_run_of_a_push_stands_for_its_pull_request_unless_that_has_further_steps(tmp_path: Path) -> None:

@@ -68,3 +68,11 @@ def test_what_masters_of_version_4_would_ignore_waits_for_version_5() -> None:
         c.NoteRepository(repository_id="a", has_caught_up=True),
     )
     assert ({*map(versions.version_of, old)}, {*map(versions.version_of, new)}) == ({4}, {5})
+
+
+def test_repositories_keep_their_scopes_in_whichever_order_they_are_moved() -> None:
+    cluster, there = a_cluster(), Repository(url="http://git/shop/new.git", forge="git", path="shop/new")
+    cluster.apply(c.RaiseVersion(command_version=5))
+    for name in "ba":
+        cluster.apply(c.PutRepository(**ABOUT, id="", name=name, repository=there, is_move=True))
+    assert cluster.db.execute("SELECT status_scope FROM repository ORDER BY id").fetchall() == [("",), ("default",)]

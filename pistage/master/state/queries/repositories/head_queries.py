@@ -84,8 +84,9 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
 async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
     """For each file, its newest runs of the head's commit; else the run that `paths` relies on; else its newest run.
 
-    Those of its branch count for a pull request. A schedule does not hide a push. Deleted files do not count, and the
-    file "" stands for all of a commit that could not be read. No success is current beside a failure that was removed.
+    Those of its branch count for a pull request. Beside a push, a schedule counts only by a later failure. Deleted
+    files do not count, and the file "" stands for all of a commit that could not be read. No success is current beside
+    a failure that was removed.
     """
     project, ref = repository["project"], head["ref"]
     about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])
@@ -102,8 +103,12 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
         _run_of(row, is_current=row["state"] != State.SUCCEEDED or _context_of(row) not in unpassed)
         for row in (*own, *relied)
     ]
-    pushed = {run.file for run in found if not run.is_scheduled}
-    found = [run for run in found if not (run.is_scheduled and run.file in pushed)]
+    pushed = {run.file: run.id for run in sorted(found, key=lambda run: run.id) if not run.is_scheduled}
+    found = [
+        run
+        for run in found
+        if not run.is_scheduled or run.file not in pushed or _has_failed_since(run, pushed[run.file])
+    ]
     found += [_run_of(older[file], is_current=False) for file in older.keys() - {run.file for run in found}]
     files = {run.file for run in found if run.file} if head["files"] is None else json.loads(head["files"])
     shown = (run for run in found if run.file in files and not (about and run.is_scheduled))
@@ -116,6 +121,10 @@ def due_files(head: Row) -> dict[str, bool]:
         return {}
     skips = json.loads(head["skips"])
     return {file: skips.get(file) != "" for file in json.loads(head["files"])}
+
+
+def _has_failed_since(run: HeadRun, other_id: str) -> bool:
+    return run.id > other_id and run.state in {State.FAILED, State.LOST}
 
 
 def _context_of(run: Row) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Final
 
 from pistage.core.definition.planner.skips import LastResult
@@ -16,13 +17,28 @@ SELECT result.task, result.run_id, run.name || '#' || run.number AS title, resul
     AS was_not_needed
 FROM task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
-WHERE result.repository_id = ?1 AND result.ref IN (?2, ?3) AND result.file = ?4 ORDER BY result.ref = ?2
+WHERE result.repository_id = ? AND result.ref = ? AND result.file = ?
 """
 
 
-async def last_results(snapshot: Snapshot, repository_id: str, git: GitFacts) -> dict[str, LastResult]:
-    """By task of the file in `git`, its last result on that ref; without one there, on the default branch."""
-    rows = await snapshot.rows(_LAST, (repository_id, git.ref, BRANCHES + git.default_branch, git.file))
+async def last_results(
+    snapshot: Snapshot, repository_id: str, git: GitFacts, stands_for: Sequence[str] = ()
+) -> dict[str, LastResult]:
+    """By task of the file in `git`, its last result on that ref; without one there, on the default branch.
+
+    There is none if the task has not passed in a later run on one of the refs that this run `stands_for`.
+    """
+    found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git.file)
+    found |= await _of_ref(snapshot, repository_id, git.ref, git.file)
+    for ref in stands_for:
+        for task, other in (await _of_ref(snapshot, repository_id, ref, git.file)).items():
+            if task in found and other.run_id > found[task].run_id and not (other.has_passed or other.was_not_needed):
+                del found[task]
+    return found
+
+
+async def _of_ref(snapshot: Snapshot, repository_id: str, ref: str, file: str) -> dict[str, LastResult]:
+    rows = await snapshot.rows(_LAST, (repository_id, ref, file))
     return {
         row["task"]: LastResult(
             run_id=row["run_id"],

@@ -56,6 +56,7 @@ class RunStanding:
     seconds: int | None = None  # from its start to its end; None if no task has started
     waits_for_approval: bool = False
     is_debugged: bool = False
+    repeats_blind_skip: bool = False  # it retries a run of release 0.3.0, whose `paths` relied on no result
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,6 +128,8 @@ def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
     state, description = _standing(run)
     if run.is_debugged and state is StatusState.SUCCESS:
         state, description = StatusState.FAILURE, f"#{run.number} does not count as passed; retry the whole run"
+    elif run.repeats_blind_skip and state is StatusState.SUCCESS:
+        state, description = StatusState.FAILURE, f"#{run.number} skips a task without proof; push a new commit"
     return state, f"Debugged in a shell: {description}" if run.is_debugged else description
 
 

@@ -54,10 +54,10 @@ class Oracle:
                 is_open = any(one.ref == ref for one in self._heads)  # an API that lags lists closed ones
                 self._asked[ref, head.commit, "pull_request"] += not is_open
         self.told &= self._heads
-        self._untouched &= self._heads
 
     def note_look(self) -> None:
         """Pistage has looked, and the forge has answered with the truth."""
+        self._untouched &= self._heads
         self.told = self._heads - self._untouched
 
     def note_restore(self) -> None:

@@ -8,13 +8,17 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.commands import versions
+from pistage.core.definition import make_plan
+from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, Repository
 from pistage.core.repositories.statuses import CommitStatus, StatusState
+from pistage.master.planning.planner import predefined_action
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from tests.support.chaos.group import until
 from tests.support.git.checked import Checked, a_checked
 from tests.support.git.watched import a_file, a_watched
 from tests.support.master.people import a_project, propose
+from tests.support.master.repositories import a_push
 
 BY_EVENT = """\
 on: {push: 'preview/*', pull_request: true}
@@ -108,6 +112,18 @@ async def test_a_run_with_a_shell_fails_its_check_and_a_clean_retry_passes_it(tm
         await ci.on_run("POST", 2, "/retry")
         await ci.work()
         assert (await ci.status()).startswith("success #3")
+
+
+async def test_the_retry_of_a_run_in_which_an_older_release_skipped_a_task_is_not_green(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BY_BASE) as ci:
+        git = a_push("topic", ci.watched.tree.git("rev-parse", "HEAD"))
+        text = a_file().replace("{image", "{paths: [src], image")
+        plan = make_plan(text, actions=predefined_action, commit=Commit(git=git, files={}, changed=("docs/a",))).plan
+        await propose(
+            ci.watched.api, c.SubmitRun(run_id=wire.new_id(), project="default", owner="o", plan=plan, source="")
+        )
+        await ci.on_run("POST", 1, "/retry")
+        assert await ci.status() == "failure #2 skips a task without proof; push a new commit"
 
 
 async def test_a_new_base_runs_again_and_a_retry_for_the_old_one_proves_nothing(tmp_path: Path) -> None:

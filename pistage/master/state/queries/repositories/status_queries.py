@@ -16,6 +16,9 @@ from pistage.master.state.queries import run_queries
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, debugged,
+  retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
+    SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND task.reason GLOB 'no changed file *'
+  ) AS repeats_blind_skip,
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND approval.state = 'waiting') AS is_asking
 FROM commit_status LEFT JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ?1 AND commit_id IN (
@@ -100,4 +103,5 @@ def _standing_of(row: Row) -> RunStanding:
         seconds=round((finished_at - started_at) / 1000) if started_at and finished_at else None,
         waits_for_approval=bool(row["is_asking"]),
         is_debugged=row["debugged"] is not None,
+        repeats_blind_skip=bool(row["repeats_blind_skip"]),
     )

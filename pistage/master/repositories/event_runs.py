@@ -51,16 +51,17 @@ async def with_runs(
         of_file = [replace(commit, git=replace(commit.git, file=path)) for commit in commits]
         if reason := await _plan(planner, project, of_file, skipper, made):
             reasons.append(f"{path}: {reason}")
-    moved = [
-        replace(
-            move,
-            files=tuple(commits[0].pipelines),
-            runs=tuple(one for one in made[move.ref] if isinstance(one, FileRun)),
-            skips=tuple(one for one in made[move.ref] if isinstance(one, FileSkip)),
-        )
-        for move in moves
-    ]
+    moved = [_with_outcomes(replace(move, files=tuple(commits[0].pipelines)), made[move.ref]) for move in moves]
     return [replace(moved[0], reason="; ".join(reasons)), *moved[1:]]
+
+
+def _with_outcomes(move: HeadMove, outcomes: Sequence[FileRun | FileSkip]) -> HeadMove:
+    """A branch of the merge queue has two events. A file is not skipped if either of them runs it."""
+    runs = tuple(one for one in outcomes if isinstance(one, FileRun))
+    running = {run.plan.git.file for run in runs if run.plan.git is not None}
+    return replace(
+        move, runs=runs, skips=tuple(one for one in outcomes if isinstance(one, FileSkip) and one.file not in running)
+    )
 
 
 async def _plan(

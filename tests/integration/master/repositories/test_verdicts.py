@@ -262,6 +262,18 @@ async def test_a_schedule_posts_no_status(tmp_path: Path) -> None:
         assert (await ci.status(), ci.watched.forge.statuses) == ("", [])
 
 
+async def test_a_branch_of_the_merge_queue_is_not_green_without_the_run_of_its_pull_request(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file("{pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
+        a_pull_request(ci)
+        await ci.work()
+        ci.watched.tree.commit({".pistage/other.yaml": "on: pull_request\nwhen: false\nimage: alpine\nrun: x"})
+        ci.watched.tree.git("branch", branch := f"{QUEUE}1-{ci.watched.tree.git('rev-parse', 'main')}")
+        await ci.work(fails=["test"])
+        await ci.status()
+        await ci.on_run("DELETE", 2)
+        assert (await ci.head(branch))["summary"] == "not run"
+
+
 async def test_the_merge_queue_runs_as_its_pull_request_and_behind_a_fork_as_a_fork(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file("{push: [main], pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
         tree = ci.watched.tree

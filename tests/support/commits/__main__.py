@@ -17,6 +17,7 @@ def main() -> int:
     parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
     parser.add_argument("--seeds", default="0:400", metavar="FIRST[:END]", help="of 250 events each")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
+    parser.add_argument("--invariant", metavar="NAME", help="go on to the next seed if another one falls")
     options = parser.parse_args()
     if options.mutants:
         chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
@@ -28,7 +29,8 @@ def main() -> int:
 
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
-    print(report := runs.run(sorted(seeds, key=lambda seed: seed != mutants.SHOWN_BY.get(options.mutant))))
+    ordered = sorted(seeds, key=lambda seed: seed != mutants.SHOWN_BY.get(options.mutant))
+    print(report := runs.run(ordered, invariant=options.invariant))
     return 1 if report.failures else 0
 
 

@@ -28,8 +28,8 @@ class CommitsReport:
         return "\n".join([f"{self.events:,} events; {reached}", *self.failures])
 
 
-def run(seeds: Iterable[int], *, events: int = EVENTS) -> CommitsReport:
-    """Until the first seed that fails."""
+def run(seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None) -> CommitsReport:
+    """Until the first seed that fails; with an `invariant`, until that one falls."""
     report = CommitsReport()
     for seed in seeds:
         # The forge's repository is a directory, which the product never fetches from.
@@ -39,7 +39,8 @@ def run(seeds: Iterable[int], *, events: int = EVENTS) -> CommitsReport:
                 asyncio.run(world.play(events))
             except Violation as violation:
                 last = " ".join(world.history[-12:])
-                report.failures.append(f"seed {seed}: {violation}; event {len(world.history)}, after: {last}")
+                if invariant in {None, violation.invariant}:
+                    report.failures.append(f"seed {seed}: {violation}; event {len(world.history)}, after: {last}")
         report.events += len(world.history)
         report.reached += world.reached
         if report.failures:

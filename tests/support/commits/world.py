@@ -43,6 +43,11 @@ _CONTESTED = """
 SELECT git_commit FROM run WHERE git_commit IN (SELECT commit_id FROM head) GROUP BY git_commit, git_file
 HAVING MAX(state = 'failed') AND MAX(state = 'succeeded')
 """
+_RED_HEADS = f"""
+SELECT id, git_commit FROM run JOIN head ON (ref, commit_id) = (git_ref, git_commit)
+WHERE state = 'failed' AND ref NOT LIKE '{QUEUE}%' ORDER BY run.rowid DESC LIMIT 3
+"""
+_GREEN_RUNS = "SELECT id FROM run WHERE git_commit = ? AND state = 'succeeded' ORDER BY rowid LIMIT 4"
 _ABOUT = {"project": "default", "owner": "cluster"}
 
 
@@ -103,6 +108,7 @@ class World:
             self.restore: 0.3,
             self.come_to_rest: 2,
             self.push_documentation: 1,
+            self.fight_a_failure: 1,
         }
 
     def _set_up(self) -> None:
@@ -288,6 +294,22 @@ class World:
         refused = self.leader.rows("SELECT reason FROM run WHERE json_extract(plan, '$.refusal') != ''")
         assert not refused, f"a file that cannot be planned tests nothing: {refused[0][0]}"
         self._is_calm = False
+
+    async def fight_a_failure(self) -> None:
+        """Somebody tries all but a fix on a red head: another branch or base, a removal, retries of other runs."""
+        self.people.change_base()
+        await self.come_to_rest()
+        if red := self.leader.rows(_RED_HEADS):
+            run_id, commit = self._rng.choice(red)
+            if self._rng.random() < 0.5:
+                self.forge.set_ref(RELEASE, commit)
+                await self.come_to_rest()
+            if self._rng.random() < 0.5:
+                self.leader.apply(c.RemoveRuns(removals=(Drop(run_id=run_id, reason="by hand"),), owner="ada"))
+            for (other,) in self.leader.rows(_GREEN_RUNS, commit):
+                self.leader.apply(c.RetryRun(run_id=wire.new_id(), retry_of=other, owner="ada"))
+            await self.come_to_rest()
+            self.reached["failure fought"] += 1
 
     async def push_documentation(self) -> None:
         """Twice: the first push finds the branch in any state, and may have to run what a retry or a removal left."""

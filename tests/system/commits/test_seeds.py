@@ -15,6 +15,7 @@ pytestmark = pytest.mark.usefixtures("in_background")
 SEEDS = nightly.seeds(9, 400)
 #: What 400 seeds must reach, about half of what they do: seeds in which nothing happens prove nothing.
 REACHED_BY_400 = {
+    "failure fought": 500,
     "green": 14_000,
     "final failure": 4_500,
     "final cancelled": 1_200,
@@ -50,7 +51,6 @@ def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
 @pytest.mark.parametrize("name", mutants.BY_NAME if nightly.IS_NIGHTLY else OF_THE_RELEASE)
 def test_every_mutant_is_killed(name: str) -> None:
     command = [sys.executable, "-m", "tests.support.commits", "--mutant", name]
+    command += ["--invariant", "green"] if name in OF_THE_RELEASE else []
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=1_700, check=False)
     assert (done.returncode, "\nseed " in done.stdout) == (1, True), done.stdout + done.stderr
-    if name in OF_THE_RELEASE:
-        assert ": green: " in done.stdout

@@ -18,7 +18,7 @@ def main() -> int:
     parser.add_argument("--seeds", default="0:400", metavar="FIRST[:END]", help="of 250 events each")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     parser.add_argument("--invariant", metavar="NAME", help="go on to the next seed if another one falls")
-    options = parser.parse_args()
+    options = parser.parse_intermixed_args()
     if options.mutants:
         chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
         return print_table("tests.support.commits", chosen, options.seeds)

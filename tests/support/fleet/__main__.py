@@ -21,7 +21,7 @@ def main() -> int:
     parser.add_argument("--agents", type=int, help="so many, where the seed would say")
     parser.add_argument("--failures", type=int, default=1, help="stop after so many")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
-    options = parser.parse_args()
+    options = parser.parse_intermixed_args()
     if options.mutants:
         chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
         return mutants.print_table("tests.support.fleet", chosen, options.seeds)

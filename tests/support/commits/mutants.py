@@ -113,8 +113,8 @@ MUTANTS = (
         "successes-come-first",
         "GitLab gets a success before the other statuses of the commit",
         _POSTER,
-        "key=lambda one: one.status.state is StatusState.SUCCESS",
-        "key=lambda one: one.status.state is not StatusState.SUCCESS",
+        "refusal, is_given_up = None, True",
+        "refusal, is_given_up, due, _must_announce_last = None, True, due[::-1], lambda _: False",
     ),
     _mutant(
         "gitlab-has-one-pipeline",
@@ -147,4 +147,11 @@ MUTANTS = (
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 #: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
-SHOWN_BY: dict[str, int] = {}
+SHOWN_BY: dict[str, int] = {
+    "a-skip-is-a-pass": 2,
+    "the-newest-ref-wins": 13,
+    "a-shell-passes": 5,
+    "a-removal-forgives": 18,
+    "a-retry-of-the-old-base-counts": 18,
+    "gitlab-has-one-pipeline": 11,
+}

@@ -116,18 +116,24 @@ class Developers:
             del self._forge.pulls[about.number]
 
     def enqueue(self) -> None:
-        """Put a pull request behind those in the merge queue, as a squash; or take the first one out."""
-        forge, about = self._forge, self._a_pull_request()
+        """Put two pull requests behind those in the merge queue, as squashes; or take the first one out."""
         if len(self._queue) > 2:
-            forge.set_ref(self._queue.pop(0), None)
-        elif about is not None and about.base == "main":
-            onto = forge.refs[self._queue[-1] if self._queue else MAIN]
-            commit = forge.commit(forge.commits[forge.head_of(about)].contents, onto)
-            self._queue.append(ref := f"{QUEUE}main/pr-{about.number}-{onto}")
-            forge.set_ref(ref, commit)
-            self._queued.add(commit)
-            if about.is_fork or (self._queue[1:] and onto in self.of_forks):
-                self.of_forks.add(commit)
+            self._forge.set_ref(self._queue.pop(0), None)
+            return
+        self.open_pull_request()
+        ready = [one for one in self._forge.pulls.values() if one.base == "main"]
+        for about in self._rng.sample(ready, min(2, len(ready))):
+            self._enqueue(about)
+
+    def _enqueue(self, about: PullRequest) -> None:
+        forge = self._forge
+        onto = forge.refs[self._queue[-1] if self._queue else MAIN]
+        commit = forge.commit(forge.commits[forge.head_of(about)].contents, onto)
+        if about.is_fork or onto in self.of_forks:
+            self.of_forks.add(commit)
+        self._queue.append(ref := f"{QUEUE}main/pr-{about.number}-{onto}")
+        self._queued.add(commit)
+        forge.set_ref(ref, commit)
 
     def _open(self, branch: str, *, is_fork: bool) -> PullRequest | None:
         if len(self._forge.pulls) >= 4:

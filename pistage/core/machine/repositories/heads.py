@@ -12,7 +12,8 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.head_runs import make_runs_of
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
 from pistage.core.machine.subjects import Subject
-from pistage.core.plans.git import PullRequest
+from pistage.core.plans.git import BRANCHES, GitFacts, PullRequest
+from pistage.core.repositories.comparison import kind_of
 from pistage.errors import Code, PistageError
 
 _PLACE: Final = "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
@@ -24,6 +25,10 @@ _NOTE: Final = """
 UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem),
   is_lost = COALESCE(?, is_lost), is_restored = is_restored AND NOT ?
 WHERE id = ?
+"""
+_RELIED_ON: Final = """
+SELECT ref, commit_id, pull_request, skip.key, skip.value FROM head, json_each(head.skips) AS skip
+WHERE repository_id = ? AND skip.value != '' ORDER BY ref, skip.key
 """
 _LAST_EVENT: Final = "SELECT COALESCE(MAX(number), 0) FROM repository_event WHERE repository_id = ?"
 _ADD_EVENT: Final = """
@@ -44,6 +49,8 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
         case c.NoteRepository():
             noted = (command.default_branch, command.problem, command.is_lost, command.has_caught_up)
             tx.db.execute(_NOTE, (*noted, repository.id))
+            if command.has_caught_up and repository.is_restored:
+                _claim_skips(tx, repository)
             if command.cause:
                 _record(tx, repository, command.cause, c.HeadMove(ref="", before="", after="", reason=command.reason))
         case _:
@@ -91,6 +98,20 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
     skips = None if move.skips is None else codec.canonical_json(relied)
     tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files, skips))
     task_results.note_skips(tx, move.ref, move.after, passed.values())
+
+
+def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
+    """After a restore, post what each skipped file relies on: a lost run may have left its status pending."""
+    for ref, commit, pull_request, file, run_id in tx.db.execute(_RELIED_ON, (repository.id,)).fetchall():
+        git = GitFacts(
+            repository=repository.name,
+            event=kind_of(ref),
+            commit=commit,
+            branch=ref.removeprefix(BRANCHES) if pull_request is None else "",
+            pull_request=pull_request and codec.from_json(PullRequest, pull_request),
+            file=file,
+        )
+        commit_statuses.claim(tx, repository.project, run_id, git)
 
 
 def _record(

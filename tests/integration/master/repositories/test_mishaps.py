@@ -18,6 +18,7 @@ from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.state.checksums import open_read_only
 from pistage.wire.git import GitRemote
 from tests.support.chaos.group import until
+from tests.support.git.checked import a_checked
 from tests.support.git.server import a_git_server
 from tests.support.git.watched import FILE, Watched, a_file, a_watched
 from tests.support.master.backup.clusters import back_up, restore
@@ -150,3 +151,18 @@ async def test_a_head_that_cannot_be_read_after_a_restore_holds_up_no_other(tmp_
             before.tree.commit()
             await after.look()
             assert await after.rows("SELECT state FROM run") == [("queued",)]
+
+
+async def test_after_a_restore_a_skipped_file_gets_the_status_that_it_relies_on(tmp_path: Path) -> None:
+    """A run that the backup lacks may have left it pending."""
+    async with a_checked(tmp_path, a_file("{push: true, paths: [src]}")) as ci:
+        before = ci.watched
+        assert [await ci.push({"docs/a": version}) for version in "12"] == [["test"], []]
+        assert await ci.status() == ""
+        await back_up(before.api, tmp_path / "backups")
+        restore(tmp_path / "restored", tmp_path / "backups")
+        async with a_master(tmp_path / "restored") as api:
+            remotes = api.master.context.remotes
+            remotes.remote_of, remotes.at_forge = before.forge.remote_of, before.forge.at_forge
+            await Watched(api, before.server, before.tree, before.forge, before.id).look()
+            assert (await until(ci.status, 60)).startswith("success #1")

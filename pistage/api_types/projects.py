@@ -31,6 +31,7 @@ class ListedProject(TypedDict, total=False):
     name: str
     role: str  # of the caller
     is_public: bool
+    is_strict: bool
     is_configured: bool  # the setting `projects` names it
     uses_shared_agents: bool  # those that are given to no project
     quota: ProjectQuota

@@ -101,6 +101,7 @@ class Project:
 
     name: str
     is_public: bool = False
+    is_strict: bool = False
 
 
 def refuse_bad_project_name(name: str) -> None:

@@ -22,6 +22,7 @@ ADDED[5] = {
     "note_repository.has_caught_up",
     "put_repository.is_move",
     "plans.fingerprints",
+    "put_project.is_strict",
 }
 ADDED[4] = {
     "info.refuses_untrusted",

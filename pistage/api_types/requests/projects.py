@@ -22,5 +22,6 @@ class ProjectBody(Body):
     """The settings of a project. A key that is left out stays as it is."""
 
     is_public: bool = False
+    is_strict: bool = False
     uses_shared_agents: bool = True
     quota: QuotaBody = Field(default_factory=QuotaBody)

@@ -21,7 +21,7 @@ class ProjectCalls(Calls):
         return cast("list[ListedProject]", (await self._get("/projects"))["items"])
 
     async def put_project(self, name: str, body: Mapping[str, Any] | None = None) -> ListedProject:
-        """Add or change a project: `body` is {"is_public", "uses_shared_agents", "quota"}; what it lacks stays."""
+        """Add or change a project. Of {"is_public", "is_strict", "uses_shared_agents", "quota"}, missing keys stay."""
         return cast("ListedProject", await self._send("PUT", f"/projects/{quoted(name)}", body or {}))
 
     async def remove_project(self, name: str, *, is_purged: bool = False) -> None:

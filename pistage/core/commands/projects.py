@@ -19,6 +19,7 @@ class PutProject:
     uses_shared_agents: bool = True  # those that are given to no project
     quota: Quota = field(default_factory=Quota)
     owner: str
+    is_strict: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

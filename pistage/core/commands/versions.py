@@ -46,6 +46,7 @@ from pistage.core.commands import (
     NoteRepository,
     ProjectCommand,
     PutAfter,
+    PutProject,
     PutReceiver,
     PutRepository,
     PutRetention,
@@ -153,6 +154,8 @@ def _uses_fields_of_version_5(command: Command) -> bool:
             return command.is_lost is not None or command.has_caught_up
         case PutRepository():
             return command.is_move
+        case PutProject():
+            return command.is_strict
         case _:
             return any(plan.fingerprints or (plan.git and plan.git.queue_branch) for plan in _plans_in(command))
 

@@ -34,12 +34,13 @@ from pistage.errors import Code, PistageError
 
 _REMOVAL_KNOWN_MS: Final = 3_600_000  # far longer than any request is on its way
 _PUT: Final = """
-INSERT INTO project (name, is_public, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes, owner, at)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+INSERT INTO project (name, is_public, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes, owner, at,
+                     is_strict)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 ON CONFLICT (name) DO UPDATE SET
   is_public = excluded.is_public, uses_shared_agents = excluded.uses_shared_agents, runs = excluded.runs,
   cpus_milli = excluded.cpus_milli, memory_bytes = excluded.memory_bytes, gpus = excluded.gpus,
-  stored_bytes = excluded.stored_bytes
+  stored_bytes = excluded.stored_bytes, is_strict = excluded.is_strict
 """
 #: What only a purge removes, by its name for people, with the query that counts it.
 _CONTENTS: Final = {
@@ -106,7 +107,7 @@ def _put(tx: Transaction, command: c.PutProject) -> dict[str, object]:
     if tx.db.execute("SELECT COUNT(*) FROM project WHERE name != ?", (name,)).fetchone()[0] >= limits.PROJECTS_MAX:
         raise PistageError(Code.CONFLICT, f"there are {limits.PROJECTS_MAX:,} projects already", hint="remove some")
     settings = (command.is_public, command.uses_shared_agents, quota.runs, *quota.resources, quota.stored_bytes)
-    tx.db.execute(_PUT, (name, *settings, command.owner, tx.at))
+    tx.db.execute(_PUT, (name, *settings, command.owner, tx.at, command.is_strict))
     tx.db.execute("DELETE FROM removed_project WHERE name = ?", (name,))
     tx.changes.append(ProjectChanged(name=name, quota=quota, uses_shared_agents=command.uses_shared_agents))
     walls.raise_walls(tx)

@@ -75,7 +75,8 @@ CREATE TABLE project (
   gpus INTEGER,
   stored_bytes INTEGER,
   owner TEXT NOT NULL, -- who added it
-  at INTEGER NOT NULL
+  at INTEGER NOT NULL,
+  is_strict INTEGER NOT NULL DEFAULT 0
 ) WITHOUT ROWID;
 
 -- Browsers that are logged in. Their secrets, and those of links, are nowhere but in the browsers.

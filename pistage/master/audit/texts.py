@@ -76,6 +76,7 @@ _SHOWN: Final = {
     "groups": "groups",
     "roles": "roles",
     "is_public": "public",
+    "is_strict": "strict",
     "uses_shared_agents": "shared_agents",
     **{f"quota.{name}": name for name in ("runs", "cpus_milli", "memory_bytes", "gpus", "stored_bytes")},
     "is_purged": "purge",

@@ -76,6 +76,12 @@ def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options of `add` and `set`; each arrives under its key in the API, as None unless it is given."""
     given = [
         click.option("--public/--private", "is_public", default=None, help="Whether anybody may read it."),
+        click.option(
+            "--strict/--no-strict",
+            "is_strict",
+            default=None,
+            help="Whether the permissive defaults are closed; see docs/projects.md.",
+        ),
         *(
             click.option(f"--{one.option}", key, type=_or_none(one.parse), metavar=f"{one.metavar}|none", help=one.help)
             for key, one in _LIMITS.items()
@@ -185,6 +191,7 @@ def _describe(project: Any) -> str:
     limits = [f"{one.option} {one.text(quota[key])}" for key, one in _LIMITS.items() if quota[key] is not None]
     said = [
         "public" if project["is_public"] else "private",
+        *(["strict"] if project.get("is_strict") else []),
         "uses shared agents" if project["uses_shared_agents"] else "uses only its own agents",
         f"quota: {', '.join(limits)}" if limits else "no quota",
     ]

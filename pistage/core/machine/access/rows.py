@@ -17,7 +17,7 @@ REVOKED_TOKEN: Final = "revoked_token"
 _USERS: Final = "SELECT name, kind, is_operator OR is_operator_by_group, groups FROM user"
 _TOKENS: Final = "SELECT id, digest, user, project, role, ends_at, used_at FROM token"
 _SESSIONS: Final = "SELECT digest, owner, used_at, ends_at, is_invited FROM login"
-_PROJECTS: Final = "SELECT name, is_public FROM project"
+_PROJECTS: Final = "SELECT name, is_public, is_strict FROM project"
 
 
 def everything(db: sqlite3.Connection) -> Iterator[AccessChange]:
@@ -108,4 +108,4 @@ def _session(row: Sequence[Any]) -> Session:
 
 
 def _project(row: Sequence[Any]) -> Project:
-    return Project(name=row[0], is_public=bool(row[1]))
+    return Project(name=row[0], is_public=bool(row[1]), is_strict=bool(row[2]))

@@ -3,6 +3,7 @@ ALTER TABLE repository ADD COLUMN is_lost INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN is_restored INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN status_scope TEXT NOT NULL DEFAULT '';
 ALTER TABLE head ADD COLUMN skips TEXT;
+ALTER TABLE project ADD COLUMN is_strict INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE commit_status RENAME TO former_status;
 CREATE TABLE commit_status (
   repository_id TEXT NOT NULL,

@@ -25,7 +25,7 @@ from pistage.master.web.caller import Caller
 from pistage.master.web.permissions import Permission
 
 _EXPECTED: Final = (
-    '{"is_public": boolean, "uses_shared_agents": boolean,'
+    '{"is_public": boolean, "is_strict": boolean, "uses_shared_agents": boolean,'
     ' "quota": {"runs", "cpus_milli", "memory_bytes", "gpus", "stored_bytes": number or null}}'
 )
 _PURGES_MAX: Final = 10  # commands of one request, which must be answered within seconds
@@ -60,8 +60,9 @@ class ProjectHandlers:
         needs_body=False,
         answers={200: ListedProject, 201: ListedProject},
     )
-    @summary("""Add or change a project: {"is_public", "uses_shared_agents", "quota": {"runs", "cpus_milli",
-    "memory_bytes", "gpus", "stored_bytes"}}. A key that is left out stays as it is; null is no limit.""")
+    @summary("""Add or change a project: {"is_public", "is_strict", "uses_shared_agents", "quota": {"runs",
+    "cpus_milli", "memory_bytes", "gpus", "stored_bytes"}}. A key that is left out stays as it is; null is no
+    limit.""")
     async def put(self, request: web.Request) -> web.Response:
         name, caller = request.match_info["name"], self.callers.caller_of(request)
         sent = await bodies.read(request, ProjectBody, expected=_EXPECTED)
@@ -75,6 +76,7 @@ class ProjectHandlers:
             name=name,
             owner=caller.name,
             is_public=given.get("is_public", known.is_public),
+            is_strict=given.get("is_strict", known.is_strict),
             uses_shared_agents=given.get("uses_shared_agents", known.uses_shared_agents),
             quota=replace(known.quota, **given.get("quota", {})),
         )

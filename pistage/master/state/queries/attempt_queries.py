@@ -9,6 +9,7 @@ from typing import Final
 from pistage import wire
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.strictness import strict_sql
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
@@ -127,6 +128,7 @@ WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY a
 _ASKING: Final = f"""
 SELECT attempt.state, run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name,
   agent.info, agent.name AS agent_name, attempt.id AS attempt_id, run.debugged,
+  {strict_sql("run.project")} AS is_strict,
   run.repository_id, run.repository, run.git_ref AS ref, run.git_commit AS "commit",
   EXISTS (SELECT 1 FROM repository WHERE id = run.repository_id) AS has_repository,
   IIF(run.repository_id IS NULL, NULL, json_extract(run.plan, '$.git')) AS git,

@@ -13,7 +13,7 @@ from pistage.master.state.database import Snapshot
 
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 _SETTINGS: Final = f"""
-SELECT name, is_public, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes
+SELECT name, is_public, is_strict, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes
 FROM project WHERE name {_NAMED}
 """
 _QUOTA_KEYS: Final = ("runs", "cpus_milli", "memory_bytes", "gpus", "stored_bytes")
@@ -30,6 +30,7 @@ class ProjectSettings:
     """What an operator has set for a project."""
 
     is_public: bool = False
+    is_strict: bool = False
     uses_shared_agents: bool = True
     quota: Quota = field(default_factory=Quota)
 
@@ -40,6 +41,7 @@ async def settings_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, Pro
     for row in await snapshot.rows(_SETTINGS, (json.dumps(names),)):
         found[row["name"]] = ProjectSettings(
             is_public=bool(row["is_public"]),
+            is_strict=bool(row["is_strict"]),
             uses_shared_agents=bool(row["uses_shared_agents"]),
             quota=Quota(**{key: row[key] for key in _QUOTA_KEYS}),
         )

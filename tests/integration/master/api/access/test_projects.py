@@ -48,7 +48,7 @@ async def until_said(api: Api, run: dict[str, Any], words: str, project: str = "
 
 async def test_a_project_is_added_and_what_a_change_leaves_out_stays(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
-        body = {"is_public": True, "uses_shared_agents": False, "quota": {"runs": 2, "gpus": 0}}
+        body = {"is_public": True, "is_strict": True, "uses_shared_agents": False, "quota": {"runs": 2, "gpus": 0}}
         assert (await api.call("PUT", f"{PROJECTS}/web", json=body))[0] == 201
         assert await api.call("PUT", f"{PROJECTS}/web", json={"quota": {"runs": None, "cpus_milli": 500}}) == (
             200,

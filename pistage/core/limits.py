@@ -102,6 +102,7 @@ SECRETS_SEALED_AT_ONCE: Final = 100  # in one command, which blocks every master
 # --- users -------------------------------------------------------------------------------------------------
 PROJECTS_MAX: Final = 1_000  # they are listed in one answer
 USERS_MAX: Final = 50_000  # every master holds them in memory
+USER_LINKS_MAX: Final = 50  # linked accounts of one user, counted once for each login that they have had
 SSO_SUBJECT_CHARS_MAX: Final = 255  # OpenID Connect Core 1.0, section 2
 USER_TOKENS_MAX: Final = 1_000  # of one user, without those that have expired
 TOKEN_S: Final = 90 * 24 * 3_600  # unless another time is asked for

@@ -21,6 +21,7 @@ ADDED[5] = {
     "note_repository.is_lost",
     "note_repository.has_caught_up",
     "put_repository.is_move",
+    "sync_sso_user.logins",
     "plans.fingerprints",
     "put_project.is_strict",
 }

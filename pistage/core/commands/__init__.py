@@ -87,6 +87,7 @@ from pistage.core.commands.masters import (
     TurnBack,
 )
 from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTry
+from pistage.core.commands.people import LinkAccount, PersonCommand, UnlinkAccount
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand
 from pistage.core.commands.repositories import (
@@ -169,6 +170,7 @@ from pistage.core.repositories.moves import FileRun, HeadMove
 Command = Annotated[
     MasterCommand
     | AccountCommand
+    | PersonCommand
     | LoginCommand
     | ProjectCommand
     | ActionCommand
@@ -260,6 +262,7 @@ __all__ = [
     "InviteAgents",
     "KeepGiven",
     "Leg",
+    "LinkAccount",
     "LogIn",
     "LogOut",
     "LoginCommand",
@@ -274,6 +277,7 @@ __all__ = [
     "NoteRepository",
     "NoticeCommand",
     "PauseLosses",
+    "PersonCommand",
     "PinRun",
     "ProjectCommand",
     "PutAction",
@@ -337,6 +341,7 @@ __all__ = [
     "TextOf",
     "TriggerCommand",
     "TurnBack",
+    "UnlinkAccount",
     "UseCaches",
     "UseLoginLink",
     "WebhookCommand",

@@ -16,7 +16,8 @@ class SyncSsoUser:
     kind: Literal["sync_sso_user"] = "sync_sso_user"
     at: int = 0
     subject: str  # with its issuer
-    name: str  # for a new user; if it is taken or reserved, it gets a number
+    name: str  # for a new user; refused if it is taken or reserved, but numbered before version 5
     groups: tuple[str, ...]
     roles: Mapping[str, Role]  # by project
     is_operator: bool
+    logins: tuple[str, ...] = ()  # what the provider calls the user

@@ -44,6 +44,7 @@ from pistage.core.commands import (
     MoveHeads,
     NameAgent,
     NoteRepository,
+    PersonCommand,
     ProjectCommand,
     PutAfter,
     PutProject,
@@ -98,6 +99,8 @@ OFFERS_SINCE: Final = 4
 REPOSITORIES_SINCE: Final = 4
 #: From this version on, the last result of tasks is kept, and each ref has its own claim on a commit's status.
 RESULTS_SINCE: Final = 5
+#: From this version on, users have linked accounts, and single sign-on numbers no names.
+PERSONS_SINCE: Final = 5
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = (
     dict.fromkeys(
@@ -127,6 +130,7 @@ SINCE: Final[dict[type, int]] = (
     | dict.fromkeys((ResumeTask, MarkDebugged), 4)
     | dict.fromkeys((DecideApproval, ExpireApprovals), APPROVALS_SINCE)
     | dict.fromkeys((RevokeInvitation, NameAgent, AdoptAdmissions, ConfirmRestore, AssignAgent, SetPassword), 4)
+    | dict.fromkeys(get_args(PersonCommand), PERSONS_SINCE)
     | dict.fromkeys(get_args(AccountCommand | ProjectCommand | SyncSsoUser), 4)
     | dict.fromkeys(get_args(RepositoryCommand), REPOSITORIES_SINCE)
 )
@@ -150,6 +154,8 @@ def _uses_fields_of_version_5(command: Command) -> bool:
     match command:
         case MoveHeads(moves=moves) if any(move.skips is not None for move in moves):
             return True
+        case SyncSsoUser(logins=logins):
+            return bool(logins)
         case NoteRepository():
             return command.is_lost is not None or command.has_caught_up
         case PutRepository():

@@ -8,7 +8,7 @@ from typing import assert_never
 from pistage.core import commands as c
 from pistage.core.commands import ScheduleCommand, TurnBack
 from pistage.core.machine import actions, audit, masters, notices, projects, queues, secrets, stored_texts
-from pistage.core.machine.access import accounts, sso_users
+from pistage.core.machine.access import accounts, people
 from pistage.core.machine.cluster import admissions, agents, clock_correction, logins
 from pistage.core.machine.outcome import Outcome, Transaction
 from pistage.core.machine.repositories import commands as repositories
@@ -75,11 +75,11 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
 def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noqa: PLR0911, PLR0912 - one arm a command
     if isinstance(command, c.RetentionCommand):
         return _carry_out_retention(tx, command)
+    if isinstance(command, c.PersonCommand | c.SyncSsoUser):
+        return people.carry_out(tx, command)
     match command:
         case c.FoundCluster() | c.RegisterMaster() | c.RaiseVersion() | c.ConfirmRestore():
             return masters.carry_out(tx, command)
-        case c.SyncSsoUser():
-            return sso_users.sync(tx, command)
         case TurnBack():
             return clock_correction.turn_back(tx, command)
         case c.PutAction():

@@ -33,7 +33,19 @@ CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
 
 -- Names that users had. Triggers and secrets may still name them, so single sign-on gives them to nobody.
 CREATE TABLE former_user (
-  name TEXT PRIMARY KEY
+  name TEXT PRIMARY KEY,
+  user TEXT -- who was renamed from it, and still answers to it; NULL once that user is removed
+) WITHOUT ROWID;
+CREATE INDEX former_user_of ON former_user (user) WHERE user IS NOT NULL;
+
+-- Accounts of users elsewhere, a row for each login that one has had. They give no right: `user.subject` logs in.
+CREATE TABLE linked_account (
+  user TEXT NOT NULL,
+  provider TEXT NOT NULL, -- the URL of a forge or an issuer
+  account_id TEXT NOT NULL, -- '' if only the login is known
+  login TEXT NOT NULL, -- in lower case; '' if only the id is known
+  at INTEGER NOT NULL,
+  PRIMARY KEY (user, provider, account_id, login)
 ) WITHOUT ROWID;
 
 -- Roles in projects. Of one that was given by hand and one by a group, the higher holds.

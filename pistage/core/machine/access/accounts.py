@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping, Sequence
 from typing import Final, assert_never
 
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.access import CLUSTER, Account, refuse_bad_user_name
+from pistage.core.access import CLUSTER, Account, Role, refuse_bad_user_name
 from pistage.core.machine import meta
 from pistage.core.machine.access import rows, walls
 from pistage.core.machine.outcome import AccessChange, Transaction
 from pistage.errors import Code, PistageError
 
+#: Who adds the users of single sign-on, and gives the roles of their groups. No user can have this name.
+SSO_OWNER: Final = "single sign-on"
 _ADD_USER: Final = """
 INSERT INTO user (name, kind, is_operator, is_operator_by_group, groups, owner, at, password, request_key)
 VALUES (?, ?, ?, 0, '[]', ?, ?, ?, NULLIF(?, ''))
@@ -19,6 +23,8 @@ VALUES (?, ?, ?, 0, '[]', ?, ?, ?, NULLIF(?, ''))
 _PUT_MEMBER: Final = """
 INSERT OR REPLACE INTO member (user, project, is_by_group, role, owner, at) VALUES (?, ?, 0, ?, ?, ?)
 """
+_SET_GROUPS: Final = "UPDATE user SET groups = ?, is_operator_by_group = ? WHERE name = ?"
+_PUT_BY_GROUP: Final = "INSERT INTO member (user, project, is_by_group, role, owner, at) VALUES (?, ?, 1, ?, ?, ?)"
 _IS_MADE: Final = "SELECT 1 FROM token WHERE id = ? AND user = ? AND owner = ?"
 _CREATE_TOKEN: Final = """
 INSERT INTO token (digest, id, user, project, role, owner, made_at, ends_at, name) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)
@@ -91,7 +97,7 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
     about = (command.name, command.user_kind, command.is_operator, command.owner, tx.at)
     tx.db.execute(_ADD_USER, (*about, command.password, command.request_key))
     if command.subject is not None:
-        _set_subject(tx, command.name, command.subject)
+        set_subject(tx, command.name, command.subject)
     walls.raise_walls(tx)
     rows.announce_account(tx, command.name)
     return True
@@ -105,11 +111,23 @@ def end_invitations_unless_operator(tx: Transaction, name: str) -> None:
         tx.db.execute("DELETE FROM agent_invitation WHERE owner = ?", (name,))
 
 
-def _set_subject(tx: Transaction, name: str, subject: str) -> None:
-    if other := tx.db.execute("SELECT name FROM user WHERE subject = ?", (subject,)).fetchone():
+def set_subject(tx: Transaction, name: str, subject: str) -> None:
+    """Let a user log in by single sign-on. PistageError `conflict` if the subject is another user's."""
+    if other := tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, name)).fetchone():
         message = f"this subject is the user {other[0]!r} already"
         raise PistageError(Code.CONFLICT, message, hint=f"to give a role: pistage member add {other[0]} --role ROLE")
     tx.db.execute("UPDATE user SET subject = ? WHERE name = ?", (subject, name))
+
+
+def set_groups(
+    tx: Transaction, name: str, *, groups: Sequence[str], roles: Mapping[str, Role], is_operator: bool
+) -> None:
+    """Replace a user's groups of single sign-on, and what these give."""
+    tx.db.execute(_SET_GROUPS, (json.dumps(groups), is_operator, name))
+    tx.db.execute("DELETE FROM member WHERE user = ? AND is_by_group = 1", (name,))
+    tx.db.executemany(_PUT_BY_GROUP, [(name, *given, SSO_OWNER, tx.at) for given in sorted(roles.items())])
+    end_invitations_unless_operator(tx, name)
+    rows.announce_account(tx, name)
 
 
 def _remove_user(tx: Transaction, name: str) -> None:
@@ -117,6 +135,7 @@ def _remove_user(tx: Transaction, name: str) -> None:
     rows.remove_tokens(tx, "user = ?", (name,))
     _remove_logins(tx, name)
     tx.db.execute("DELETE FROM member WHERE user = ?", (name,))
+    tx.db.execute("DELETE FROM linked_account WHERE user = ?", (name,))
     tx.db.execute("DELETE FROM user WHERE name = ?", (name,))
     tx.db.execute("INSERT OR IGNORE INTO former_user (name) VALUES (?)", (name,))
     end_invitations_unless_operator(tx, name)

@@ -2,6 +2,16 @@
 ALTER TABLE repository ADD COLUMN is_lost INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN is_restored INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN status_scope TEXT NOT NULL DEFAULT '';
+ALTER TABLE former_user ADD COLUMN user TEXT;
+CREATE INDEX former_user_of ON former_user (user) WHERE user IS NOT NULL;
+CREATE TABLE linked_account (
+  user TEXT NOT NULL,
+  provider TEXT NOT NULL,
+  account_id TEXT NOT NULL,
+  login TEXT NOT NULL,
+  at INTEGER NOT NULL,
+  PRIMARY KEY (user, provider, account_id, login)
+) WITHOUT ROWID;
 ALTER TABLE head ADD COLUMN skips TEXT;
 ALTER TABLE project ADD COLUMN is_strict INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE commit_status RENAME TO former_status;

@@ -1,0 +1,34 @@
+"""Commands about who a user is: their accounts elsewhere, and their name."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LinkAccount:
+    """Link an account to a user, by its id, its login, or both."""
+
+    kind: Literal["link_account"] = "link_account"
+    at: int = 0
+    user: str
+    provider: str  # the URL of a forge, or the issuer of single sign-on
+    account_id: str = ""
+    login: str = ""
+    is_sso: bool = False  # the user logs in with it, in place of an earlier one
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UnlinkAccount:
+    """Remove the links of a user at a provider: those with this id or login, or all if neither is given."""
+
+    kind: Literal["unlink_account"] = "unlink_account"
+    at: int = 0
+    user: str
+    provider: str
+    account_id: str = ""
+    login: str = ""
+
+
+PersonCommand = LinkAccount | UnlinkAccount

@@ -1,0 +1,85 @@
+"""The state machine: which users may be behind an account of a forge."""
+
+import pytest
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.access import Role, UserKind
+from pistage.core.machine.access.linked_accounts import users_of
+from pistage.core.machine.access.rows import account_of
+from pistage.errors import Code
+from tests.support.core.machine.cluster import Cluster
+
+FORGE = "https://git.example.org"
+
+
+def add(cluster: Cluster, *names: str, kind: UserKind = UserKind.LOCAL) -> None:
+    for name in names:
+        assert refusal_of(cluster, c.AddUser(name=name, user_kind=kind, owner="cluster")) is None
+
+
+def refusal_of(cluster: Cluster, command: c.Command) -> Code | None:
+    error = cluster.apply(command).error
+    return error and error.code
+
+
+def behind(cluster: Cluster, account_id: str = "", login: str = "", url: str = FORGE) -> frozenset[str]:
+    return users_of(cluster.db, forge_url=url, account_id=account_id, login=login)
+
+
+def login_of(subject: str, *logins: str) -> c.SyncSsoUser:
+    roles = {"default": Role.RUNNER}
+    return c.SyncSsoUser(subject=subject, name="ada", groups=("shop",), roles=roles, is_operator=True, logins=logins)
+
+
+def test_an_equal_name_counts_in_any_case_and_as_part_of_an_address(cluster: Cluster) -> None:
+    add(cluster, "ada", "ada@example.org", "adam", "ada-2", "nada@example.org")
+    add(cluster, "ada-3", "ada-b-3", kind=UserKind.SSO)
+    assert behind(cluster, "7", "Ada") == {"ada", "ada@example.org", "ada-3"}
+    assert behind(cluster) == behind(cluster, "7", "ad_") == set()
+
+
+def test_a_link_by_id_holds_for_any_login_but_only_at_its_forge(cluster: Cluster) -> None:
+    add(cluster, "ada", "bob")
+    cluster.apply(c.LinkAccount(user="ada", provider="https://Git.example.org/", account_id="7"))
+    assert behind(cluster, "7", "renamed") == behind(cluster, "7", url="http://git.example.org") == {"ada"}
+    assert behind(cluster, "7", "bob") == {"ada", "bob"}
+    assert behind(cluster, "7", url="https://other.example.org") == behind(cluster, "70") == behind(cluster) == set()
+
+
+@pytest.mark.parametrize("issuer", [FORGE, FORGE + "/"])
+def test_single_sign_on_at_the_forge_links_the_id(cluster: Cluster, issuer: str) -> None:
+    cluster.apply(login_of(f"{issuer} 7"))
+    assert (behind(cluster, "7", "renamed"), behind(cluster, "8", "renamed")) == ({"ada"}, set())
+
+
+def test_every_login_that_the_provider_has_named_stays_linked(cluster: Cluster) -> None:
+    cluster.apply(login_of("https://sso.example.org 7", "Ada_L"))
+    for number in range(1, limits.USER_LINKS_MAX):
+        cluster.apply(login_of("https://sso.example.org 7", f"other{number}"))
+    assert refusal_of(cluster, login_of("https://sso.example.org 7", "one more")) is Code.CONFLICT
+    assert (behind(cluster, "1", "ada_l"), behind(cluster, "7", "stranger")) == ({"ada"}, set())
+
+
+def test_links_end_one_by_one_or_with_their_user(cluster: Cluster) -> None:
+    add(cluster, "ada")
+    for account_id in ("7", "8"):
+        cluster.apply(c.LinkAccount(user="ada", provider=FORGE, account_id=account_id))
+    unlink = c.UnlinkAccount(user="ada", provider=FORGE, account_id="7")
+    assert [refusal_of(cluster, unlink) for _ in range(2)] == [None, Code.NOT_FOUND]
+    assert (behind(cluster, "7"), behind(cluster, "8")) == (set(), {"ada"})
+    cluster.apply(c.RemoveUser(name="ada"))
+    add(cluster, "ada")
+    assert behind(cluster, "8") == set()
+
+
+def test_a_subject_logs_in_one_person_until_it_is_unlinked(cluster: Cluster) -> None:
+    add(cluster, "grace", "bob")
+    add(cluster, "ci", kind=UserKind.SERVICE)
+    links = [c.LinkAccount(user=name, provider=FORGE, account_id="7", is_sso=True) for name in ("ci", "grace", "bob")]
+    assert [refusal_of(cluster, link) for link in links] == [Code.CONFLICT, None, Code.CONFLICT]
+    assert cluster.apply(login_of(f"{FORGE} 7")).value == {"name": "grace"}
+    cluster.apply(c.UnlinkAccount(user="grace", provider=FORGE))
+    left = account_of(cluster.db, "grace")
+    assert left is not None
+    assert (left.is_operator, left.roles, left.groups, behind(cluster, "7")) == (False, {}, (), set())

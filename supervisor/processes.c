@@ -109,15 +109,28 @@ static int has_bit(const char *text, int bit) {
     return value >> bit & 1;
 }
 
-/* Whether it would end by the signal: it neither handles nor ignores nor blocks it. */
-static int ends_by(pid_t pid, int signal) {
-    static const char *const masks[] = {"\nSigBlk:", "\nSigIgn:", "\nSigCgt:"};
+/* Whether SIGTERM is in a mask of a process, such as "\nSigBlk:". */
+static int has_term(pid_t pid, const char *mask) {
     char path[64], digits[12], text[4096], *found;
     JOIN(path, "/proc/", digits_of(pid, digits), "/status");
     read_text(path, text, sizeof text);
-    for (int at = 0; at < 3; at++)
-        if ((found = find(text, masks[at])) && has_bit(found + 8, signal - 1)) return 0;
-    return 1;
+    return (found = find(text, mask)) && has_bit(found + 8, SIGTERM - 1);
+}
+
+/* Stops a process, and says whether SIGTERM would end it: it neither handles nor ignores nor blocks that.
+ *
+ * A shell blocks all signals while it starts a program. On a busy machine that can last until the program has done a
+ * lot, so a process that only blocks the signal gets some time to go on.
+ */
+static int stop_and_ends_by_term(pid_t pid) {
+    for (int tries = 0;; tries++) {
+        kill(pid, SIGSTOP);
+        if (has_term(pid, "\nSigIgn:") || has_term(pid, "\nSigCgt:")) return 0;
+        if (!has_term(pid, "\nSigBlk:")) return 1;
+        if (tries == 20) return 0;
+        kill(pid, SIGCONT);
+        poll(NULL, 0, 25);
+    }
 }
 
 static int is_among(const struct list *list, const struct process *one) {
@@ -158,8 +171,7 @@ void stop_tree(const struct tree *tree) {
         above = command;
         if (!(command = first_child(&list, tree, above))) return;
     }
-    kill(command, SIGSTOP);
-    int is_held = command != 1 && ends_by(command, SIGTERM);
+    int is_held = command != 1 && stop_and_ends_by_term(command);
     hold_still(&list, &told, tree, above, command);
     for (size_t at = 0; at < told.count; at++) kill(told.all[at].pid, SIGTERM);
     for (size_t at = told.count; at--;) kill(told.all[at].pid, SIGCONT);    /* children first: no shell sees one stand */

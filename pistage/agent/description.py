@@ -42,4 +42,6 @@ def described(
 def _has(feature: Feature, settings: AgentConfig) -> bool:
     if feature is Feature.SHELLS:
         return settings.allow_shells
+    if feature is Feature.HOST_SHELLS:
+        return settings.allow_host_shells
     return feature not in PROGRAMS or shutil.which(PROGRAMS[feature]) is not None

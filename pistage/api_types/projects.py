@@ -38,6 +38,22 @@ class ListedProject(TypedDict, total=False):
     used: ProjectUse
 
 
+class OpenDefault(TypedDict, total=False):
+    """Something of a project that a permissive default leaves open, and that a strict project closes."""
+
+    kind: str  # secret, forge, agent or member
+    name: str
+    risk: str  # without strictness
+    effect: str  # of strictness, with what to do about it
+
+
+class Strictness(TypedDict, total=False):
+    """What it changes that a project is strict."""
+
+    is_strict: bool
+    items: list[OpenDefault]
+
+
 class PurgedRuns(TypedDict, total=False):
     """A project that is not empty yet, and how many runs the request has removed."""
 

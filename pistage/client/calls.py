@@ -114,8 +114,8 @@ class Calls:
             )
         )
 
-    async def _delete(self, path: str) -> None:
-        await self._transport.fetch_text(Request(method="DELETE", path=API + path))
+    async def _delete(self, path: str, parameters: Mapping[str, str] | None = None) -> None:
+        await self._transport.fetch_text(Request(method="DELETE", path=API + path, parameters=parameters or {}))
 
     async def _delete_used(self, path: str, *, is_forced: bool) -> list[dict[str, Any]]:
         """Delete something; unless `is_forced`, only if it is unused. Returns what used it."""

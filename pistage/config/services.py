@@ -357,6 +357,7 @@ class AgentConfig(_Section):
     )
     allow_host_runtime: bool = Field(False, description="let steps run as plain processes of the agent's user")
     allow_shells: bool = Field(True, description="let editors open shells beside its steps, by `pistage debug`")
+    allow_host_shells: bool = Field(False, description="also on the `host` runtime for tasks of strict projects")
     allow_untrusted: bool = Field(True, description="take tasks of untrusted runs, such as those of forks")
     ignore_images: bool = Field(False, description="sandbox and host only: run steps that name an image without it")
     engine: str = Field("", description="engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set")

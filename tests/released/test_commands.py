@@ -24,6 +24,7 @@ ADDED[5] = {
     "sync_sso_user.logins",
     "plans.fingerprints",
     "put_project.is_strict",
+    "revoke_cluster_token.agents_digest",
 }
 ADDED[4] = {
     "info.refuses_untrusted",

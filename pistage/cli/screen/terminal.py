@@ -84,6 +84,17 @@ def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
     stream.flush()
 
 
+def is_interactive() -> bool:
+    """Whether a person can be asked."""
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
+
+
+def confirms(question: str) -> bool:
+    """Ask on the terminal; the default is no."""
+    echo(f"{question} [y/N] ", err=True, nl=False)
+    return sys.stdin.readline().strip().lower() in {"y", "yes"}
+
+
 def columns() -> float:
     """The width of the terminal; infinite if stdout is not one."""
     if not sys.stdout.isatty():

@@ -18,6 +18,7 @@ from pistage.cli.arguments import options
 from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import Home
 from pistage.cli.local.system import refuse_unless_linux
+from pistage.cli.open_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import stdio, terminal
 from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
@@ -42,8 +43,8 @@ class Check:
     "doctor",
     help="""Find problems on this machine and say how to fix them.
 
-    Checks Python, the engine, the runtime oci, the sandbox, Git, the data directory and its disk, the server, the token
-    and TLS. Exits with 1 if something needs fixing.
+    Checks Python, the engine, the runtime oci, the sandbox, Git, the data directory and its disk, the server, the
+    token, TLS, and what is open in a project that is not strict. Exits with 1 if something needs fixing.
     """,
 )
 @click.option(
@@ -218,6 +219,10 @@ async def _caller(client: Client, chosen: str | None) -> list[Check]:
     project, seen = chosen or session["project"], [one["name"] for one in session["projects"]]
     text = f"{session['owner']}: {roles_of(session)}"
     if project in seen:
-        return [Check(name="user", verdict="fine", text=text)]
+        checks = [Check(name="user", verdict="fine", text=text)]
+        if risks := await fetch_risks(client, project):
+            text = f"project {project} is not strict; {'; '.join(risks)}"
+            checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
+        return checks
     hint = f"set --project or PISTAGE_PROJECT to one of {', '.join(seen)}" if seen else "ask an admin for a role"
     return [Check(name="user", verdict="bad", text=f"{text}; commands ask for project {project!r}", hint=hint)]

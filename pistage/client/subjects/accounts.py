@@ -92,9 +92,9 @@ class AccountCalls(Calls):
             await self.revoke_token(str(error.details["token_id"]))  # the first answer was lost, with the secret
         return cast("NewToken", await self._post("/tokens", body, headers={"Idempotency-Key": fresh_key()}))
 
-    async def revoke_token(self, token_id: str) -> None:
-        """Revoke a token. With the id `cluster`, the cluster's token is no client's credential any more."""
-        await self._delete(f"/tokens/{quoted(token_id)}")
+    async def revoke_token(self, token_id: str, *, ends_joins: bool = False) -> None:
+        """Revoke a token. The id `cluster` retires the cluster's token for clients; `ends_joins` for new agents."""
+        await self._delete(f"/tokens/{quoted(token_id)}", {"end_joins": "1"} if ends_joins else None)
 
     # --- members -------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from pistage.client.transport import Request
 
 if TYPE_CHECKING:
     from pistage.api_types.cluster import Agent
-    from pistage.api_types.projects import ListedProject
+    from pistage.api_types.projects import ListedProject, Strictness
 
 
 class ProjectCalls(Calls):
@@ -23,6 +23,10 @@ class ProjectCalls(Calls):
     async def put_project(self, name: str, body: Mapping[str, Any] | None = None) -> ListedProject:
         """Add or change a project. Of {"is_public", "is_strict", "uses_shared_agents", "quota"}, missing keys stay."""
         return cast("ListedProject", await self._send("PUT", f"/projects/{quoted(name)}", body or {}))
+
+    async def fetch_strictness(self, project: str | None = None) -> Strictness:
+        """Fetch what strictness changes in a project; by default in that of this client."""
+        return cast("Strictness", await self._get("/strictness", None if project is None else {"project": project}))
 
     async def remove_project(self, name: str, *, is_purged: bool = False) -> None:
         """Remove a project. PistageError `conflict` if it is not empty, unless all that it has `is_purged`."""

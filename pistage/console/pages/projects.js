@@ -1,13 +1,14 @@
 // @ts-check
-// The projects of the cluster, for operators: what each uses, beside its quota.
+// The projects of the cluster, for operators: what each uses beside its quota, and a form to add one.
 
 import { h } from '../dom.js'
-import { listed } from '../listed.js'
+import { ask, listed } from '../listed.js'
+import { inText } from '../marks.js'
 import { address, link } from '../router.js'
 import { table } from '../table.js'
 import { bytes, cpus } from '../units.js'
 
-/** @typedef {{name: string, is_public: boolean, quota: Record<string, number | null>, used: Record<string, number>}} Project */
+/** @typedef {{name: string, is_public: boolean, is_strict: boolean, quota: Record<string, number | null>, used: Record<string, number>}} Project */
 
 const LOOK_MS = 10_000
 /** @type {[key: string, name: string, write: (amount: number) => string][]} */
@@ -18,13 +19,29 @@ const AMOUNTS = [
 /** @param {unknown} place @param {import('../listed.js').Frame} frame */
 export function open(place, frame) {
   const projects = listed(frame, '/projects', { project: null }, { everyMs: LOOK_MS })
+  /** @param {Record<string, string>} typed */
+  const add = async ({ project, strict, visible }) => {
+    const settings = { is_strict: Boolean(strict), is_public: Boolean(visible) }
+    return projects.change(inText`${project} is added`, 'PUT', `/projects/${encodeURIComponent(project)}`, settings)
+  }
+  /** The request would change a project that exists. @param {Event & {target: HTMLInputElement}} event */
+  const refuseTaken = ({ target }) => {
+    const isTaken = projects.items()?.some((/** @type {Project} */ one) => one.name === target.value.trim())
+    target.setCustomValidity(isTaken ? 'A project has this name already.' : '')
+  }
+  const askAdd = () => ask('Add a project', () => [
+    h('label', {}, 'Name', h('input', { name: 'project', required: true, spellcheck: 'false', autocapitalize: 'off', on: { input: refuseTaken } })),
+    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'strict', checked: true }), 'Strict (recommended)'),
+    h('p', { class: 'hint' }, 'Repositories get only secrets that name them, and agents never get the token of a forge.'),
+    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'visible' }), 'Public: anybody may read its runs'),
+  ], 'Add', add)
   return {
     title: 'Projects',
     close: projects.close,
     view() {
       const items = projects.items()
       return [
-        h('div', { class: 'title' }, h('h1', {}, 'Projects')),
+        h('div', { class: 'title' }, h('h1', {}, 'Projects'), h('button', { class: 'main', on: { click: askAdd } }, 'Add a project')),
         items && table(['Project', ...AMOUNTS.map(([, name]) => name), ''], items.map(row)),
         projects.more(),
       ]
@@ -33,8 +50,9 @@ export function open(place, frame) {
 }
 
 /** @param {Project} project */
-const row = ({ name, is_public: isPublic, quota, used }) => h('tr', { key: name },
-  h('td', { class: 'name' }, link(address('runs', { project: name }), name), isPublic && h('span', { class: 'reason' }, 'public: anybody may read its runs')),
+const row = ({ name, is_public: isPublic, is_strict: isStrict, quota, used }) => h('tr', { key: name },
+  h('td', { class: 'name' }, link(address('runs', { project: name }), name), isStrict && h('span', { class: 'reason' }, 'strict'),
+    isPublic && h('span', { class: 'reason' }, 'public: anybody may read its runs')),
   AMOUNTS.map(([key, column, write]) => {
     const most = quota[key]
     return h('td', { 'data-name': column }, write(used[key]), most !== null && h('span', { class: 'quiet' }, ` of ${write(most)}`))

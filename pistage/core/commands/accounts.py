@@ -105,6 +105,7 @@ class RevokeClusterToken:
     kind: Literal["revoke_cluster_token"] = "revoke_cluster_token"
     at: int = 0
     digest: str
+    agents_digest: str = ""  # the token as admissions know it, if no new agent may join with it
 
 
 AccountCommand = (

@@ -68,6 +68,7 @@ from pistage.core.commands import (
     ResumeTask,
     RetryRun,
     RevokeAgent,
+    RevokeClusterToken,
     RevokeInvitation,
     SealAnew,
     SetPassword,
@@ -149,7 +150,7 @@ def version_of(command: Command) -> int:
     return max(SINCE.get(type(command), FIRST), 2 if _uses_fields_of_version_2(command) else FIRST)
 
 
-def _uses_fields_of_version_5(command: Command) -> bool:
+def _uses_fields_of_version_5(command: Command) -> bool:  # noqa: PLR0911 - one arm a command
     """Whether a field that masters of version 4 would ignore has another value than its default."""
     match command:
         case MoveHeads(moves=moves) if any(move.skips is not None for move in moves):
@@ -162,6 +163,8 @@ def _uses_fields_of_version_5(command: Command) -> bool:
             return command.is_move
         case PutProject():
             return command.is_strict
+        case RevokeClusterToken():
+            return bool(command.agents_digest)
         case _:
             return any(plan.fingerprints or (plan.git and plan.git.queue_branch) for plan in _plans_in(command))
 

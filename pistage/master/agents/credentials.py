@@ -65,13 +65,18 @@ class AgentCredentials:
     async def described(self, request: web.Request, claimed: AgentInfo) -> AgentInfo:
         """What an agent that connects is to the cluster. One with the cluster's token is what it says.
 
-        PistageError `forbidden` if it speaks for another or was revoked, TakenIdError if its id is an invited agent's.
+        PistageError `forbidden` if it speaks for another, was revoked, or is new and has a retired token.
+        TakenIdError if its id is an invited agent's.
         """
         refuse_stranger(request, claimed.id)
         if (invited := invited_in(request)) is not None:
             return await self._grants.described(claimed, invited.credential)
         async with self._replica.reader.single() as snapshot:
             credential = next(iter(await admission_queries.credentials_of(snapshot, claimed.id)), None)
+            is_shut_out = await admission_queries.is_shut_out(snapshot, claimed.id, self.token_digest)
+        if credential is None and is_shut_out:
+            hint = "join with a token from `pistage agent token`"
+            raise PistageError(Code.FORBIDDEN, "the cluster's token was retired, and admits no new agent", hint=hint)
         if credential is None:
             return claimed
         if not self._token:  # no secret is looked at

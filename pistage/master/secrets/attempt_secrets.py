@@ -17,7 +17,7 @@ from pistage.core.demand import constraint_text, is_met
 from pistage.core.model import AgentInfo
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import StepSecret
-from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SecretRule, secret_uses_of
+from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import shell_rule
@@ -132,17 +132,15 @@ def auths_in(task: Mapping[str, Any]) -> list[dict[str, Any]]:
 async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, rule: SecretRule) -> None:
     if rule.repositories:
         _refuse_unless_of_repository(use.name, rule, row)
+    elif row["is_strict"] and row["repository_id"] is not None and not use.name.startswith(SECRET_GIVEN):
+        reason = f"project {row['project']} is strict, and the secret {use.name!r} does not name {row['repository']}"
+        hint = f"an admin allows it: pistage secret set {use.name} --repo {shlex.quote(row['repository'])} --branch …"
+        raise PistageError(Code.FORBIDDEN, reason, hint=hint)
     if row["is_untrusted"] and not rule.allows_untrusted:
         reason = f"the secret {use.name!r} is not for runs that are marked untrusted"
         raise PistageError(Code.FORBIDDEN, reason, hint=f"`pistage secret set {use.name} --untrusted` changes that")
-    labels = codec.from_json(AgentInfo, row["info"]).labels if rule.agents else {}
-    granted = labels if row["granted"] is None else json.loads(row["granted"])  # of `os`, say, it has only its own word
-    unmet = next((one for one in rule.agents if not (is_met(one, labels) and is_met(one, granted))), None)
-    if unmet is not None:
-        wanted = constraint_text(unmet)
-        reason = f"the secret {use.name!r} is for agents with {wanted} alone, and {row['agent_name']} has not"
-        hint = f"let the task ask for such an agent: agent: {wanted!r}"
-        raise PistageError(Code.FORBIDDEN, reason, hint=hint)
+    if rule.agents:
+        _refuse_unless_labelled(use.name, rule, row)
     if rule.actions:
         _refuse_unless_asked_by(rule.actions, use, await askers_of(snapshot, row, use))
     if rule.approved_by:
@@ -174,6 +172,22 @@ def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
     else:
         return
     raise PistageError(Code.FORBIDDEN, f"{repositories_text(name, rule)}, and {why}", hint=hint)
+
+
+def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
+    labels = codec.from_json(AgentInfo, row["info"]).labels
+    granted = labels if row["granted"] is None else json.loads(row["granted"])  # of `os`, say, it has only its own word
+    unmet = next((one for one in rule.agents if not (is_met(one, labels) and is_met(one, granted))), None)
+    if unmet is not None:
+        wanted = constraint_text(unmet)
+        reason = f"the secret {name!r} is for agents with {wanted} alone, and {row['agent_name']} has not"
+        raise PistageError(Code.FORBIDDEN, reason, hint=f"let the task ask for such an agent: agent: {wanted!r}")
+    if row["is_strict"] and (row["granted"] is None or row["asker"] is None):
+        reason = (
+            f"project {row['project']} is strict, so the secret {name!r} needs labels that a join token granted,"
+            f" and {row['agent_name']} asks with the cluster's token"
+        )
+        raise PistageError(Code.FORBIDDEN, reason, hint="let the agent join with `pistage agent token --label …`")
 
 
 def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -> None:

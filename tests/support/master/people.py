@@ -33,8 +33,8 @@ async def propose(api: Api, command: c.Command) -> Any:
     return (await api.master.context.replica.propose(command)).value
 
 
-async def a_project(api: Api, name: str, *, is_public: bool = False) -> None:
-    await propose(api, c.PutProject(name=name, is_public=is_public, owner="cluster"))
+async def a_project(api: Api, name: str, *, is_public: bool = False, is_strict: bool = False) -> None:
+    await propose(api, c.PutProject(name=name, is_public=is_public, is_strict=is_strict, owner="cluster"))
 
 
 async def a_user(

@@ -15,11 +15,11 @@ WAITS = "name: Waits\nrun: sleep 1000\nretry: 0\n"
 
 @asynccontextmanager
 async def at_work(
-    api: Api, directory: Path, *masters: str, text: str = WAITS
+    api: Api, directory: Path, *masters: str, text: str = WAITS, **more: object
 ) -> AsyncIterator[tuple[str, AgentService]]:
     """A run whose step runs on an agent of its own."""
     settings = {"runtime": "host", "allow_host_runtime": True, "ignore_images": True, "data_dir": directory / "agent"}
-    agent = AgentService(AgentConfig.model_validate(settings | {"masters": masters or (api.url,)}), token=TOKEN)
+    agent = AgentService(AgentConfig.model_validate(settings | {"masters": masters or (api.url,)} | more), token=TOKEN)
     async with running(agent.run()), Client([api.url], TOKEN) as client:
         run = await api.submit(text)
         events = client.follow_events(run["id"])

@@ -76,7 +76,7 @@ PAGES = {
     "/agents": ("operator", "Runs steps by", "Add an agent=operator, Add one with labels=operator, Drain=operator"),
     "/masters": ("operator", "up to date", ""),
     "/users": ("operator", "logs in with a password", "Add a user=operator"),
-    "/projects": ("operator", "Stored", ""),
+    "/projects": ("operator", "Stored", "Add a project=operator"),
 }
 #: As a link does it, without loading the console again.
 GO = "to => { history.pushState(null, '', to); dispatchEvent(new PopStateEvent('popstate')) }"
@@ -128,6 +128,19 @@ async def walk(page: Page, rank: str, runs: dict[str, str]) -> None:
         await expect(page.get_by_role("main")).to_contain_text(sign)
         offered = [text for text, least in re.findall(r"(\w[^,=]*)=(\w+)", buttons) if least in allowed]
         await expect(page.locator(BUTTONS), f"{rank} on {path}").to_have_text(offered)
+
+
+async def test_the_form_for_a_project_preselects_strict(browser: Browser, cluster: Served) -> None:
+    async with a_page_of(browser, cluster, "ada") as page:
+        await ask(cluster, "PUT", "/users/ada/operator")
+        await page.goto("/projects")
+        await page.get_by_role("button", name="Add a project").click()
+        await page.get_by_label("Name").fill("default")
+        assert "already" in await page.get_by_label("Name").evaluate("input => input.validationMessage")
+        await page.get_by_label("Name").fill("shop")
+        await page.get_by_role("button", name="Add", exact=True).click()
+        await expect(page.get_by_role("row", name="shop")).to_contain_text("strict")
+    assert [one["is_strict"] for one in (await ask(cluster, "GET", "/projects"))["items"]] == [False, True]
 
 
 async def test_each_role_is_offered_what_it_may_do_and_is_refused_nothing(browser: Browser, cluster: Served) -> None:

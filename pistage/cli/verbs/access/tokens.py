@@ -98,11 +98,12 @@ def list_tokens(*, user: str | None, fmt: str, config: Config[ClientConfig]) -> 
     """,
 )
 @click.argument("token_ids", metavar="IDS", nargs=-1, required=True)
+@click.option("--end-joins", "ends_joins", is_flag=True, help="With `cluster`: new agents need a join token, too.")
 @options.client_options
-def revoke_tokens(*, token_ids: tuple[str, ...], config: Config[ClientConfig]) -> None:
+def revoke_tokens(*, token_ids: tuple[str, ...], config: Config[ClientConfig], ends_joins: bool = False) -> None:
     async def revoke(client: Client) -> None:
         for token_id in token_ids:
-            await client.revoke_token(token_id)
+            await client.revoke_token(token_id, ends_joins=ends_joins)
             stdio.say(f"{token_id}: revoked")
 
     ask(config, revoke)

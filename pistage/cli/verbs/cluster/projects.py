@@ -12,12 +12,13 @@ from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
 from pistage.cli.connection import connect
+from pistage.cli.open_defaults import lines_of
 from pistage.cli.process import signals
-from pistage.cli.screen import stdio
+from pistage.cli.screen import stdio, terminal
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.api_types.projects import ListedProject
+    from pistage.api_types.projects import ListedProject, Strictness
     from pistage.config import ClientConfig, Config
 
 _NONE: Final = -1  # `none` as given in an option
@@ -115,6 +116,7 @@ def list_projects(*, fmt: str, config: Config[ClientConfig]) -> None:
         **{limit.option.upper(): _use_of(key) for key, limit in _LIMITS.items()},
         "AGENTS": lambda project: "own and shared" if project["uses_shared_agents"] else "own only",
         "PUBLIC": lambda project: "yes" if project["is_public"] else "-",
+        "STRICT": lambda project: "yes" if project.get("is_strict") else "-",
     }
     stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
 
@@ -134,13 +136,26 @@ def add_project(*, name: str, config: Config[ClientConfig], **settings: int | No
     stdio.say(f"{name}: added; {_describe(signals.run(add()))}")
 
 
-@project_verb.command("set", help="Change a project; options that are not given stay as they are.")
+@project_verb.command(
+    "set",
+    help="""Change a project; options that are not given stay as they are.
+
+    --strict first lists what would stop working, and on a terminal asks whether to go on.
+    """,
+)
 @click.argument("name", shell_complete=completion.complete_project)
 @_setting_options
+@click.option("--dry-run", "is_dry", is_flag=True, help="With --strict: only list what would stop working.")
 @options.client_options
-def set_project(*, name: str, config: Config[ClientConfig], **settings: int | None) -> None:
+def set_project(*, name: str, config: Config[ClientConfig], is_dry: bool = False, **settings: int | None) -> int:
     if all(value is None for value in settings.values()):
         raise click.UsageError("nothing to set: give an option such as --runs or --public")
+    if is_dry and not settings.get("is_strict"):
+        raise click.UsageError("--dry-run goes with --strict")
+
+    async def preview() -> Strictness:
+        async with connect(config, may_found=True) as connection:
+            return await connection.client.fetch_strictness(name)
 
     async def change() -> ListedProject:
         async with connect(config, may_found=True) as connection:
@@ -148,7 +163,18 @@ def set_project(*, name: str, config: Config[ClientConfig], **settings: int | No
                 raise PistageError(Code.NOT_FOUND, f"no project {name}", hint="see `pistage project ls`")
             return await connection.client.put_project(name, _body_of(settings))
 
+    if settings.get("is_strict"):
+        strictness = signals.run(preview())
+        effects = lines_of(strictness["items"], "effect")
+        stdio.say(f"with --strict in {name}:" if effects else f"with --strict, nothing in {name} stops working")
+        for line in effects:
+            stdio.say(f"  {terminal.one_line(line)}", fg="yellow")
+        if is_dry:
+            return 0
+        if effects and not strictness["is_strict"] and terminal.is_interactive() and not terminal.confirms("Go on?"):
+            return 1
     stdio.say(f"{name}: {_describe(signals.run(change()))}")
+    return 0
 
 
 @project_verb.command("rm", help="Remove a project that is empty. Otherwise the error names what it still has.")

@@ -10,8 +10,9 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.connection import connect
+from pistage.cli.open_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.process import signals
-from pistage.cli.screen import findings, stdio
+from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.verbs.repositories.forges import FILE
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_token_file
@@ -67,12 +68,12 @@ def add_repository(
         body["url"] = url
     called = name or body.get("path", target)
 
-    async def put() -> AddedRepository:
+    async def put() -> tuple[AddedRepository, list[str]]:
         async with connect(config) as connection:
             connection.require_lasting_cluster("a repository starts runs at any time")
-            return await connection.client.put_repository(called, body)
+            return await connection.client.put_repository(called, body), await fetch_risks(connection.client)
 
-    added = signals.run(put())
+    added, risks = signals.run(put())
     stdio.say(f"repository {called}: {'added' if added['is_new'] else 'set anew'}, at {added['url']}")
     if former := added.get("moved_from"):
         stdio.say(f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow")
@@ -83,6 +84,10 @@ def add_repository(
         stdio.say(f"the masters look for changes every {added['poll_s']:g} s{until}")
     for warning in added["warnings"]:
         stdio.say(warning, fg="yellow")
+    if risks:
+        stdio.say("the project is not strict, so this is open:", fg="yellow")
+        for line in (*risks, HOW_TO_CLOSE):
+            stdio.say(f"  {terminal.one_line(line)}")
     if added["problem"]:
         message = f"the repository is kept, but was not read: {added['problem']}"
         raise PistageError(Code.CONFLICT, message, hint="the masters go on trying")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -149,7 +148,7 @@ async def _run(
 
 async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
     """Submit. A terminal asks before it replaces triggers with parameters, or those of somebody else; None for no."""
-    if not all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+    if not terminal.is_interactive():
         return await client.submit(body)
     try:
         return await client.submit(body, may_replace=False)
@@ -161,8 +160,7 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
 
         print_changes(changes, "this runs nothing now, and changes")
         stdio.say(f"to run it once instead: {again}")
-        terminal.echo("Apply these changes to all future runs? [y/N] ", err=True, nl=False)
-        if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+        if not terminal.confirms("Apply these changes to all future runs?"):
             return None
     return await client.submit(body)
 

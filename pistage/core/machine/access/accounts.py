@@ -59,7 +59,8 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
                 tx.db.execute("UPDATE token SET used_at = ? WHERE digest = ?", (tx.at, digest))
                 rows.announce_token(tx, digest)
         case c.RevokeClusterToken():
-            meta.put(tx.db, {rows.REVOKED_TOKEN: command.digest})
+            closed = {rows.CLOSED_TOKEN: command.agents_digest} if command.agents_digest else {}
+            meta.put(tx.db, {rows.REVOKED_TOKEN: command.digest} | closed)
             tx.access.append(AccessChange("revoked_token", command.digest))
             end_invitations_unless_operator(tx, CLUSTER)
         case _:

@@ -14,6 +14,8 @@ from pistage.core.machine.outcome import AccessChange, Transaction
 
 #: The key in `meta` of the digest of the cluster's token that was revoked.
 REVOKED_TOKEN: Final = "revoked_token"
+#: The same for the token with which no new agent may join.
+CLOSED_TOKEN: Final = "closed_token"
 _USERS: Final = "SELECT name, kind, is_operator OR is_operator_by_group, groups FROM user"
 _TOKENS: Final = "SELECT id, digest, user, project, role, ends_at, used_at FROM token"
 _SESSIONS: Final = "SELECT digest, owner, used_at, ends_at, is_invited FROM login"

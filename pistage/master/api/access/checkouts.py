@@ -18,6 +18,7 @@ from pistage.master.api.declaration import By, Route, summary
 from pistage.master.audit.handouts import handout_entries
 from pistage.master.audit.trail import AuditTrail
 from pistage.master.group.replica import Replica
+from pistage.master.repositories.agent_remotes import AgentRemotes
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries
@@ -37,6 +38,9 @@ class CheckoutHandlers:
     remotes: Remotes
     audit: AuditTrail
 
+    def __post_init__(self) -> None:
+        self._for_agents = AgentRemotes(self.remotes)
+
     @Route("POST", CHECKOUT_PATH, Permission.AGENT, By.READ)
     @summary("Give an agent the address and the credentials for the checkout of an attempt, or for a submodule of it.")
     async def give(self, request: web.Request) -> web.Response:
@@ -49,7 +53,10 @@ class CheckoutHandlers:
             if own is None:
                 raise PistageError(Code.NOT_FOUND, f"the repository {name} was removed")
             wanted = await _permitted(snapshot, attempt, own, asked.submodule) if asked.submodule else own
-        remote = await self._anonymous(own, asked.submodule) if wanted is None else await self.remotes.remote_of(wanted)
+        if wanted is None:
+            remote = await self._anonymous(own, asked.submodule)
+        else:
+            remote = await self._for_agents.remote_of(wanted, is_strict=attempt["is_strict"])
         if wanted is not None and remote.password:
             await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REPOSITORY + wanted.name]))
         access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger)

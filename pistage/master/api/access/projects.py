@@ -8,13 +8,14 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from pistage.api_types.projects import ListedProject, PurgedRuns
+from pistage.api_types.projects import ListedProject, PurgedRuns, Strictness
 from pistage.api_types.requests.projects import ProjectBody
 from pistage.config import MasterConfig
 from pistage.core.access import DEFAULT_PROJECT, refuse_bad_project_name
 from pistage.core.commands import PutProject, RemoveProject
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
+from pistage.master.access.open_defaults import load_open_defaults
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.group.replica import Replica
@@ -110,6 +111,15 @@ class ProjectHandlers:
                 return web.Response(status=204)
             removed += len(outcome.dropped)
         return http.answer({"runs_removed": removed}, status=202)
+
+    @Route("GET", "/api/v1/strictness", Permission.ADMIN, By.READ, answers={200: Strictness})
+    @summary("List what the permissive defaults leave open in the project, and what strictness does to each item.")
+    async def strictness(self, request: web.Request) -> web.Response:
+        name = self.callers.project_of(request)
+        async with self.replica.reader.snapshot() as snapshot:
+            settings = (await project_queries.settings_of(snapshot, [name]))[name]
+            items = await load_open_defaults(snapshot, name)
+        return http.answer(Strictness(is_strict=settings.is_strict, items=items))
 
     async def _views(self, snapshot: Snapshot, names: Sequence[str], caller: Caller) -> Sequence[dict[str, Any]]:
         settings, used = (

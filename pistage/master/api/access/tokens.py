@@ -17,6 +17,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
 from pistage.master.access.token_rules import grant_for
+from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.request_keys import digest_of_request
@@ -49,6 +50,7 @@ class TokenHandlers:
     callers: Callers
     directory: Directory
     gate: ClientGate
+    agent_credentials: AgentCredentials | None = None
 
     @Route(
         "GET", "/api/v1/tokens", Permission.USER, By.READ, query="user limit cursor", answers={200: PageOf(ListedToken)}
@@ -121,14 +123,16 @@ class TokenHandlers:
         }
         return http.answer(made, status=201, headers={"Cache-Control": "no-store"})
 
-    @Route("DELETE", "/api/v1/tokens/{id}", Permission.USER, By.LEADER, answers={204: None})
+    @Route("DELETE", "/api/v1/tokens/{id}", Permission.USER, By.LEADER, query="end_joins", answers={204: None})
     @summary("""Revoke a token that the caller could have made. With the id `cluster`, an operator who is a user ends
-    the use of the cluster's token by clients.""")
+    the use of the cluster's token by clients, and with ?end_joins=1 by new agents.""")
     async def revoke(self, request: web.Request) -> web.Response:
         token_id = request.match_info["id"]
         if token_id == CLUSTER:
             await self._revoke_cluster_token(request)
             return web.Response(status=204)
+        if http.is_set(request, "end_joins"):
+            raise PistageError(Code.USAGE, "only the cluster's token lets agents join", hint="use the id `cluster`")
         async with self.replica.reader.single() as snapshot:
             row = await account_queries.token(snapshot, self.callers.caller_of(request), token_id)
         if row is None:
@@ -148,7 +152,9 @@ class TokenHandlers:
                 "the cluster's token cannot revoke itself: maybe nobody could get in afterwards",
                 hint="add an operator (pistage user add NAME --operator), and do this with their token",
             )
-        await self.replica.propose(RevokeClusterToken(digest=self.gate.cluster_token_digest))
+        agents = self.agent_credentials if http.is_set(request, "end_joins") else None
+        closed = "" if agents is None else agents.token_digest
+        await self.replica.propose(RevokeClusterToken(digest=self.gate.cluster_token_digest, agents_digest=closed))
 
 
 def _shown(row: Row) -> ListedToken:

@@ -101,9 +101,14 @@ class ShellHandlers:
         if attempt is None:
             hint = hint_without_hold(*await shell_queries.title_and_state(snapshot, run_id, task))
             raise PistageError(Code.CONFLICT, f"the task {task!r} is not held, and does not run", hint=hint)
-        if Feature.SHELLS not in json.loads(attempt["info"]).get("features", ()):
+        features = json.loads(attempt["info"]).get("features", ())
+        if Feature.SHELLS not in features:
             message = f"the agent {attempt['agent_name']} opens no shells"
             raise PistageError(Code.CONFLICT, message, hint="it is too old for that, or has `allow_shells: false`")
+        if attempt["is_strict"] and attempt["runtime"] == "host" and Feature.HOST_SHELLS not in features:
+            message = f"project {attempt['project']} is strict, and a shell on `host` is a login on the agent's machine"
+            hint = f"set `allow_host_shells: true` on the agent {attempt['agent_name']} to allow it"
+            raise PistageError(Code.FORBIDDEN, message, hint=hint)
         if not self.sessions.is_connected(attempt["agent_id"]):
             message = f"the agent {attempt['agent_name']} is not connected"
             raise PistageError(Code.UNAVAILABLE, message, hint="try again when it is back")

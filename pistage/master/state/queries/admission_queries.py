@@ -6,6 +6,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.machine.access.rows import CLOSED_TOKEN
 from pistage.core.machine.cluster.admissions import AGENTS_LEFT, IS_OPEN
 from pistage.master.state.database import Snapshot
 from pistage.master.web.browser import Login
@@ -79,6 +80,12 @@ _HAS_WORK_LEFT: Final = """
 SELECT 1 FROM attempt WHERE agent_id = ?1 AND state IN ('queued', 'running')
 AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?1)
 """
+
+
+async def is_shut_out(snapshot: Snapshot, agent_id: str, token_digest: str) -> bool:
+    """Whether the cluster's token admits no new agents, and this one is not listed."""
+    sql = "SELECT 1 FROM meta WHERE key = ? AND value = ? AND NOT EXISTS (SELECT 1 FROM agent WHERE id = ?)"
+    return await snapshot.row(sql, (CLOSED_TOKEN, token_digest, agent_id)) is not None
 
 
 async def is_anothers(snapshot: Snapshot, word: str, agent_id: str) -> bool:

@@ -1,7 +1,9 @@
 """The verbs `project`, `agent assign` and `why`, against a real master with a fake agent."""
 
 import asyncio
+import io
 import json
+import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -9,11 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from pistage.cli.open_defaults import fetch_risks
 from pistage.cli.root import execute
+from pistage.cli.screen import terminal
+from pistage.client import Client
 from tests.support.master.fakes import TOKEN, a_master, an_agent
 
 #: Calls a verb, checks its exit code, and gives all that it has printed.
 Verb = Callable[..., str]
+ON_HOST = {"runtimes": ("docker", "host"), "features": ("shells",)}
 
 
 @pytest.fixture
@@ -22,7 +28,7 @@ def verb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
     url, stopped = Future[str](), threading.Event()
 
     async def serve() -> None:
-        async with a_master(tmp_path / "master", lease=600) as api, an_agent(api):
+        async with a_master(tmp_path / "master", lease=600) as api, an_agent(api, **ON_HOST):
             await api.submit("name: Hello\nimage: busybox\nrun: echo\nagent: ssd\n")
             url.set_result(api.url)
             await asyncio.to_thread(stopped.wait)
@@ -44,6 +50,26 @@ def verb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
         thread.join(60)
 
 
+def test_strict_first_lists_what_would_stop_working(verb: Verb, monkeypatch: pytest.MonkeyPatch) -> None:
+    effect = "agent fake: shells are refused until the agent has `allow_host_shells: true`"
+    assert "--dry-run goes with --strict" in verb("project set default --public --dry-run", is_refused=True)
+    assert effect in verb("project set default --strict --dry-run")
+    with monkeypatch.context() as patch:
+        patch.setattr(terminal, "is_interactive", lambda: True)
+        patch.setattr("sys.stdin", io.StringIO("\n"))
+        assert effect in verb("project set default --strict", is_refused=True)
+    assert not json.loads(verb("project ls -o json"))[0]["is_strict"]
+    assert "agent fake: editors can open a shell" in asyncio.run(risks())[0]
+    assert "private, strict, uses shared agents" in verb("project set default --strict")
+    assert asyncio.run(risks()) == []
+    assert "strict" not in verb("project set default --no-strict")
+
+
+async def risks() -> list[str]:
+    async with Client([os.environ["PISTAGE_SERVER"]], TOKEN) as client:
+        return await fetch_risks(client)
+
+
 def test_a_project_is_added_changed_listed_and_removed(verb: Verb) -> None:
     assert verb("project add web --runs 2 --cpus 1.5 --memory 2Gi --gpus 0 --stored 1Gi") == (
         "web: added; private, uses shared agents, quota: runs 2, cpus 1.5, memory 2.0 GiB, gpus 0, stored 1.0 GiB\n"
@@ -55,7 +81,7 @@ def test_a_project_is_added_changed_listed_and_removed(verb: Verb) -> None:
     assert verb("project set web --public --own-agents-only --cpus 2000 --memory none --stored none") == (
         "web: public, uses only its own agents, quota: runs 2, cpus 2000, gpus 0\n"
     )
-    assert " ".join(verb("project ls").splitlines()[-1].split()) == "web admin 0/2 0/2000 0 B 0/0 0 B own only yes"
+    assert " ".join(verb("project ls").splitlines()[-1].split()) == "web admin 0/2 0/2000 0 B 0/0 0 B own only yes -"
     assert json.loads(verb("project ls -o json"))[1]["quota"]["cpus_milli"] == 2_000_000
     assert verb("project rm web") == "web: removed\n"
     assert "cannot be removed" in verb("project rm default --purge", is_refused=True)

@@ -6,11 +6,13 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.strictness import strict_sql
 from pistage.master.state.database import Snapshot
 
 _RUNNING: Final = f"""
 SELECT attempt.id AS attempt_id, attempt.run_id, attempt.position, attempt.agent_id, attempt.runtime,
-  agent.name AS agent_name, agent.info, run.project, run.repository_id, task.name AS task_name, {SPEC} AS spec
+  agent.name AS agent_name, agent.info, run.project, run.repository_id, task.name AS task_name, {SPEC} AS spec,
+  {strict_sql("run.project")} AS is_strict
 FROM task JOIN attempt ON attempt.run_id = task.run_id AND attempt.position = task.position
 JOIN run ON run.id = task.run_id JOIN agent ON agent.id = attempt.agent_id
 WHERE task.run_id = ? AND task.name = ? AND attempt.state = 'running'

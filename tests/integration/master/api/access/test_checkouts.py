@@ -34,8 +34,8 @@ async def a_run(api: Api, checkout: str = "{submodules: true}", git: GitFacts | 
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[str]:
-    """It has no repository, so the leader's looks change nothing."""
-    async with a_git_server(tmp_path / "none") as git:
+    """It lets nobody in, so the leader's polls change nothing."""
+    async with a_git_server(tmp_path / "none", login=("nobody", "knows")) as git:
         yield git.url
 
 

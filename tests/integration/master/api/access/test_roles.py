@@ -67,7 +67,7 @@ ROUTES = {
     """,
     "admin": """
         DELETE runs/{id}, PUT retention/{name}, DELETE retention/{name}
-        PUT members/{name}, DELETE members/{name}, GET audit
+        PUT members/{name}, DELETE members/{name}, GET audit, GET strictness
         PUT repositories/{name}, DELETE repositories/{name}
     """,
     "operator": """

@@ -1,0 +1,39 @@
+"""Tells an admin what is open in a project that is not strict."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, Literal
+
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.projects import OpenDefault
+    from pistage.client import Client
+
+HOW_TO_CLOSE: Final = "`pistage project set NAME --strict` closes this; with --dry-run it lists what would stop working"
+_NAMES_MAX: Final = 10
+
+
+async def fetch_risks(client: Client, project: str | None = None) -> list[str]:
+    """A line for each risk. There is none in a strict project, nor for a caller who is no admin."""
+    try:
+        strictness = await client.fetch_strictness(project)
+    except PistageError as error:
+        if error.code not in {Code.NOT_FOUND, Code.FORBIDDEN}:  # older masters lack the route
+            raise
+        return []
+    return [] if strictness["is_strict"] else lines_of(strictness["items"], "risk")
+
+
+def lines_of(items: Sequence[OpenDefault], aspect: Literal["risk", "effect"]) -> list[str]:
+    """Items with the same text share a line."""
+    names: dict[tuple[str, str], list[str]] = {}
+    for item in items:
+        names.setdefault((item["kind"], item[aspect]), []).append(item["name"])
+    return [f"{kind} {_listed(some)}: {text}" for (kind, text), some in names.items()]
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - _NAMES_MAX
+    return ", ".join(names[:_NAMES_MAX]) + (f" and {more:,} more" if more > 0 else "")

@@ -1,0 +1,72 @@
+"""Lists what the permissive defaults leave open in a project, and what strictness does to each."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from sqlite3 import Row
+
+from pistage.api_types.projects import OpenDefault
+from pistage.core import codec
+from pistage.core.demand import is_met
+from pistage.core.model import AgentInfo, Feature
+from pistage.core.plans.secrets import SecretRule
+from pistage.core.repositories.settings import Forge
+from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.access import strictness_queries as queries
+
+
+async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefault]:
+    """The list is the same whether or not the project is strict."""
+    rules = {name: codec.from_json(SecretRule, rule) for name, rule in await queries.secret_rules(snapshot, project)}
+    found: list[OpenDefault] = []
+    if await queries.has_repositories(snapshot, project):
+        found += _of_secrets(rules, await queries.repositories_by_secret(snapshot, project))
+    found += _of_forges(await queries.forges_in_use(snapshot, project))
+    found += _of_agents(await queries.agents_of(snapshot, project), rules)
+    for name in await queries.members_by_group(snapshot, project):
+        risk = "keeps the role from a group, and their tokens, after leaving that group"
+        effect = "the role and its tokens lapse without a recent login; scripts need a service account"
+        found.append(OpenDefault(kind="member", name=name, risk=risk, effect=effect))
+    return found
+
+
+def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[str]]) -> Iterator[OpenDefault]:
+    for name, rule in rules.items():
+        if not rule.repositories:
+            effect = "runs of repositories do not get it; no recent one asked for it"
+            if using := sorted(users.get(name, ())):
+                options = shlex.join(word for one in using for word in ("--repo", one))
+                effect = f"runs of {', '.join(using)} fail until you run `pistage secret set {name} {options}`"
+            yield OpenDefault(kind="secret", name=name, risk="any branch of any repository can use it", effect=effect)
+        if rule.approved_by:
+            risk = "if the forge does not say who pushed, the pusher can approve its use"
+            yield OpenDefault(kind="secret", name=name, risk=risk, effect="such a run needs two approvers")
+
+
+def _of_forges(rows: Sequence[Row]) -> Iterator[OpenDefault]:
+    for name, spec in rows:
+        forge: Forge = codec.from_json(Forge, spec)
+        if not forge.has_clone_token and not forge.app_id:
+            risk = "agents get its token, which can push and set statuses, to check out a private repository"
+            effect = f"such checkouts fail until you repeat `pistage forge add {name}` with --clone-token-file"
+            yield OpenDefault(kind="forge", name=name, risk=risk, effect=effect)
+        risk = "branches of Dependabot and Renovate are trusted"
+        yield OpenDefault(kind="forge", name=name, risk=risk, effect="their runs are untrusted, as those of forks are")
+
+
+def _of_agents(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator[OpenDefault]:
+    for name, described, is_invited in rows:
+        agent: AgentInfo = codec.from_json(AgentInfo, described)
+        if "host" in agent.runtimes and Feature.SHELLS in agent.features and Feature.HOST_SHELLS not in agent.features:
+            effect = "shells are refused until the agent has `allow_host_shells: true`"
+            yield OpenDefault(kind="agent", name=name, risk="editors can open a shell on its machine", effect=effect)
+        matched = [
+            secret
+            for secret, rule in rules.items()
+            if rule.agents and all(is_met(one, agent.labels) for one in rule.agents)
+        ]
+        if matched and not is_invited:
+            risk = f"labels that it gave itself get it the secrets {', '.join(matched)}"
+            effect = "they are refused until it joins with `pistage agent token --label …`"
+            yield OpenDefault(kind="agent", name=name, risk=risk, effect=effect)

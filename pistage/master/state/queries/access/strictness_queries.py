@@ -1,0 +1,66 @@
+"""Queries for the parts of a project that strictness affects."""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.machine.runs.legs import SPEC
+from pistage.core.plans.secrets import secret_uses_of
+from pistage.master.state.database import Snapshot
+
+_RECENT_TASKS: Final = f"""
+SELECT DISTINCT run.repository, {SPEC} AS spec FROM run JOIN task ON task.run_id = run.id
+WHERE run.id IN (
+  SELECT MAX(id) FROM run WHERE project = ? AND repository_id IS NOT NULL GROUP BY name, git_ref
+  ORDER BY 1 DESC LIMIT 200)
+AND instr({SPEC}, '"secrets"') LIMIT 2000
+"""
+_AGENTS: Final = """
+SELECT agent.name, agent.info,
+  EXISTS (SELECT 1 FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS is_invited
+FROM agent LEFT JOIN agent_projects AS given ON given.agent_id = agent.id
+WHERE IIF(given.projects IS NULL,
+  COALESCE((SELECT uses_shared_agents FROM project WHERE name = ?1), 1),
+  ?1 IN (SELECT value FROM json_each(given.projects)))
+ORDER BY agent.name, agent.id
+"""
+
+
+async def secret_rules(snapshot: Snapshot, project: str) -> list[Row]:
+    """The name and the rule of each secret that a step can name."""
+    sql = "SELECT name, rule FROM secret WHERE project = ? AND NOT instr(name, ':') ORDER BY name"
+    return await snapshot.rows(sql, (project,))
+
+
+async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, set[str]]:
+    """The repositories whose recent runs name each secret."""
+    found: dict[str, set[str]] = {}
+    for repository, spec in await snapshot.rows(_RECENT_TASKS, (project,)):
+        for use in secret_uses_of(json.loads(spec), None):
+            found.setdefault(use.name, set()).add(repository)
+    return found
+
+
+async def forges_in_use(snapshot: Snapshot, project: str) -> list[Row]:
+    """The name and the settings of each forge that has a repository."""
+    sql = """SELECT name, spec FROM forge WHERE project = ?1
+    AND name IN (SELECT forge FROM repository WHERE project = ?1) ORDER BY name"""
+    return await snapshot.rows(sql, (project,))
+
+
+async def has_repositories(snapshot: Snapshot, project: str) -> bool:
+    """Whether the project has a repository."""
+    return await snapshot.row("SELECT 1 FROM repository WHERE project = ? LIMIT 1", (project,)) is not None
+
+
+async def agents_of(snapshot: Snapshot, project: str) -> list[Row]:
+    """The agents that take tasks of the project, and whether each used a join token."""
+    return await snapshot.rows(_AGENTS, (project,))
+
+
+async def members_by_group(snapshot: Snapshot, project: str) -> list[str]:
+    """The users who have a role in the project through a group of single sign-on."""
+    sql = "SELECT user FROM member WHERE project = ? AND is_by_group ORDER BY user"
+    return [name for (name,) in await snapshot.rows(sql, (project,))]

@@ -1,0 +1,163 @@
+"""A strict project closes the permissive defaults, and says beforehand what that changes."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.client import Client
+from pistage.core import codec
+from pistage.core import commands as c
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.plans.secrets import SECRET_OF_FORGE
+from pistage.core.repositories.settings import Forge, ForgeKind
+from pistage.errors import Code, PistageError
+from pistage.master.repositories import agent_remotes
+from pistage.master.repositories.agent_remotes import AgentRemotes
+from pistage.master.repositories.forges.interface import ForgeCredentials
+from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.state.queries.repositories import repository_queries
+from tests.support.git.server import GitServer, a_git_server
+from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_agent
+from tests.support.master.invited import a_line, connected, join, shown
+from tests.support.master.people import a_project, a_user, propose
+from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
+from tests.support.master.secrets.asking import FEATURES, asked
+from tests.support.master.shells import at_work
+
+DEPLOY = "name: CI\nimage: busybox\nrun: x\nretry: 0\nsecrets: {KEY: key}\n"
+GIVEN = {"key": "the deploy key"}
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[Api]:
+    make_key_file(tmp_path / "key")
+    async with a_master(tmp_path / "m", cluster_key_file=tmp_path / "key") as api:
+        yield api
+
+
+@pytest.fixture
+async def git(tmp_path: Path) -> AsyncIterator[GitServer]:
+    async with a_git_server(tmp_path / "git") as server:
+        server.repository(NAME).commit()
+        yield server
+
+
+async def put_secret(api: Api, **rule: Any) -> None:
+    assert (await api.call("PUT", "/api/v1/secrets/key", json={"value": GIVEN["key"]} | rule))[0] == 200
+
+
+async def next_given(api: Api, agent: FakeAgent) -> Any:
+    assign = await agent.receive(wire.Assign)
+    answer = await asked(api, assign)
+    await agent.accept(assign)
+    await agent.finish(assign)
+    return answer
+
+
+async def effects(api: Api) -> list[str]:
+    items = (await api.call("GET", "/api/v1/strictness"))[1]["items"]
+    return [f"{item['kind']} {item['name']}: {item['effect']}" for item in items]
+
+
+async def at_a_forge(api: Api, git: GitServer, clone_token: str = "") -> StoredRepository:
+    context = api.master.context
+    forge = Forge(kind=ForgeKind.GITEA, url=git.url, has_clone_token=bool(clone_token))
+    credentials = codec.to_json(ForgeCredentials, ForgeCredentials(token="writes", clone_token=clone_token))
+    await context.secrets.put("default", SECRET_OF_FORGE + "git", credentials.encode(), lambda rule: rule, "cluster")
+    await propose(api, c.PutForge(project="default", name="git", owner="cluster", forge=forge))
+    await a_repository(api, url=f"{git.url}/{NAME}.git", forge="git", path=NAME)
+    async with context.replica.reader.snapshot() as snapshot:
+        return await repository_queries.named(snapshot, "default", NAME)
+
+
+async def test_runs_of_repositories_get_only_secrets_that_name_them(api: Api) -> None:
+    await a_repository(api)
+    await put_secret(api)
+    assert await effects(api) == ["secret key: runs of repositories do not get it; no recent one asked for it"]
+    async with an_agent(api, **FEATURES) as (agent, _):
+        await a_run_of(api, a_push("topic"), DEPLOY)
+        assert await next_given(api, agent) == GIVEN
+        assert f"`pistage secret set key --repo {NAME}`" in (await effects(api))[0]
+        await a_project(api, "default", is_strict=True)
+        await a_run_of(api, a_push("other"), DEPLOY)
+        assert await next_given(api, agent) == "forbidden"
+        await api.submit(DEPLOY)
+        assert await next_given(api, agent) == GIVEN
+        await put_secret(api, repositories=[NAME])
+        await a_run_of(api, a_push(), DEPLOY)
+        assert await next_given(api, agent) == GIVEN
+        assert await effects(api) == []
+
+
+async def test_only_labels_of_a_join_token_count_for_secrets(api: Api) -> None:
+    await a_project(api, "default", is_strict=True)
+    await put_secret(api, agents=["zone=prod"])
+    async with connected(api, "own-word", labels={"zone": "prod"}) as (agent, _):
+        await api.submit(DEPLOY + "agent: zone=prod\n")
+        assert await next_given(api, agent) == "forbidden"
+        assert "refused until it joins" in (await effects(api))[0]
+        await api.call("POST", "/api/v1/agents/own-word/drain", json={})
+    await join(api, await a_line(api, labels={"zone": "prod"}), "invited")
+    async with shown(api, "invited") as own, connected(own, "invited", "invited") as (agent, _):
+        await api.submit(DEPLOY + "agent: zone=prod\n")
+        assign = await agent.receive(wire.Assign)
+        assert await asked(api, assign) == "forbidden"  # with the cluster's token
+        assert await asked(own, assign) == GIVEN
+
+
+@pytest.mark.parametrize("opts_in", [False, True])
+async def test_a_shell_on_host_needs_the_consent_of_the_agent(api: Api, tmp_path: Path, opts_in: bool) -> None:
+    await a_project(api, "default", is_strict=True)
+    async with at_work(api, tmp_path, allow_host_shells=opts_in) as (run_id, _), Client([api.url], TOKEN) as client:
+        assert bool(await effects(api)) is not opts_in
+        status, answer = await api.call("POST", f"/api/v1/runs/{run_id}/shells", json={"task": "main"})
+        assert status == (201 if opts_in else 403), answer
+        assert bool((await client.fetch_run(run_id)).get("debugged")) is opts_in
+
+
+@pytest.mark.parametrize("is_strict", [False, True])
+async def test_no_token_is_sent_for_a_public_repository(api: Api, git: GitServer, is_strict: bool) -> None:
+    repository = await at_a_forge(api, git, "reads")
+    remote = await AgentRemotes(api.master.context.remotes).remote_of(repository, is_strict=is_strict)
+    assert (remote.url, remote.username, remote.password) == (repository.settings.url, "", "")
+
+
+async def test_agents_never_get_the_token_of_the_forge(api: Api, git: GitServer) -> None:
+    git.login = ("any", "login")
+    repository, remotes = await at_a_forge(api, git), AgentRemotes(api.master.context.remotes)
+    assert (await remotes.remote_of(repository, is_strict=False)).password == "writes"
+    assert "--clone-token-file" in (await effects(api))[0]
+    for clone_token in ("", "writes"):
+        with pytest.raises(PistageError, match="--clone-token-file") as refused:
+            await remotes.remote_of(await at_a_forge(api, git, clone_token), is_strict=True)
+        assert refused.value.code is Code.FORBIDDEN
+    assert (await remotes.remote_of(await at_a_forge(api, git, "reads"), is_strict=True)).password == "reads"
+
+
+async def test_in_an_outage_only_a_repository_that_was_private_gets_a_login(
+    api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent_remotes, "_ANSWER_KEPT_S", 0)
+    knowing, new = (AgentRemotes(api.master.context.remotes) for _ in range(2))
+    async with a_git_server(tmp_path / "git", login=("any", "login")) as git:
+        repository = await at_a_forge(api, git, "reads")
+        assert (await knowing.remote_of(repository, is_strict=True)).password == "reads"
+    remotes = await asyncio.gather(*(one.remote_of(repository, is_strict=True) for one in (knowing, new)))
+    assert [remote.password for remote in remotes] == ["reads", ""]
+
+
+@pytest.mark.parametrize("ends_joins", [False, True])
+async def test_retiring_the_token_of_the_cluster_can_end_new_joins(api: Api, ends_joins: bool) -> None:
+    chief = await a_user(api, "chief", is_operator=True)
+    async with connected(api, "listed"), Client([api.url], chief.token) as client:
+        await client.revoke_token("cluster", ends_joins=ends_joins)
+        await client.revoke_token("cluster")  # does not open it again
+    await join(api, await a_line(chief), "invited")
+    async with shown(api, "invited") as own:
+        for caller, name, is_admitted in ((api, "listed", True), (own, "invited", True), (api, "new", not ends_joins)):
+            async with connected(caller, name, name) as (_, answer):
+                assert isinstance(answer, wire.Welcome) is is_admitted, answer

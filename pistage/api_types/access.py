@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 
 class User(TypedDict, total=False):
@@ -50,3 +50,21 @@ class ProjectMember(TypedDict, total=False):
     role: str
     is_by_group: bool  # a group of single sign-on gives it, so it cannot be removed here
     is_operator: bool  # and so an admin, whatever the role
+
+
+class UserDependent(TypedDict, total=False):
+    """Something that acts for a user, or whose credential they have seen. It stops with their role."""
+
+    kind: str  # repository, schedule, webhook, after, receiver, run, token, join_token or invitation
+    project: str  # "" for the whole cluster
+    name: str
+    is_transferable: bool
+    url: NotRequired[str]  # of a receiver, without its path
+    secret: NotRequired[str]  # the new one after a transfer; no other answer has it
+    problem: NotRequired[str]  # why the transfer has made no new secret
+
+
+class UserDependents(TypedDict, total=False):
+    """All that stops when a user leaves, or that was handed over."""
+
+    items: list[UserDependent]

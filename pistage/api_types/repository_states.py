@@ -49,6 +49,7 @@ class RepositoryState(TypedDict, total=False):
     poll_s: float | None
     forks: str
     owner: str
+    stopped: str  # why it does not act for its owner, and what takes it over; else ""
     created_at: str
     default_branch: str
     was_read: bool  # ever

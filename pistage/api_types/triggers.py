@@ -52,6 +52,7 @@ class Schedule(_With, total=False):
     action: str | None
     start_node: str | None
     owner: str
+    stopped: str  # why it does not act for its owner, and what takes it over; else ""
     cron: str
     timezone: str
     overlap: str
@@ -92,6 +93,7 @@ class Webhook(_With, total=False):
     definition: str | None
     action: str | None
     owner: str
+    stopped: str  # why it does not act for its owner, and what takes it over; else ""
     inputs: dict[str, str]
     when: dict[str, list[Any]]
     untrusted: bool | dict[str, list[Any]]
@@ -156,6 +158,7 @@ class FollowingDefinition(_After, total=False):
     name: str
     project: str
     owner: str
+    stopped: str  # why it does not act for its owner, and what takes it over; else ""
     latest: list[FollowedRun]
     created_at: str
     changed_at: str
@@ -181,6 +184,7 @@ class Receiver(TypedDict, total=False):
     headers: list[str]
     has_secret: bool
     owner: str
+    stopped: str  # why it does not act for its owner, and what takes it over; else ""
     changed_at: str
 
 

@@ -10,7 +10,7 @@ import { watched } from './watched.js'
  * @typedef {object} Frame What `main.js` lends to every page.
  * @property {() => void} draw
  * @property {(text: string) => void} say
- * @property {(said: string, method: string, path: string, body?: object) => Promise<any>} act Null after an error.
+ * @property {(said: string, method: string, path: string, body?: object, query?: object) => Promise<any>} act Null after an error.
  */
 
 const PAGE = 100

@@ -72,6 +72,7 @@ class Token:
     role: Role | None
     ends_at: int  # milliseconds UTC
     used_at: int | None  # to within some minutes
+    makers: tuple[str, ...] = ()  # who made it, or a token by which it was made
 
     @property
     def is_narrowed(self) -> bool:

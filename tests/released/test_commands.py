@@ -17,6 +17,7 @@ ADDED[5] = {
     "plan.fingerprints",
     "git.queue_branch",
     "moves.skips",
+    *("remove_user.heir", "remove_member.heir", "create_token.known_by", "put_webhook.known_by"),
     "heads.skips",
     "note_repository.is_lost",
     "note_repository.has_caught_up",

@@ -40,11 +40,18 @@ def format_option(*formats: str) -> Callable[[Callable[..., Any]], Callable[...,
 
 
 def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str, name: str = "id") -> None:
-    """Print a list. `columns` maps headings to functions that make a cell; `name` is the key for `-o name`."""
+    """Print a list. `columns` maps headings to functions that make a cell; `name` is the key for `-o name`.
+
+    Below a table stands why items have `stopped`: a cell would cut off the command in that.
+    """
     match fmt:
         case "table":
             rows = [[cell(item) for cell in columns.values()] for item in items]
             print_table(list(columns), rows)
+            for item in (one for one in items if one.get("stopped")):
+                terminal.echo(
+                    terminal.styled(terminal.one_line(f"{item[name]} has stopped: {item['stopped']}"), fg="red")
+                )
         case "name":
             for item in items:
                 terminal.echo(terminal.one_line(str(item[name])))

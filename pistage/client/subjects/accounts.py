@@ -9,7 +9,7 @@ from pistage.client.transport import Request
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.api_types.access import NewToken, ProjectMember, User
+    from pistage.api_types.access import NewToken, ProjectMember, User, UserDependent
     from pistage.api_types.cluster import BrowserSession, LoginLink
     from pistage.api_types.common import Page
 
@@ -59,8 +59,16 @@ class AccountCalls(Calls):
         return cast("User", await self._transport.fetch_json(request))
 
     async def remove_user(self, name: str) -> None:
-        """Remove a user with their roles, tokens and sessions; their runs stay."""
+        """Remove a user with their roles, tokens and sessions. Their dependents stop."""
         await self._delete(f"/users/{quoted(name)}")
+
+    async def fetch_user_dependents(self, name: str) -> list[UserDependent]:
+        """Fetch what stops if a user is removed."""
+        return list((await self._get(f"/users/{quoted(name)}/dependents"))["items"])
+
+    async def transfer_user(self, name: str, heir: str) -> list[UserDependent]:
+        """Remove a user, and hand their dependents to `heir`. No other answer has the new secrets."""
+        return await self._transfer(f"/users/{quoted(name)}", heir)
 
     # --- tokens --------------------------------------------------------------------------------------------
 
@@ -110,3 +118,15 @@ class AccountCalls(Calls):
         """Take a user's role in the project away. Returns what a group of single sign-on still gives, if anything."""
         request = Request(method="DELETE", path=f"{API}/members/{quoted(name)}")
         return cast("ProjectMember | None", await self._transport.fetch_json(request))
+
+    async def fetch_member_dependents(self, name: str) -> list[UserDependent]:
+        """Fetch what stops if a user's role in the project is taken away."""
+        return list((await self._get(f"/members/{quoted(name)}/dependents"))["items"])
+
+    async def transfer_member(self, name: str, heir: str) -> list[UserDependent]:
+        """As `transfer_user`, for a role in the project."""
+        return await self._transfer(f"/members/{quoted(name)}", heir)
+
+    async def _transfer(self, path: str, heir: str) -> list[UserDependent]:
+        request = Request(method="DELETE", path=API + path, parameters={"transfer_to": heir})
+        return list((await self._transport.fetch_json(request))["items"])

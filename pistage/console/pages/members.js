@@ -2,7 +2,7 @@
 // The members of the project and their roles. Its admins add, change and remove them.
 
 import { ROLES, may, me } from '../access.js'
-import { confirm } from '../dialog.js'
+import { askToRemove } from '../departure.js'
 import { h, inParts } from '../dom.js'
 import { ask, listed } from '../listed.js'
 import { inText } from '../marks.js'
@@ -21,13 +21,17 @@ const DOES = {
   admin: 'also manages members, and who may use a secret',
 }
 
+const pathOf = (/** @type {string} */ name) => `/members/${encodeURIComponent(name)}`
+
 /** @param {unknown} place @param {import('../listed.js').Frame} frame */
 export function open(place, frame) {
   const members = listed(frame, '/members')
   const shown = project() ?? 'default'
-  /** @param {string} said @param {string} method @param {string} name @param {object} [body] */
-  const change = async (said, method, name, body) => {
-    if (await members.change(said, method, `/members/${encodeURIComponent(name)}`, body) && name === me()?.owner) check()
+  /** @param {string} said @param {string} method @param {string} name @param {object} [body] @param {object} [query] */
+  const change = async (said, method, name, body, query) => {
+    const answer = await members.change(said, method, pathOf(name), body, query)
+    if (answer && name === me()?.owner) check()
+    return answer
   }
 
   /** @param {Member} [member] */
@@ -39,9 +43,9 @@ export function open(place, frame) {
   ], 'Save', ({ user, role }) => change(inText`${user} is ${role} of ${shown}`, 'PUT', user, { role }))
 
   /** @param {Member} member */
-  const remove = ({ name }) => confirm(inText`Remove ${name} from ${shown}`,
-    'Their tokens for this project allow nothing any more, and their triggers in it stop. Their runs stay.', 'Remove the member',
-    () => change(inText`${name} is removed`, 'DELETE', name))
+  const remove = ({ name }) => askToRemove(frame,
+    { path: pathOf(name), title: inText`Remove ${name} from ${shown}`, text: 'Their tokens allow nothing in this project any more. Their finished runs stay.', does: 'Remove the member' },
+    (query) => change(inText`${name} is removed`, 'DELETE', name, undefined, query))
 
   /** @param {Member} member */
   const row = (member) => h('tr', { key: member.name },

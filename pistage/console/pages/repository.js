@@ -12,7 +12,7 @@ import { CHANGES, commitOfHead, problemOf, runsOf, stateOf, unposted } from '../
 import { address, base, link } from '../router.js'
 import { mergeOf } from '../run/commit.js'
 import { outside, pullLink } from '../run/git.js'
-import { personOf } from '../run/starter.js'
+import { personOf, stopped } from '../run/starter.js'
 import { facts, table } from '../table.js'
 import { duration, since, time } from '../time.js'
 import { watched } from '../watched.js'
@@ -75,7 +75,7 @@ export function open({ path: [, name] }, frame) {
       const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), link(address('runs', { repository: name }), 'Its runs', { class: 'button' })),
-        problemOf(repository),
+        problemOf(repository), stopped(repository),
         repository.unposted.map(unposted),
         headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),
         repository.forge && headPart('Open pull requests', 'pull_request', 'Pull request'),

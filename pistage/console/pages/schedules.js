@@ -10,7 +10,7 @@ import { inText } from '../marks.js'
 import { empty, line } from '../pieces.js'
 import { address, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
-import { personOf } from '../run/starter.js'
+import { personOf, stopped } from '../run/starter.js'
 import { plain } from '../said.js'
 import { OVERLAPS, scheduleForm } from '../schedules/form.js'
 import { nextTimes } from '../schedules/times.js'
@@ -49,7 +49,7 @@ function list(frame) {
           items.map((schedule) => h('tr', { key: schedule.id },
             h('td', { class: 'name' }, link(address(['schedules', schedule.name]), h('bdi', {}, schedule.name)), h('span', { class: 'reason cut' }, whatRuns(schedule))),
             h('td', {}, h('code', {}, schedule.cron), h('span', { class: 'reason' }, schedule.timezone)),
-            h('td', { 'data-name': 'next' }, schedule.is_enabled ? nextOf(schedule) : pausedMark()),
+            h('td', { 'data-name': 'next' }, stopped(schedule) || (schedule.is_enabled ? nextOf(schedule) : pausedMark())),
             h('td', { 'data-name': schedule.last && 'last' }, schedule.last && [outcome(schedule.last), h('span', { class: 'reason' }, since(schedule.last.nominal))]),
             h('td', { 'data-name': 'owner' }, personOf(schedule.owner))))),
         next && h('p', {}, h('button', { on: { click: () => { count += PAGE; known.refresh() } } }, 'Show more')),
@@ -140,7 +140,7 @@ function aboutIt(schedule, source) {
     ['If one still goes on', Object.fromEntries(OVERLAPS)[schedule.overlap]],
     ['Missed times', caught.mode === 'none' ? 'stay missed' : `${caught.mode}, at most ${caught.limit}, none older than ${duration(caught.window_s * 1000)}`],
     ['Begins', schedule.jitter_s > 0 && `up to ${duration(schedule.jitter_s * 1000)} later`],
-    ['Owner', personOf(schedule.owner)],
+    ['Owner', [personOf(schedule.owner), stopped(schedule)]],
   ])
 }
 

@@ -8,7 +8,7 @@ import { apart, inText } from '../marks.js'
 import { empty, line } from '../pieces.js'
 import { address, link } from '../router.js'
 import { nameOf } from '../run/name.js'
-import { personOf } from '../run/starter.js'
+import { personOf, stopped } from '../run/starter.js'
 import { facts, table } from '../table.js'
 import { watched } from '../watched.js'
 import { newWebhook, oneWebhook, whatRuns } from '../webhooks/page.js'
@@ -62,7 +62,7 @@ function part(title, source, columns, row, what, first) {
 
 const button = (text, click) => h('button', { on: { click } }, text)
 const cell = (name, ...content) => h('td', { 'data-name': name }, content)
-const owner = (one) => cell('owner', h('bdi', {}, personOf(one.owner)))
+const owner = (one) => cell('owner', h('bdi', {}, personOf(one.owner)), stopped(one))
 const actions = (...buttons) => h('td', {}, may('editor') && h('div', { class: 'actions' }, buttons))
 
 const webhook = (one) => h('tr', { key: one.name },

@@ -2,6 +2,7 @@
 // The users of the cluster, for operators: add and invite them, make them operators, remove them.
 
 import { me } from '../access.js'
+import { askToRemove } from '../departure.js'
 import { confirm, dialog } from '../dialog.js'
 import { h, inParts } from '../dom.js'
 import { ask, listed } from '../listed.js'
@@ -56,8 +57,9 @@ export function open(place, frame) {
   /** @param {User} user */
   const demote = ({ name }) => users.change(inText`${name} is no operator`, 'DELETE', `${pathOf(name)}/operator`)
   /** @param {User} user */
-  const remove = ({ name }) => confirm(inText`Remove ${name}`, 'Their roles, tokens and sessions end, and their triggers stop. Their runs stay.', 'Remove the user',
-    () => users.change(inText`${name} is removed`, 'DELETE', pathOf(name)))
+  const remove = ({ name }) => askToRemove(frame,
+    { path: pathOf(name), title: inText`Remove ${name}`, text: 'Their roles, tokens and sessions end. Their finished runs stay.', does: 'Remove the user' },
+    (query) => users.change(inText`${name} is removed`, 'DELETE', pathOf(name), undefined, query))
 
   /** @param {User} user */
   const row = (user) => {

@@ -43,7 +43,7 @@ export function webhookForm(frame, before, onSaved) {
     const name = before?.webhook.name ?? texts.name.trim()
     const body = bodyOf(texts, before)
     if (!before) await refuseIfTaken(name)
-    const made = before || secret ? null : randomKey() + randomKey() // here, so that it is not lost with an answer
+    const made = (before && !before.stopped) || secret ? null : randomKey() + randomKey() // here, so that it is not lost with an answer
     const { warnings } = await send('PUT', pathOf(name), { ...body, secret: made ?? (secret || null) })
     onSaved({ name, secret: made, warnings })
     frame.say(inText`${name} is set`)
@@ -112,7 +112,7 @@ function fields(texts, set, { actions, isNew, findings }, ofSecret) {
     part('Trust',
       field('select', 'trust', 'Which runs are untrusted', 'They get only the secrets that are for untrusted runs.', { required: true }, TRUST),
       texts.trust === 'some' && lines('untrusted', 'Untrusted when', 'One condition a line. A run whose payload lacks the path is untrusted, too.', 'sender.type = Bot'),
-      field('input', 'secret', 'Secret', isNew ? 'Senders sign with it. Without one, a secret is made and shown once.' : 'Senders sign with it. Without one, it stays as it is.',
+      field('input', 'secret', 'Secret', isNew ? 'Senders sign with it. Without one, a secret is made and shown once.' : 'Senders sign with it. Without one, it stays as it is, unless the webhook has stopped.',
         { type: 'password', autocomplete: 'new-password', minlength: 16, ...ofSecret })),
   ]
 }

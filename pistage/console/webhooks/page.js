@@ -11,7 +11,7 @@ import { once } from '../once.js'
 import { empty } from '../pieces.js'
 import { address, base, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
-import { personOf } from '../run/starter.js'
+import { personOf, stopped } from '../run/starter.js'
 import { stateMark } from '../states.js'
 import { facts, table } from '../table.js'
 import { duration, time } from '../time.js'
@@ -95,7 +95,7 @@ const settingsOf = (webhook, source) => facts([
   ['Only if changed', labels(webhook.changes)],
   ['Repeats', `are recognised for ${duration(webhook.window_s * 1000)}`],
   ['Untrusted', typeof webhook.untrusted === 'boolean' ? `${webhook.untrusted ? 'all' : 'none'} of its runs` : labels(conditionLines(webhook.untrusted))],
-  ['Set', [time(webhook.changed_at), ' by ', h('bdi', {}, personOf(webhook.owner))]],
+  ['Set', [time(webhook.changed_at), ' by ', h('bdi', {}, personOf(webhook.owner)), stopped(webhook)]],
 ])
 
 /** @param {Webhook} webhook */

@@ -7,7 +7,7 @@ import { duration } from '../time.js'
 /**
  * @typedef {Record<string, unknown[]>} Conditions For each path in a payload, the values of which it must have one.
  * @typedef {object} Webhook As in the API.
- * @property {string} name @property {string} path @property {string} owner @property {string} changed_at
+ * @property {string} name @property {string} path @property {string} owner @property {string} stopped @property {string} changed_at
  * @property {string?} action @property {string?} definition @property {Record<string, string>} inputs
  * @property {Conditions} when @property {Conditions | boolean} untrusted @property {string[]} events
  * @property {string[]} changes @property {number} window_s

@@ -35,11 +35,12 @@ class SetOperator:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveUser:
-    """Remove a user with all roles, tokens, logins and links."""
+    """Remove a user with all roles, tokens, logins and links. What depends on them stops, or goes to the `heir`."""
 
     kind: Literal["remove_user"] = "remove_user"
     at: int = 0
     name: str
+    heir: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,12 +57,13 @@ class PutMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveMember:
-    """Take away the role that was given by hand. What groups give stays."""
+    """Take away the role that was given by hand. What groups give stays. `heir` is as for `RemoveUser`."""
 
     kind: Literal["remove_member"] = "remove_member"
     at: int = 0
     project: str
     user: str
+    heir: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +80,7 @@ class CreateToken:
     role: Role | None = None
     ends_at: int
     owner: str
+    known_by: tuple[str, ...] = ()  # who else has seen it, or a token by which it is made
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,6 +31,7 @@ class PutWebhook:
     action: str | None = None
     sealed: SealedSecret | None = None
     new_key: DataKey | None = None
+    known_by: tuple[str, ...] = ()  # who has seen the new secret, besides the owner
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,6 +25,7 @@ from pistage.core.commands import (
     CancelTask,
     Command,
     ConfirmRestore,
+    CreateToken,
     DecideApproval,
     DeleteSecret,
     DeliverWebhook,
@@ -61,7 +62,9 @@ from pistage.core.commands import (
     RemoveAgent,
     RemoveArtifacts,
     RemoveCaches,
+    RemoveMember,
     RemoveRuns,
+    RemoveUser,
     ReplaceTexts,
     RepositoryCommand,
     ResolveTasks,
@@ -102,6 +105,8 @@ REPOSITORIES_SINCE: Final = 4
 RESULTS_SINCE: Final = 5
 #: From this version on, users have linked accounts, and single sign-on numbers no names.
 PERSONS_SINCE: Final = 5
+#: From this version on, all that depends on a user's role stops with it.
+DEPARTURES_SINCE: Final = 5
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = (
     dict.fromkeys(
@@ -157,6 +162,10 @@ def _uses_fields_of_version_5(command: Command) -> bool:  # noqa: PLR0911 - one 
             return True
         case SyncSsoUser(logins=logins):
             return bool(logins)
+        case (
+            RemoveUser(heir=given) | RemoveMember(heir=given) | CreateToken(known_by=given) | PutWebhook(known_by=given)
+        ):
+            return bool(given)
         case NoteRepository():
             return command.is_lost is not None or command.has_caught_up
         case PutRepository():

@@ -7,7 +7,7 @@ from typing import assert_never
 
 from pistage.core import commands as c
 from pistage.core.commands import ScheduleCommand, TurnBack
-from pistage.core.machine import actions, audit, masters, notices, projects, queues, secrets, stored_texts
+from pistage.core.machine import actions, audit, departures, masters, notices, projects, queues, secrets, stored_texts
 from pistage.core.machine.access import accounts, people
 from pistage.core.machine.cluster import admissions, agents, clock_correction, logins
 from pistage.core.machine.outcome import Outcome, Transaction
@@ -42,7 +42,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
     db.execute("SAVEPOINT command")
     try:
         projects.refuse_if_removed(tx, command)
-        value = _carry_out(tx, command)
+        value = departures.around(tx, command, _carry_out)
         tx.write_events()
         if audited is not None:
             audit.record_change(tx, command, value, audited)

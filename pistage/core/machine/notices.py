@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.access import Role
+from pistage.core.commands import versions
 from pistage.core.machine import secrets
+from pistage.core.machine.access import owners
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import IS_UNAPPROVED, is_meant_by_name
 from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, NoticeState, Notify, Receiver, occasions_of
@@ -20,6 +24,7 @@ INSERT INTO receiver (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
 """
 _RECEIVERS = "SELECT name, spec FROM receiver WHERE project = ? ORDER BY name"
+_MAKER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
 # A damaged row must neither keep a run from ending nor stop every master. The file of a fork has no say
 # before its approval.
 _ENDED = f"""
@@ -86,9 +91,14 @@ def delete(tx: Transaction, command: c.DeleteReceiver) -> dict[str, object]:
     if not tx.db.execute("DELETE FROM receiver WHERE project = ? AND name = ?", key).rowcount:
         raise PistageError(Code.NOT_FOUND, f"no receiver {command.name!r}", hint="see pistage notice ls")
     secrets.delete(tx, command.project, SECRET_OF_RECEIVER + command.name)
-    for run_id, position in tx.db.execute(_WAITING_FOR, key).fetchall():
-        _give_up(tx, run_id, position, _REMOVED)
+    give_up_waiting(tx, *key, _REMOVED)
     return {}
+
+
+def give_up_waiting(tx: Transaction, project: str, receiver: str, reason: str) -> None:
+    """Give up the notices that wait for a receiver."""
+    for run_id, position in tx.db.execute(_WAITING_FOR, (project, receiver)).fetchall():
+        _give_up(tx, run_id, position, reason)
 
 
 def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
@@ -132,6 +142,8 @@ def _create(tx: Transaction, run_id: str, approval: int | None) -> None:
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}
     meant = pipeline if is_meant_by_name(tx.db, run_id) else ""
     due = list(_due(meant, state if approval is None else ON_APPROVAL, notifies, receivers))
+    if command_version(tx.db) >= versions.DEPARTURES_SINCE:
+        due = [replace(one, problem=one.problem or _stop_reason(tx, project, run_id, one.receiver)) for one in due]
     (last,) = tx.db.execute(_LAST, (run_id,)).fetchone()
     for position, one in enumerate(due, last + 1):
         is_over = bool(one.problem)
@@ -157,6 +169,17 @@ def _due(pipeline: str, occasion: str, notifies: tuple[Notify, ...], receivers: 
     for name, receiver in receivers.items():
         if name not in told and receiver.is_told_of(pipeline, occasion):
             yield _Due(name, None)
+
+
+def _stop_reason(tx: Transaction, project: str, run_id: str, receiver: str | None) -> str:
+    """Why a notice may not be sent: its address is the choice of somebody who has lost their role."""
+    if receiver is not None:
+        (maker,) = tx.db.execute(_MAKER, (project, receiver)).fetchone()
+        reason = owners.stop_reason(tx, project, maker, owners.DependentKind.RECEIVER, receiver)
+        return reason and f"its receiver has stopped: {reason}"
+    owner, repository_id = tx.db.execute("SELECT owner, repository_id FROM run WHERE id = ?", (run_id,)).fetchone()
+    is_allowed = repository_id is not None or owners.has_role(tx, owner, project, Role.VIEWER)
+    return "" if is_allowed else f"its address is from {owner}, who has no role in the project any more"
 
 
 def _give_up_excess(tx: Transaction) -> None:

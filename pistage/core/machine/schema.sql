@@ -71,6 +71,7 @@ CREATE TABLE token (
   made_at INTEGER NOT NULL,
   ends_at INTEGER NOT NULL,
   used_at INTEGER, -- or some minutes earlier; NULL before its first use
+  known_by TEXT, -- JSON list: who else has seen it, or a token by which it was made
   name TEXT NOT NULL -- what it is for
 ) WITHOUT ROWID;
 CREATE UNIQUE INDEX token_by_id ON token (id);
@@ -569,6 +570,7 @@ CREATE TABLE webhook (
   fence INTEGER NOT NULL, -- the log index of its last change
   created_at INTEGER NOT NULL,
   at INTEGER NOT NULL, -- of its last change
+  known_by TEXT, -- JSON list: who has seen its secret, besides its owner
   spec TEXT NOT NULL, -- JSON of the Webhook
   action TEXT, -- what is run, if that is not the source
   secret TEXT NOT NULL, -- as it is: a signature can be made with nothing less

@@ -318,11 +318,13 @@ class Replica:
         Not a context variable, which the tasks that a request wakes or begins would inherit.
         """
         task = asyncio.current_task()
-        self._witnesses[task] = witness
+        outer, self._witnesses[task] = self._witnesses.get(task), witness
         try:
             yield
         finally:
             del self._witnesses[task]
+            if outer is not None:
+                self._witnesses[task] = outer
 
     def now_ms(self) -> int:
         """The time for commands, milliseconds UTC. It never goes back, except by a `TurnBack`.

@@ -7,6 +7,7 @@ not known to have it, credentials stay in clear, as they are without a cluster k
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -130,7 +131,8 @@ class Credentials:
         if webhook is not None:
             given = {key: webhook[key] for key in ("id", "project", "owner", "name", "secret", "source", "action")}
             spec = codec.from_json(Webhook, webhook["spec"])
-            return PutWebhook(**given, webhook=spec, secret_if_new="")
+            known_by = tuple(json.loads(webhook["known_by"] or "[]"))
+            return PutWebhook(**given, webhook=spec, secret_if_new="", known_by=known_by)
         if receiver is not None:
             given = {key: receiver[key] for key in ("project", "owner", "name")}
             return PutReceiver(**given, receiver=codec.from_json(Receiver, receiver["spec"]))

@@ -59,6 +59,11 @@ class Caller:
         """The project of requests that name none."""
         return (self.token and self.token.project) or DEFAULT_PROJECT
 
+    @property
+    def witnesses(self) -> tuple[str, ...]:
+        """Who may see the answers to this client: its user, and whoever has seen its token."""
+        return tuple(sorted({self.name, *(self.token.makers if self.token else ())}))
+
     def role_in(self, project: str) -> Role | None:
         """The role in a project. An operator is an admin of all."""
         return Role.ADMIN if self.is_operator else self.roles.get(project)

@@ -9,6 +9,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.verbs.access.departures import announce, departure_options, print_renewed
 from pistage.cli.verbs.access.requests import ask
 from pistage.client import Client, all_items
 from pistage.config import ClientConfig, Config
@@ -103,14 +104,36 @@ def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig
     stdio.say(f"{name}: {_roles(user)}")
 
 
-@user_verb.command("rm", help="Remove users with their roles, tokens, sessions and invitations. Their runs stay.")
+@user_verb.command(
+    "rm",
+    help="""Remove users with their roles, tokens and sessions.
+
+    First lists what stops with them, and on a terminal asks: their repositories, triggers, receivers, unfinished runs
+    and invitations, and the tokens that they made for others. Finished runs stay.
+    """,
+)
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_user)
+@departure_options
 @options.client_options
-def remove_users(*, names: tuple[str, ...], config: Config[ClientConfig]) -> None:
+def remove_users(
+    *,
+    names: tuple[str, ...],
+    heir: str | None = None,
+    is_dry_run: bool = False,
+    is_sure: bool = False,
+    config: Config[ClientConfig],
+) -> None:
     async def remove(client: Client) -> None:
         for name in names:
-            await client.remove_user(name)
+            if not await announce(
+                name, client.fetch_user_dependents(name), heir, is_dry_run=is_dry_run, is_sure=is_sure
+            ):
+                continue
+            if heir is None:
+                await client.remove_user(name)
+            transferred = [] if heir is None else await client.transfer_user(name, heir)
             stdio.say(f"{name}: removed")
+            print_renewed(transferred)
 
     ask(config, remove)
 

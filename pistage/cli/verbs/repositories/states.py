@@ -98,6 +98,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
 
 
 def _problem_of(repository: Any) -> str:
+    if repository.get("stopped"):
+        return f"stopped: {repository['stopped']}"
     return str(repository["problem"] or ("" if repository["was_read"] else "not read yet"))
 
 

@@ -45,6 +45,7 @@ def list_receivers(*, fmt: str, config: Config[ClientConfig]) -> None:
         "ON": lambda one: ",".join(one["on"]),
         "PIPELINES": _pipelines_cell,
         "SIGNED": lambda one: "yes" if one["has_secret"] else "-",
+        "BY": lambda one: str(one.get("owner") or "-"),
     }
     stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
 

@@ -260,10 +260,14 @@ def _parameters_cell(schedule: dict[str, Any]) -> str:
 
 
 def _next_cell(one: Any) -> str:
+    if one.get("stopped"):
+        return "stopped"
     return second_of(one["next"][0]) if one["next"] else f"never{_why_not(one)}" if one["is_enabled"] else "paused"
 
 
 def _why_not(one: Any) -> str:
+    if one.get("stopped"):
+        return f": {one['stopped']}"
     return f": {one['paused_reason'] or 'it is paused'}" if not one["is_enabled"] else _NO_TIME
 
 

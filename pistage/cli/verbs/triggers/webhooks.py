@@ -77,7 +77,10 @@ def show_webhook(*, name: str, config: Config[ClientConfig]) -> None:
 
 @webhook_verb.command(
     "add",
-    help="Run a definition, a script or an action by a webhook. Replaces one of the same name, which keeps its secret.",
+    help="""Run a definition, a script or an action by a webhook.
+
+    Replaces one of the same name, which keeps its secret unless it has stopped because its maker left.
+    """,
 )
 @click.argument("name")
 @click.argument("target", metavar="FILE|ACTION", shell_complete=completion.complete_definition)
@@ -149,7 +152,7 @@ def add_webhook(
             connection.require_lasting_cluster(f"{name} is called from outside")
             # Generated here, so that it is not lost if the response is.
             made = None
-            if secret_file is None and not await _is_there(connection, name):
+            if secret_file is None and not await _keeps_secret(connection, name):
                 made = body["secret"] = secrets.token_urlsafe(32)
             with documents.named(target):
                 return await connection.client.put_webhook(name, body), made
@@ -180,14 +183,13 @@ def remove_webhook(*, name: str, config: Config[ClientConfig]) -> None:
     stdio.say(f"{name}: removed")
 
 
-async def _is_there(connection: Connection, name: str) -> bool:
+async def _keeps_secret(connection: Connection, name: str) -> bool:
     try:
-        await connection.client.fetch_webhook(name)
+        return not (await connection.client.fetch_webhook(name)).get("stopped")
     except PistageError as error:
         if error.code is Code.NOT_FOUND:
             return False
         raise
-    return True
 
 
 def _wanted(option: str, pairs: tuple[str, ...]) -> dict[str, list[Any]]:

@@ -9,8 +9,10 @@ from typing import Final, assert_never
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import CLUSTER, Account, Role, refuse_bad_user_name
+from pistage.core.commands import versions
 from pistage.core.machine import meta
-from pistage.core.machine.access import rows, walls
+from pistage.core.machine.access import owners, rows, walls
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import AccessChange, Transaction
 from pistage.errors import Code, PistageError
 
@@ -27,7 +29,8 @@ _SET_GROUPS: Final = "UPDATE user SET groups = ?, is_operator_by_group = ? WHERE
 _PUT_BY_GROUP: Final = "INSERT INTO member (user, project, is_by_group, role, owner, at) VALUES (?, ?, 1, ?, ?, ?)"
 _IS_MADE: Final = "SELECT 1 FROM token WHERE id = ? AND user = ? AND owner = ?"
 _CREATE_TOKEN: Final = """
-INSERT INTO token (digest, id, user, project, role, owner, made_at, ends_at, name) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)
+INSERT INTO token (digest, id, user, project, role, owner, made_at, ends_at, name, known_by)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULLIF(?, '[]'))
 """
 
 
@@ -95,6 +98,8 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
     if tx.db.execute("SELECT COUNT(*) FROM user").fetchone()[0] >= limits.USERS_MAX:
         raise PistageError(Code.CONFLICT, f"there are {limits.USERS_MAX:,} users already", hint="remove some")
     _remove_logins(tx, command.name)  # one may have been made while an earlier user of this name was removed
+    if command_version(tx.db) >= versions.DEPARTURES_SINCE:
+        owners.disown(tx, command.name)
     about = (command.name, command.user_kind, command.is_operator, command.owner, tx.at)
     tx.db.execute(_ADD_USER, (*about, command.password, command.request_key))
     if command.subject is not None:
@@ -168,7 +173,6 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> None:
     if tx.db.execute("SELECT 1 FROM token WHERE digest = ? OR id = ?", (command.digest, command.id)).fetchone():
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")
     scope = (user, command.project, command.role)
-    tx.db.execute(
-        _CREATE_TOKEN, (command.digest, command.id, *scope, command.owner, tx.at, command.ends_at, command.name)
-    )
+    about = (command.owner, tx.at, command.ends_at, command.name, json.dumps(command.known_by))
+    tx.db.execute(_CREATE_TOKEN, (command.digest, command.id, *scope, *about))
     rows.announce_token(tx, command.digest)

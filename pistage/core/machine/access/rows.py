@@ -17,7 +17,7 @@ REVOKED_TOKEN: Final = "revoked_token"
 #: The same for the token with which no new agent may join.
 CLOSED_TOKEN: Final = "closed_token"
 _USERS: Final = "SELECT name, kind, is_operator OR is_operator_by_group, groups FROM user"
-_TOKENS: Final = "SELECT id, digest, user, project, role, ends_at, used_at FROM token"
+_TOKENS: Final = "SELECT id, digest, user, project, role, ends_at, used_at, owner, known_by FROM token"
 _SESSIONS: Final = "SELECT digest, owner, used_at, ends_at, is_invited FROM login"
 _PROJECTS: Final = "SELECT name, is_public, is_strict FROM project"
 
@@ -45,6 +45,11 @@ def is_name_of_user(db: sqlite3.Connection, name: str) -> bool:
     """Whether a user has this name, or had it."""
     sql = "SELECT 1 FROM user WHERE name = ?1 UNION ALL SELECT 1 FROM former_user WHERE name = ?1"
     return db.execute(sql, (name,)).fetchone() is not None
+
+
+def makers_of(owner: str, known_by: str | None) -> list[str]:
+    """Everybody on whose role a row with these two columns depends."""
+    return [owner, *json.loads(known_by or "[]")]
 
 
 def announce_account(tx: Transaction, name: str) -> None:
@@ -98,10 +103,17 @@ def _account(db: sqlite3.Connection, row: Sequence[Any]) -> Account:
 
 
 def _token(row: Sequence[Any]) -> Token:
-    token_id, digest, user, project, role, ends_at, used_at = row
+    token_id, digest, user, project, role, ends_at, used_at, owner, known_by = row
     narrowed = None if role is None else Role(role)
     return Token(
-        id=token_id, digest=digest, user=user, project=project, role=narrowed, ends_at=ends_at, used_at=used_at
+        id=token_id,
+        digest=digest,
+        user=user,
+        project=project,
+        role=narrowed,
+        ends_at=ends_at,
+        used_at=used_at,
+        makers=tuple(makers_of(owner, known_by)),
     )
 
 

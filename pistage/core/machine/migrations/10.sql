@@ -13,6 +13,8 @@ CREATE TABLE linked_account (
   PRIMARY KEY (user, provider, account_id, login)
 ) WITHOUT ROWID;
 ALTER TABLE head ADD COLUMN skips TEXT;
+ALTER TABLE token ADD COLUMN known_by TEXT;
+ALTER TABLE webhook ADD COLUMN known_by TEXT;
 ALTER TABLE project ADD COLUMN is_strict INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE commit_status RENAME TO former_status;
 CREATE TABLE commit_status (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core import commands as c
+from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
@@ -59,7 +60,8 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun) -> None
     origin, plan = _origin_of(repository, run), run.plan
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
-    draft = makers.acting_for(tx, repository.project, repository.owner, draft_of(tx, plan))
+    trigger = (DependentKind.REPOSITORY, repository.name)
+    draft = makers.acting_for(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
     try:
         make_runs(tx, origin, [(run.run_id, draft)])
     except PistageError as refusal:  # its concurrency group is full

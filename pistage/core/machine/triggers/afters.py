@@ -6,6 +6,7 @@ from typing import assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.approval_requests import inherit_starters
 from pistage.core.machine.runs.debug_marks import hand_to_later
@@ -113,10 +114,10 @@ def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
 def _decide(
     tx: Transaction, command: c.FireAfters, one: c.AfterFire, draft: Draft | None, row: tuple[object, ...]
 ) -> None:
-    depth, project, _, owner, _, source, name, number, is_untrusted, stranger = row
+    depth, project, definition, owner, _, source, name, number, is_untrusted, stranger = row
     outcome, made, reason = _FAILED, None, command.reason[: limits.REASON_CHARS_MAX]
     if draft is not None:
-        draft = makers.acting_for(tx, str(project), str(owner), draft)
+        draft = makers.acting_for(tx, str(project), str(owner), draft, (DependentKind.AFTER, str(definition)))
         trigger = Trigger(kind=Starter.RUN, name=f"{name}#{number}", run_id=one.after_run, depth=int(str(depth)))
         origin = Origin(
             project=str(project),

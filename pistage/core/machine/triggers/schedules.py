@@ -10,6 +10,7 @@ from typing import Final, assert_never
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.cron.schedules import Overlap, Schedule
+from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import repository_id_of
 from pistage.core.machine.runs import concurrency, strangers
@@ -48,7 +49,7 @@ _ENABLE = """
 UPDATE schedule
 SET fence = ?, is_enabled = ?, paused_reason = ?, decided_until = MAX(decided_until, ?), at = ? WHERE id = ?
 """
-_OF_REPOSITORY = "SELECT id, paused_reason FROM schedule WHERE repository_id = ? ORDER BY id"
+_OF_REPOSITORY = "SELECT id FROM schedule WHERE repository_id = ? ORDER BY id"
 _FILE = """
 SELECT schedule.file, repository.name FROM schedule JOIN repository ON repository.id = schedule.repository_id
 WHERE schedule.project = ? AND schedule.name = ?
@@ -164,11 +165,17 @@ def drop(tx: Transaction, schedule_id: str) -> None:
 
 def hand_over(tx: Transaction, repository_id: str, owner: str) -> None:
     """Let the schedules of a repository act for who has set it up again. Those that stopped for want of one go on."""
-    for schedule_id, reason in tx.db.execute(_OF_REPOSITORY, (repository_id,)).fetchall():
-        tx.db.execute("UPDATE schedule SET owner = ? WHERE id = ?", (owner, schedule_id))
-        if reason not in {"", PAUSED_BY_HAND, _ONCE}:
-            tx.db.execute(_ENABLE, (tx.index, 1, "", tx.at, tx.at, schedule_id))
-            tx.schedules.append(schedule_id)
+    for (schedule_id,) in tx.db.execute(_OF_REPOSITORY, (repository_id,)).fetchall():
+        hand_over_one(tx, schedule_id, owner)
+
+
+def hand_over_one(tx: Transaction, schedule_id: str, owner: str) -> None:
+    """The same for one schedule."""
+    sql = "UPDATE schedule SET owner = ? WHERE id = ? RETURNING paused_reason"
+    ((reason,),) = tx.db.execute(sql, (owner, schedule_id)).fetchall()
+    if reason not in {"", PAUSED_BY_HAND, _ONCE}:
+        tx.db.execute(_ENABLE, (tx.index, 1, "", tx.at, tx.at, schedule_id))
+        tx.schedules.append(schedule_id)
 
 
 def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
@@ -224,7 +231,9 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     outcome, run_id, reason = str(one.outcome), None, one.reason[: limits.REASON_CHARS_MAX]
     schedule: Schedule = codec.from_json(Schedule, known.spec)
     until = one.nominal if one.until is None else one.until
-    stopped = "" if one.plan is None else makers.refusal_of(tx, known.project, known.owner)
+    repository = tx.db.execute(_FILE, (known.project, known.name)).fetchone()
+    named = (DependentKind.SCHEDULE, known.name) if repository is None else (DependentKind.REPOSITORY, repository[1])
+    stopped = "" if one.plan is None else makers.refusal_of(tx, known.project, known.owner, named)
     made_before = tx.db.execute(_MADE_BEFORE, (known.id, one.nominal)).fetchone()
     if made_before is not None and (until == one.nominal or one.plan is not None):
         outcome, run_id, reason = _RAN, made_before[0], "it ran before its time, when a clock was ahead"

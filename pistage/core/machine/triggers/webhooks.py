@@ -6,7 +6,11 @@ from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.core.machine import secrets
+from pistage.core.machine.access import rows
+from pistage.core.machine.access.owners import DependentKind
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import strangers
 from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
@@ -28,7 +32,7 @@ _CHANGE = """
 UPDATE webhook
 SET owner = ?, fence = ?, at = ?, spec = ?, action = ?, secret = COALESCE(?, secret), source = ? WHERE id = ?
 """
-_KNOWN = "SELECT project, name, owner, fence, spec, source FROM webhook WHERE id = ?"
+_KNOWN = "SELECT project, name, owner, fence, spec, source, known_by FROM webhook WHERE id = ?"
 _EARLIER = """
 SELECT run_id, number FROM webhook_delivery
 WHERE webhook_id = ? AND key IN (SELECT value FROM json_each(?)) AND until >= ?
@@ -64,6 +68,7 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
     known = _id_of(tx, command.project, command.name)
     secret = _put_secret(tx, command, is_new=known is None)
     if known is not None:
+        _note_who_knows(tx, command, known, is_renewed=secret is not None)
         said = (command.owner, tx.index, tx.at, spec, command.action, secret, command.source)
         with secrets.overwriting(tx):
             tx.db.execute(_CHANGE, (*said, known))
@@ -78,6 +83,18 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
     head = (command.id, command.project, command.name, command.owner, tx.index, tx.at, tx.at)
     tx.db.execute(_INSERT, (*head, spec, command.action, secret, command.source))
     return {"is_new": True}
+
+
+def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, is_renewed: bool) -> None:
+    """A webhook that keeps its secret goes on depending on its earlier owners."""
+    if command_version(tx.db) < versions.DEPARTURES_SINCE:
+        return
+    owner, known_by = tx.db.execute("SELECT owner, known_by FROM webhook WHERE id = ?", (webhook_id,)).fetchone()
+    if is_renewed:
+        known_by = codec.canonical_json(command.known_by) if command.known_by else None
+    elif owner != command.owner:
+        known_by = codec.canonical_json(sorted(set(rows.makers_of(owner, known_by)) - {command.owner}))
+    tx.db.execute("UPDATE webhook SET known_by = ? WHERE id = ?", (known_by, webhook_id))
 
 
 def _put_secret(tx: Transaction, command: c.PutWebhook, *, is_new: bool) -> str | None:
@@ -109,7 +126,7 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     row = tx.db.execute(_KNOWN, (command.webhook_id,)).fetchone()
     if row is None or row[3] != command.fence:
         raise PistageError(Code.UNAVAILABLE, "the webhook was changed just now", hint="send it again")
-    project, name, owner, _, spec, source = row
+    project, name, owner, _, spec, source, known_by = row
     tx.db.execute(_FORGET, (command.at, _FORGOTTEN_AT_ONCE))
     keys = codec.canonical_json(command.keys)
     earlier = tx.db.execute(_EARLIER, (command.webhook_id, keys, command.at)).fetchone()
@@ -124,7 +141,9 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
         is_untrusted=command.is_untrusted,
         stranger=strangers.of_pull_request(name, command.pull_request),
     )
-    draft = makers.acting_for(tx, project, owner, draft_of(tx, command.plan))
+    draft = draft_of(tx, command.plan)
+    for maker in rows.makers_of(owner, known_by):
+        draft = makers.acting_for(tx, project, maker, draft, (DependentKind.WEBHOOK, name))
     ((run_id, number),) = make_runs(tx, origin, [(command.run_id, draft)])
     window_ms = codec.from_json(Webhook, spec).window_ms
     until = command.at + 2 * window_ms + _SLACK_MS

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Any
 
 from aiohttp import web
 
-from pistage.api_types.access import ProjectMember
+from pistage.api_types.access import ProjectMember, UserDependents
 from pistage.api_types.requests.access import MemberBody
 from pistage.core.access import Role
 from pistage.core.commands import PutMember, RemoveMember
 from pistage.errors import Code, PistageError
+from pistage.master.access.directory import Directory
+from pistage.master.api.access.transfers import Handover, answer_dependents
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.pagination import answer_page
 from pistage.master.group.replica import Replica
+from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import account_queries
 from pistage.master.web import bodies, http
@@ -29,6 +32,8 @@ class MemberHandlers:
 
     replica: Replica
     callers: Callers
+    credentials: Credentials
+    directory: Directory
 
     @Route(
         "GET", "/api/v1/members", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(ProjectMember)}
@@ -58,9 +63,31 @@ class MemberHandlers:
                 raise PistageError(Code.CONFLICT, f"{name} was removed meanwhile", hint="try again")
             return http.answer(await _view(snapshot, row))
 
-    @Route("DELETE", "/api/v1/members/{name}", Permission.ADMIN, By.LEADER, answers={204: None, 200: ProjectMember})
+    @Route("GET", "/api/v1/members/{name}/dependents", Permission.ADMIN, By.READ, answers={200: UserDependents})
+    @summary("List what stops if a member is removed: all that acts for them, or whose credential they have seen.")
+    async def dependents(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        async with self.replica.reader.single() as snapshot:
+            row = await account_queries.member(snapshot, project, name)
+        await self.directory.until_current()
+        if row is None or (account := self.directory.accounts.get(name)) is None:
+            message = f"{name[:70]!r} is no member of {project!r}"
+            raise PistageError(Code.NOT_FOUND, message, hint="`pistage member ls` lists them")
+        roles = {other: role for other, role in account.roles.items() if other != project}
+        roles |= {project: Role(row["role_by_group"])} if row["role_by_group"] else {}
+        return await answer_dependents(self.replica, account, replace(account, roles=roles))
+
+    @Route(
+        "DELETE",
+        "/api/v1/members/{name}",
+        Permission.ADMIN,
+        By.LEADER,
+        query="transfer_to",
+        answers={204: None, 200: ProjectMember | UserDependents},
+    )
     @summary("""Take a user's role in the project away. One from a group of single sign-on stays: the answer is 200 with
-    what is left, or 409 if there was no other.""")
+    what is left, or 409 if there was no other. With ?transfer_to= their dependents go to that user, and the answer
+    lists them with their new secrets.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.single() as snapshot:
@@ -71,7 +98,10 @@ class MemberHandlers:
                 f"{name} is {row['role_by_group']} of {project!r} by a group of single sign-on",
                 hint="remove them from the group at the provider, or the group from `sso` of the masters",
             )
-        await self.replica.propose(RemoveMember(project=project, user=name))
+        command = RemoveMember(project=project, user=name)
+        if "transfer_to" in request.query:
+            return await Handover(self.replica, self.credentials, request).answer(command)
+        await self.replica.propose(command)
         async with self.replica.reader.single() as snapshot:
             left = await account_queries.member(snapshot, project, name)
             return web.Response(status=204) if left is None else http.answer(await _view(snapshot, left))

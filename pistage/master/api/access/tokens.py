@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Final
 
@@ -12,7 +12,7 @@ from pistage.api_types.access import ListedToken, NewToken
 from pistage.api_types.requests.access import TokenBody
 from pistage.core import limits
 from pistage.core.access import CLUSTER
-from pistage.core.commands import CreateToken, RevokeClusterToken, RevokeToken
+from pistage.core.commands import CreateToken, RevokeClusterToken, RevokeToken, versions
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
@@ -106,6 +106,9 @@ class TokenHandlers:
             ends_at=grant.ends_at,
             owner=caller.name,
         )
+        if self.replica.command_version >= versions.DEPARTURES_SINCE:
+            others = tuple(name for name in caller.witnesses if name not in {command.owner, command.user})
+            command = replace(command, known_by=others)
         await self.replica.propose(command)
         made: NewToken = {
             "id": token_id,

@@ -10,7 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.api_types.access import User
+from pistage.api_types.access import User, UserDependents
 from pistage.api_types.cluster import LoginLink
 from pistage.api_types.requests.access import UserBody
 from pistage.api_types.requests.common import Body
@@ -19,13 +19,16 @@ from pistage.core.access import Role, UserKind, refuse_bad_user_name
 from pistage.core.commands import AddUser, MakeLoginLink, RemoveUser, SetOperator
 from pistage.core.machine.access.accounts import no_user
 from pistage.errors import Code, PistageError
+from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
 from pistage.master.access.passwords import Passwords
+from pistage.master.api.access.transfers import Handover, answer_dependents
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.request_keys import digest_of_request
 from pistage.master.group.replica import Replica
 from pistage.master.logins.known import Logins
+from pistage.master.secrets.credentials import Credentials
 from pistage.master.sso.provider import IdentityProvider
 from pistage.master.sso.roles import subject_of
 from pistage.master.state.queries.access import account_queries
@@ -43,6 +46,8 @@ class UserHandlers:
 
     replica: Replica
     callers: Callers
+    credentials: Credentials
+    directory: Directory
     gate: ClientGate
     logins: Logins
     passwords: Passwords
@@ -89,11 +94,30 @@ class UserHandlers:
         await self.replica.propose(command)
         return http.answer(_shown(await self._load(name)), status=201)
 
-    @Route("DELETE", "/api/v1/users/{name}", Permission.OPERATOR, By.LEADER, answers={204: None})
-    @summary("Remove a user with their roles, tokens, sessions and invitations. Their runs stay.")
+    @Route("GET", "/api/v1/users/{name}/dependents", Permission.OPERATOR, By.READ, answers={200: UserDependents})
+    @summary("List what stops if a user is removed: all that acts for them, or whose credential they have seen.")
+    async def dependents(self, request: web.Request) -> web.Response:
+        await self.directory.until_current()
+        if (account := self.directory.accounts.get(request.match_info["name"])) is None:
+            raise no_user(request.match_info["name"])
+        return await answer_dependents(self.replica, account, None)
+
+    @Route(
+        "DELETE",
+        "/api/v1/users/{name}",
+        Permission.OPERATOR,
+        By.LEADER,
+        query="transfer_to",
+        answers={204: None, 200: UserDependents},
+    )
+    @summary("""Remove a user with their roles, tokens and sessions. Their dependents stop, or go to the user
+    ?transfer_to=; then only this answer has the new secrets.""")
     async def remove(self, request: web.Request) -> web.Response:
         self._refuse_lockout(request)
-        await self.replica.propose(RemoveUser(name=request.match_info["name"]))
+        command = RemoveUser(name=request.match_info["name"])
+        if "transfer_to" in request.query:
+            return await Handover(self.replica, self.credentials, request).answer(command)
+        await self.replica.propose(command)
         return web.Response(status=204)
 
     @Route("PUT", "/api/v1/users/{name}/operator", Permission.OPERATOR, By.LEADER, answers={200: User})

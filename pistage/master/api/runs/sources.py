@@ -28,6 +28,7 @@ from pistage.master.group.replica import Replica
 from pistage.master.planning.commits import Refresh, refusal_of_schedule, scheduled_submission
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import run_queries, schedule_queries
+from pistage.master.state.queries.access import dependent_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import examples
@@ -90,13 +91,15 @@ class SourceHandlers:
 async def load_scheduled_submission(
     replica: Replica, project: str, name: str, refresh: Refresh | None = None
 ) -> Submission:
-    """What a schedule submits at its times. PistageError `not_found`, or `conflict` if its repository is lost."""
+    """What a schedule submits at its times. PistageError `not_found`, or `conflict` if it may not run."""
     row, schedule = await _schedule(replica, project, name)
     if refusal := await refusal_of_schedule(replica, row["id"], refresh):
         raise PistageError(Code.CONFLICT, refusal)
     parameters = from_stored(schedule.parameters, schedule.written)
     async with replica.reader.single() as snapshot:
         commit = await schedule_queries.commit_of(snapshot, row["id"])
+        if stopped := await dependent_queries.stop_reason_of_schedule(snapshot, row):
+            raise PistageError(Code.CONFLICT, f"the schedule has stopped: {stopped}")
     if commit is not None:
         return scheduled_submission(commit, parameters)
     if row["file"] is not None:

@@ -18,6 +18,7 @@ from pistage.core import codec
 from pistage.core.commands import DeleteReceiver, PutReceiver
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.templates.notice_messages import problem_of_body
+from pistage.core.machine.access.owners import DependentKind
 from pistage.core.notices import (
     NoticeState,
     Receiver,
@@ -34,7 +35,9 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.views import runs
 from pistage.master.group.replica import Replica
 from pistage.master.secrets.credentials import Credentials
+from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import notification_queries
+from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.triggers.notifier import Notifier, sample_notice
 from pistage.master.web import bodies, http
@@ -62,9 +65,9 @@ class NoticeHandlers:
     async def list(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
-            rows = await notification_queries.receivers(snapshot, project)
+            items = [await _view(snapshot, row) for row in await notification_queries.receivers(snapshot, project)]
             applied_index = await snapshot.applied_index()
-        return http.answer({"items": [_view(row) for row in rows], "next": None, "applied_index": applied_index})
+        return http.answer({"items": items, "next": None, "applied_index": applied_index})
 
     @Route(
         "PUT", "/api/v1/notices/{name}", Permission.EDITOR, By.LEADER, body=ReceiverBody, answers={200: ReceiverAnswer}
@@ -83,7 +86,7 @@ class NoticeHandlers:
         command = PutReceiver(project=project, owner=self.callers.owner_of(request), name=name, receiver=receiver)
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:
-            return http.answer(_view(await notification_queries.receiver(snapshot, project, name)))
+            return http.answer(await _view(snapshot, await notification_queries.receiver(snapshot, project, name)))
 
     def _refuse_invalid(self, receiver: Receiver) -> None:
         url = problem_of_url(receiver.url)
@@ -125,6 +128,8 @@ class NoticeHandlers:
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
             row = await notification_queries.receiver(snapshot, project, name)
+            if stopped := await _stop_reason(snapshot, row):
+                raise PistageError(Code.CONFLICT, f"the receiver has stopped: {stopped}")
         receiver: Receiver = codec.from_json(Receiver, row["spec"])
         notice = sample_notice(name, project, rfc3339(wire.now_ms()) or "")
         result = await self.notifier.test(receiver, notice, wire.new_id())
@@ -141,7 +146,13 @@ class NoticeHandlers:
         return http.answer({"items": items, "next": None, "applied_index": applied_index})
 
 
-def _view(row: Row) -> dict[str, Any]:
+async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
+    return await dependent_queries.stop_reason(
+        snapshot, DependentKind.RECEIVER, row["project"], row["name"], row["owner"]
+    )
+
+
+async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
     receiver: Receiver = codec.from_json(Receiver, row["spec"])
     return {
         "name": row["name"],
@@ -152,5 +163,6 @@ def _view(row: Row) -> dict[str, Any]:
         "headers": sorted(receiver.headers),
         "has_secret": bool(receiver.secret),
         "owner": row["owner"],
+        "stopped": await _stop_reason(snapshot, row),
         "changed_at": rfc3339(row["at"]),
     }

@@ -22,6 +22,8 @@ from pistage.core.commands import DeleteWebhook, PutWebhook, versions
 from pistage.core.definition import check_inputs, declared_inputs, name_and_notify
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.inputs import Inputs
+from pistage.core.machine.access.owners import DependentKind
+from pistage.core.machine.access.rows import makers_of
 from pistage.core.trigger_settings import Webhook
 from pistage.core.triggers.odd_filters import odd_filters
 from pistage.core.triggers.webhooks import parse_webhook
@@ -38,6 +40,7 @@ from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import webhook_queries
+from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
@@ -66,7 +69,7 @@ class WebhookHandlers:
     )
     @summary("List webhooks by name, without their secrets; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, webhook_queries.webhooks, _listed)
+        return await answer_page(self.replica, self.callers, request, webhook_queries.webhooks, _view)
 
     @Route("GET", "/api/v1/webhooks/{name}", Permission.VIEWER, By.READ, answers={200: WebhookAnswer})
     @summary("Show a webhook, without its secret, and the latest deliveries that made runs.")
@@ -94,7 +97,7 @@ class WebhookHandlers:
     @summary("""Set a webhook: deliveries to /hooks/{name} run {"action" or "definition", "inputs", …}. `inputs`
     maps paths in the payload to inputs, `with` has fixed inputs, `when` and `events` choose the deliveries that
     make a run, `changes` pushes by the files that they change, and `untrusted` those of strangers. A new webhook
-    without a `secret` gets one, which only this answer shows.""")
+    without a `secret` gets one, which only this answer shows; so does one that has `stopped`.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         if (problem := problem_of_name(name)) is not None:
@@ -115,6 +118,7 @@ class WebhookHandlers:
             raise _refusal(errors[0].message, errors[0].hint, map(finding_view, odd))
         warnings = [*map(finding_view, odd), *await self._refuse_unless_runnable(sent, webhook, project)]
         secret_if_new, owner = secrets.token_urlsafe(32), self.callers.owner_of(request)
+        is_renewed = await self._needs_new_secret(project, name, sent.secret)
         is_exact = self.replica.command_version > versions.FIRST
         source = await self.given_values.take_passwords(sent.definition or "", project, owner)
         command = PutWebhook(
@@ -123,13 +127,13 @@ class WebhookHandlers:
             owner=owner,
             name=name,
             webhook=replace(webhook, **to_stored(webhook.parameters, is_exact=is_exact)),
-            secret=sent.secret,
+            secret=secret_if_new if is_renewed else sent.secret,
             secret_if_new=secret_if_new,
             source=source,
             action=sent.action,
         )
         is_new = bool((await self.credentials.put_webhook(command)).value["is_new"])
-        made = {"secret": secret_if_new} if is_new and sent.secret is None else {}
+        made = {"secret": secret_if_new} if is_renewed or (is_new and sent.secret is None) else {}
         shown = await self._shown(project, name)
         return http.answer(shown | {"is_new": is_new, "warnings": warnings} | made, status=201 if is_new else 200)
 
@@ -139,6 +143,18 @@ class WebhookHandlers:
         project, name = self.callers.project_of(request), request.match_info["name"]
         await self.replica.propose(DeleteWebhook(project=project, name=name))
         return web.Response(status=204)
+
+    async def _needs_new_secret(self, project: str, name: str, sent: str | None) -> bool:
+        """Whether a stopped webhook is taken over without a secret. PistageError `conflict` for its former one."""
+        async with self.replica.reader.snapshot() as snapshot:
+            row = await webhook_queries.webhook(snapshot, project, name)
+            if row is None or not await _stop_reason(snapshot, row):
+                return False
+            former = await self.credentials.secret_of(snapshot, row)
+        if sent is not None and secrets.compare_digest(sent.encode(), (former or "").encode()):
+            message = "somebody who has lost their role knows this secret"
+            raise PistageError(Code.CONFLICT, message, hint="give another, or none to have one made")
+        return sent is None
 
     async def _refuse_unless_runnable(
         self, sent: WebhookBody, webhook: Webhook, project: str
@@ -179,7 +195,7 @@ class WebhookHandlers:
         async with self.replica.reader.snapshot() as snapshot:
             row = await _load(snapshot, project, name)
             deliveries = await webhook_queries.deliveries(snapshot, row["id"], _DELIVERIES_SHOWN)
-        return await _view(row) | {"deliveries": [_delivery(one) for one in deliveries]}
+            return await _view(snapshot, row) | {"deliveries": [_delivery(one) for one in deliveries]}
 
 
 async def _load(snapshot: Snapshot, project: str, name: str) -> Row:
@@ -208,11 +224,12 @@ def _refusal(message: str, hint: str | None, findings: Iterable[dict[str, Any]])
     return PistageError(Code.INVALID, message, hint=hint, details={"findings": list(findings)})
 
 
-async def _listed(_: Snapshot, row: Row) -> dict[str, Any]:
-    return await _view(row)
+async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
+    about = (row["project"], row["name"], *makers_of(row["owner"], row["known_by"]))
+    return await dependent_queries.stop_reason(snapshot, DependentKind.WEBHOOK, *about)
 
 
-async def _view(row: Row) -> dict[str, Any]:
+async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
     webhook: Webhook = codec.from_json(Webhook, row["spec"])
     definition = (await asyncio.to_thread(name_and_notify, row["source"]))[0] if row["action"] is None else None
     return {
@@ -223,6 +240,7 @@ async def _view(row: Row) -> dict[str, Any]:
         "definition": definition,
         "action": row["action"],
         "owner": row["owner"],
+        "stopped": await _stop_reason(snapshot, row),
         "inputs": dict(webhook.inputs),
         "with": dict(webhook.parameters),
         "when": _conditions(webhook.when),

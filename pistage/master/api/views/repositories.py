@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.machine.access.owners import DependentKind
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.head_states import HeadRun, head_state_of
 from pistage.core.repositories.settings import Repository
@@ -19,6 +20,7 @@ from pistage.core.repositories.statuses import in_scope
 from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.queries.repositories import head_queries
 from pistage.master.state.timestamps import rfc3339
 
@@ -51,6 +53,9 @@ class RepositoryView:
             "poll_s": settings.poll_s,
             "forks": settings.forks,
             "owner": row["owner"],
+            "stopped": await dependent_queries.stop_reason(
+                self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"], row["owner"]
+            ),
             "created_at": rfc3339(row["created_at"]),
             "default_branch": row["default_branch"],
             "was_read": bool(row["has_heads"]),

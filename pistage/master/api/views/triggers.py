@@ -8,11 +8,13 @@ from typing import Any, Final
 from pistage import wire
 from pistage.core import codec
 from pistage.core.cron import CronError, Schedule, Timer, next_after
+from pistage.core.machine.access.owners import DependentKind
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import after_queries, schedule_queries
+from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 
 #: Ends the `definition` of a schedule that was set without a document: its own name, then this. No name of a definition
@@ -32,6 +34,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> dict
     last = await schedule_queries.fires(snapshot, row["id"], 1)
     since = max(row["decided_until"], wire.now_ms() - 1)
     limit, window_ms = schedule.catch_up_bounds
+    stopped = await dependent_queries.stop_reason_of_schedule(snapshot, row)
     return {
         "id": row["id"],
         "name": row["name"],
@@ -42,6 +45,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> dict
         "action": row["action"],
         "start_node": row["start_node"],
         "owner": row["owner"],
+        "stopped": stopped,
         "cron": schedule.cron,
         "timezone": schedule.timezone,
         "overlap": schedule.overlap,
@@ -51,7 +55,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> dict
         "with": dict(schedule.parameters),
         "is_enabled": bool(row["is_enabled"]),
         "paused_reason": row["paused_reason"],
-        "next": next_times(schedule, since, count) if row["is_enabled"] else [],
+        "next": next_times(schedule, since, count) if row["is_enabled"] and not stopped else [],
         "last": fire_view(last[0]) if last else None,
         "created_at": rfc3339(row["created_at"]),
         "changed_at": rfc3339(row["at"]),
@@ -105,6 +109,9 @@ async def rule_view(snapshot: Snapshot, row: Row, count: int = 1) -> dict[str, A
         "name": row["definition"],
         "project": row["project"],
         "owner": row["owner"],
+        "stopped": await dependent_queries.stop_reason(
+            snapshot, DependentKind.AFTER, row["project"], row["definition"], row["owner"]
+        ),
         "after": [_after(after) for after in rule.afters],
         "with": dict(rule.parameters),
         "latest": [_latest(one) for one in await after_queries.followed_runs(snapshot, row["id"], count)],

@@ -204,7 +204,7 @@ async def receiver(snapshot: Snapshot, project: str, name: str) -> Row:
     return row
 
 
-_RECEIVERS: Final = "SELECT name, owner, at, spec FROM receiver WHERE project = ?"
+_RECEIVERS: Final = "SELECT project, name, owner, at, spec FROM receiver WHERE project = ?"
 
 
 async def first_in_clear(snapshot: Snapshot) -> Row | None:

@@ -42,7 +42,9 @@ async def earlier_delivery(snapshot: Snapshot, webhook_id: str, keys: Sequence[s
     return await snapshot.row(_EARLIER, (webhook_id, codec.canonical_json(keys), now))
 
 
-_WEBHOOKS: Final = "SELECT id, project, name, owner, created_at, at, fence, spec, action, secret, source FROM webhook"
+_WEBHOOKS: Final = """
+SELECT id, project, name, owner, known_by, created_at, at, fence, spec, action, secret, source FROM webhook
+"""
 _DELIVERIES: Final = """
 SELECT DISTINCT delivery.at, delivery.run_id, run.name, run.number, run.state
 FROM webhook_delivery AS delivery JOIN run ON run.id = delivery.run_id WHERE delivery.webhook_id = ?

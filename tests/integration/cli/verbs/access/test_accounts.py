@@ -15,6 +15,7 @@ from tests.support.cli.fake_master import FakeMaster, Pistage
 from tests.support.cli.served_master import Served, Verb
 from tests.support.master.fakes import HELLO_YAML, TOKEN
 from tests.support.master.people import a_project, a_token, a_user
+from tests.support.master.triggers import deliveries
 
 
 def test_a_person_is_invited_given_a_role_and_removed(served: Served, verb: Verb) -> None:
@@ -199,3 +200,17 @@ def test_an_empty_name_is_not_blamed_on_old_masters(
     monkeypatch.setenv("PISTAGE_TOKEN", TOKEN)
     assert execute([*line.split(), ""]) == 2
     assert "the name is empty" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("noun", ["user", "member"])
+def test_a_removal_lists_what_stops_and_a_transfer_prints_new_secrets(served: Served, verb: Verb, noun: str) -> None:
+    for name in ("ada", "eve"):
+        served.do(deliveries.put(served.do(a_user(served.api, name, default="editor")), f"of-{name}"))
+    served.do(a_user(served.api, "bob", default="editor"))
+    assert "the webhook of-ada in default will stop" in verb(f"{noun} rm ada --dry-run").err
+    assert "stopped" not in verb("webhook ls").out
+    moved = verb(f"{noun} rm ada --transfer-to bob")
+    assert (moved.code, moved.out.split()[:3], len(moved.out.split())) == (0, ["webhook", "default", "of-ada"], 4)
+    assert verb(f"{noun} rm eve").code == 0  # nobody is asked without a terminal
+    *_, note = verb("webhook ls").out.splitlines()
+    assert note.startswith("of-eve has stopped") and note.endswith("pistage webhook add of-eve FILE")

@@ -1,6 +1,7 @@
 """A trigger acts for who set it up, and stops when that user may no longer do so."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -8,9 +9,12 @@ from typing import Any
 import pytest
 
 from pistage.core import commands as c
-from pistage.core.access import Role
-from tests.support.master.fakes import Api, a_master
-from tests.support.master.people import a_user, propose
+from pistage.core.access import Role, UserKind
+from pistage.core.repositories.settings import Repository
+from pistage.master.secrets.cluster_key import make_key_file
+from tests.support.master.audit import rows_of
+from tests.support.master.fakes import HELLO_YAML, Api, a_master
+from tests.support.master.people import UserApi, a_user, propose
 from tests.support.master.triggers import deliveries
 
 LOWERED = c.PutMember(project="default", user="ada", role=Role.RUNNER, owner="cluster")
@@ -19,7 +23,8 @@ NEXT = "name: Next\nafter: {pipeline: First, state: ended}\nrun: echo\n"
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
-    async with a_master(tmp_path) as api:
+    make_key_file(tmp_path / "key")
+    async with a_master(tmp_path / "master", cluster_key_file=tmp_path / "key", notice_allow=("127.0.0.1/32",)) as api:
         yield api
 
 
@@ -30,12 +35,46 @@ async def newest(api: Api, name: str, number: int) -> dict[str, Any]:
     return found[1]
 
 
+async def deliver(api: Api, secret: str, note: str = "") -> int:
+    body = json.dumps(deliveries.PUSH | {"note": note}).encode()
+    return (await deliveries.send(api, body, headers=deliveries.signed(body, secret)))[0]
+
+
+async def token_for_ci(api: Api, maker: Api) -> UserApi:
+    status, made = await maker.call("POST", "/api/v1/tokens", json={"user": "ci", "project": "default"})
+    assert status == 201, made
+    return UserApi(api, made["id"], made["token"])
+
+
+async def set_up_by_ada(api: Api) -> UserApi:
+    """One of each kind. Returns the token that she has made for a service account."""
+    ada = await a_user(api, "ada", default="admin")
+    await a_user(api, "ci", kind=UserKind.SERVICE, default="editor")
+    await deliveries.put(ada)
+    await ada.submit(NEXT)
+    await ada.submit(HELLO_YAML)
+    await ada.call("PUT", "/api/v1/schedules/night", json={"definition": HELLO_YAML, "schedule": {"cron": "0 0 1 1 *"}})
+    await ada.call(
+        "PUT",
+        "/api/v1/notices/chat",
+        json={"url": f"{api.url}/chat", "secret": deliveries.SECRET, "on": ["lost"]},
+    )
+    repository = Repository(url=f"{api.url}/shop.git")
+    await propose(api, c.PutRepository(id="r1", project="default", owner="ada", name="shop", repository=repository))
+    return await token_for_ci(api, ada)
+
+
+async def listed(api: Api) -> list[dict[str, Any]]:
+    kinds = ("repositories", "schedules", "webhooks", "afters", "notices")
+    return [(await api.call("GET", f"/api/v1/{kind}"))[1]["items"][0] for kind in kinds]
+
+
 async def test_a_webhook_fails_by_name_until_an_editor_takes_it_over(api: Api) -> None:
     ada, bob = await a_user(api, "ada", default="editor"), await a_user(api, "bob", default="editor")
     await deliveries.put(ada)
 
-    async def delivered(number: int) -> tuple[str, str, str]:
-        await deliveries.send(api, deliveries.PUSH | {"note": f"push {number}"})
+    async def delivered(number: int, secret: str = deliveries.SECRET) -> tuple[str, str, str]:
+        await deliver(api, secret, f"push {number}")
         run = await newest(api, "Build", number)
         return run["owner"], run["state"], run["reason"]
 
@@ -43,8 +82,11 @@ async def test_a_webhook_fails_by_name_until_an_editor_takes_it_over(api: Api) -
     await propose(api, LOWERED)
     _, state, reason = await delivered(2)
     assert state == "failed" and "set up by ada, who is no editor of the project any more" in reason
-    await deliveries.put(bob)
-    assert await delivered(3) == ("bob", "queued", "")
+    same = {"definition": deliveries.BUILD, "inputs": deliveries.INPUTS, "secret": deliveries.SECRET}
+    assert (await bob.call("PUT", "/api/v1/webhooks/build", json=same))[0] == 409
+    taken = await deliveries.put(bob, secret=None)
+    assert await deliver(api, deliveries.SECRET) == 403
+    assert await delivered(3, taken["secret"]) == ("bob", "queued", "")
 
 
 async def test_a_run_after_another_fails_when_its_maker_was_removed(api: Api) -> None:
@@ -54,3 +96,62 @@ async def test_a_run_after_another_fails_when_its_maker_was_removed(api: Api) ->
     await api.call("POST", f"/api/v1/runs/{first['id']}/cancel")
     run = await newest(api, "Next", 1)
     assert run["state"] == "failed" and "ada, who was removed" in run["reason"]
+
+
+@pytest.mark.parametrize("path", ["/api/v1/users/ada", "/api/v1/members/ada"])
+async def test_what_is_listed_stops_and_says_how_to_take_it_over(api: Api, path: str) -> None:
+    ci = await set_up_by_ada(api)
+    items = (await api.call("GET", f"{path}/dependents"))[1]["items"]
+    assert [one["kind"] for one in items] == ["after", "receiver", "repository", "run", "schedule", "token", "webhook"]
+    assert {one["stopped"] for one in await listed(api)} == {""}
+    assert (await api.call("DELETE", path))[0] == 204
+    for one, verb in zip(await listed(api), ("repo add", "cron add", "webhook add", "run", "notice add"), strict=True):
+        assert f"pistage {verb}" in one["stopped"]
+    assert (await newest(api, "Hello", 1))["state"] == "cancelled"
+    assert (await ci.call("GET", "/api/v1/runs"))[0] == 401
+    for by_hand in ("schedules/night/run", "notices/chat/test"):
+        assert (await api.call("POST", f"/api/v1/{by_hand}"))[0] == 409
+
+
+async def test_a_later_user_of_the_same_name_revives_nothing(api: Api) -> None:
+    await set_up_by_ada(api)
+    await propose(api, c.RemoveUser(name="ada"))
+    await a_user(api, "ada", default="admin")
+    assert all(one["stopped"] for one in await listed(api))
+    assert (await api.call("GET", "/api/v1/users/ada/dependents"))[1]["items"] == []
+
+
+@pytest.mark.parametrize("path", ["/api/v1/users/ada", "/api/v1/members/ada"])
+async def test_a_transfer_keeps_everything_going_with_new_credentials(api: Api, path: str) -> None:
+    ci = await set_up_by_ada(api)
+    await a_user(api, "bob", default="admin")
+    assert await deliver(api, deliveries.SECRET) == 201
+    status, answer = await api.call("DELETE", f"{path}?transfer_to=bob")
+    new = {one["kind"]: one["secret"] for one in answer["items"] if "secret" in one}
+    assert (status, set(new)) == (200, {"webhook", "receiver", "token"})
+    assert {(one["owner"], one["stopped"]) for one in await listed(api)} == {("bob", "")}
+    assert [await deliver(api, secret, "again") for secret in (deliveries.SECRET, new["webhook"])] == [403, 201]
+    assert [(await one.call("GET", "/api/v1/runs"))[0] for one in (ci, UserApi(api, "", new["token"]))] == [401, 200]
+    runs = [await newest(api, name, number) for name, number in (("Hello", 1), ("Build", 1), ("Build", 2))]
+    assert [run["state"] for run in runs] == ["cancelled", "queued", "queued"]
+    assert (await api.call("POST", "/api/v1/schedules/night/run"))[0] == 201
+    rows = await rows_of(api, user="cluster")
+    assert [row["action"] for row in rows[1:4]] == ["notices.set", "tokens.create", "webhooks.set"]
+    assert [secret for secret in new.values() if secret in json.dumps(rows)] == []
+
+
+async def test_nobody_hands_over_what_they_made_themselves(api: Api) -> None:
+    ada = await a_user(api, "ada", default="admin")
+    await a_user(api, "bob", default="admin")
+    assert (await ada.call("DELETE", "/api/v1/members/ada?transfer_to=bob"))[0] == 409
+    assert (await api.call("DELETE", "/api/v1/members/ada?transfer_to="))[0] == 400
+
+
+async def test_a_credential_does_not_escape_by_passing_through_somebody_else(api: Api) -> None:
+    child = await token_for_ci(api, await token_for_ci(api, await set_up_by_ada(api)))
+    await deliveries.put(await a_user(api, "bob", default="editor"), secret=None)
+    assert await deliver(api, deliveries.SECRET) == 201
+    await propose(api, c.RemoveUser(name="ada"))
+    assert (await child.call("GET", "/api/v1/runs"))[0] == 401
+    await deliver(api, deliveries.SECRET, "later")
+    assert (await newest(api, "Build", 2))["state"] == "failed"

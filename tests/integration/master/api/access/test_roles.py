@@ -67,7 +67,7 @@ ROUTES = {
     """,
     "admin": """
         DELETE runs/{id}, PUT retention/{name}, DELETE retention/{name}
-        PUT members/{name}, DELETE members/{name}, GET audit, GET strictness
+        PUT members/{name}, DELETE members/{name}, GET members/{name}/dependents, GET audit, GET strictness
         PUT repositories/{name}, DELETE repositories/{name}
     """,
     "operator": """
@@ -76,7 +76,7 @@ ROUTES = {
         GET cluster/snapshot, GET cluster/backup/output/{id}, GET cluster/backup/blocks/{digest}
         POST cluster/confirm, POST cluster/transfer, POST cluster/remove
         PUT queues/{name}, DELETE queues/{name}, POST secrets/rotate, GET /metrics
-        GET users, PUT users/{name}, DELETE users/{name}, POST users/{name}/invitation
+        GET users, PUT users/{name}, DELETE users/{name}, POST users/{name}/invitation, GET users/{name}/dependents
         PUT users/{name}/operator, DELETE users/{name}/operator
         PUT projects/{name}, DELETE projects/{name}, PUT agents/{id}/projects
         PUT forges/{name}, DELETE forges/{name}

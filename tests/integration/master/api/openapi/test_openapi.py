@@ -200,7 +200,14 @@ async def add_and_remove_a_user(api: CheckedApi) -> None:
     await ask(api, "PUT", f"{user}/operator")
     await ask(api, "PUT", "/api/v1/members/grace", json={"role": "editor"})
     token = await ask(api, "POST", "/api/v1/tokens", json={"user": "grace", "role": "viewer", "age_s": 3600})
-    for path in ("users", "members", "tokens", "tokens?user=grace&limit=1"):
+    for path in (
+        "users",
+        "members",
+        "tokens",
+        "tokens?user=grace&limit=1",
+        "users/grace/dependents",
+        "members/grace/dependents",
+    ):
         await ask(api, "GET", f"/api/v1/{path}")
     for path in (f"/api/v1/tokens/{token['id']}", "/api/v1/members/grace", f"{user}/operator", user):
         await ask(api, "DELETE", path)

@@ -1,0 +1,65 @@
+"""What `user rm` and `member rm` share: they list what will stop, ask, and can hand it over."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.screen import stdio, terminal
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.access import UserDependent
+
+
+def departure_options(verb: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds the parameters `heir`, `is_dry_run` and `is_sure`."""
+    verb = click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask on a terminal.")(verb)
+    verb = click.option("--dry-run", "is_dry_run", is_flag=True, help="Only list what would stop.")(verb)
+    text = "Hand it to this user, and print the new secrets of webhooks, receivers and tokens."
+    return click.option("--transfer-to", "heir", metavar="USER", shell_complete=completion.complete_user, help=text)(
+        verb
+    )
+
+
+async def announce(
+    name: str, fetching: Awaitable[Sequence[UserDependent]], heir: str | None, *, is_dry_run: bool, is_sure: bool
+) -> bool:
+    """List what depends on a user, and return whether to go on. PistageError if a person at a terminal says no."""
+    try:
+        dependents = await fetching
+    except PistageError as error:
+        if error.code is not Code.NOT_FOUND or is_dry_run or heir is not None:
+            raise
+        return True  # older masters have no such list, and for a wrong name the removal has the error
+    for one in dependents:
+        fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
+        stdio.say(f"{name}: {_described(one)} {fate}", fg="yellow")
+    if heir is None and any(one["is_transferable"] for one in dependents):
+        stdio.say("--transfer-to USER hands over triggers, receivers and the tokens of service accounts")
+    if is_dry_run:
+        stdio.say(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
+    elif dependents and not is_sure and all(one is not None and one.isatty() for one in (sys.stdin, sys.stderr)):
+        terminal.echo(f"Remove {name}? [y/N] ", err=True, nl=False)
+        if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+            raise PistageError(Code.CONFLICT, f"{name} was not removed")
+    return not is_dry_run
+
+
+def print_renewed(transferred: Sequence[UserDependent]) -> None:
+    """Print the new credentials. PistageError, afterwards, if something has got none."""
+    for one in transferred:
+        if "secret" in one:
+            stdio.say(f"{_described(one)} has a new secret, which is not shown again:")
+            terminal.echo(terminal.one_line(f"{one['kind']} {one['project'] or '-'} {one['name']} {one['secret']}"))
+    if failed := [f"{_described(one)}: {one['problem']}" for one in transferred if "problem" in one]:
+        raise PistageError(Code.CONFLICT, f"no new secret for {'; '.join(failed)}", hint="set each of them up again")
+
+
+def _described(one: UserDependent) -> str:
+    place = f" in {one['project']}" if one["project"] else ""
+    return f"the {one['kind'].replace('_', ' ')} {one['name']}{place}" + (f" ({one['url']})" if "url" in one else "")

@@ -1,0 +1,45 @@
+// @ts-check
+// The dialog that removes a user or a member: it lists what will stop, and can hand that to somebody else.
+
+import { get } from './api.js'
+import { dialog } from './dialog.js'
+import { h } from './dom.js'
+import { ask } from './listed.js'
+import { inText } from './marks.js'
+
+/**
+ * @typedef {object} Dependent
+ * @property {string} kind @property {string} project @property {string} name @property {boolean} is_transferable
+ * @property {string} [url] @property {string} [secret] @property {string} [problem]
+ */
+
+/** @param {Dependent} one */
+const named = ({ kind, name, project, url }) => inText`${kind.replace('_', ' ')} ${name}` + (project && inText` in ${project}`) + (url ? inText` (${url})` : '')
+
+/**
+ * @param {import('./listed.js').Frame & {fail?: (error: unknown) => void}} frame
+ * @param {{path: string, title: string, text: string, does: string}} about `path` is that of the user or member.
+ * @param {(query: object) => Promise<{items?: Dependent[]} | null>} remove Sends DELETE with this query.
+ */
+export async function askToRemove(frame, { path, title, text, does }, remove) {
+  /** @type {Dependent[]} */
+  let items
+  try {
+    items = (await get(`${path}/dependents`)).items
+  } catch (error) {
+    frame.fail?.(error)
+    return
+  }
+  ask(title, () => [
+    h('p', {}, text, items.length > 0 && ' This will stop:'),
+    items.length > 0 && h('ul', {}, items.map((one) => h('li', {}, named(one), !one.is_transferable && ', and cannot be handed over'))),
+    items.some((one) => one.is_transferable) && h('label', {}, 'Hand it over to (optional)', h('input', { name: 'heir', spellcheck: 'false', autocapitalize: 'off' })),
+  ], does, async ({ heir }) => {
+    const answer = await remove({ transfer_to: heir })
+    const renewed = answer?.items?.filter((one) => one.secret || one.problem) ?? []
+    if (renewed.length) dialog.open('New secrets', () => [h('p', {}, 'Give each to the program that uses it. They are not shown again.'), renewed.map(secretOf)])
+  })
+}
+
+/** @param {Dependent} one */
+const secretOf = (one) => [h('p', {}, named(one)), one.secret ? h('code', { class: 'once', tabindex: 0 }, one.secret) : h('p', { class: 'is-failed' }, `Set it up again: ${one.problem}`)]

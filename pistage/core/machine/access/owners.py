@@ -1,0 +1,159 @@
+"""Where the state names users, and what depends on the role of the user who made it."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum, auto
+from typing import Any, Final
+
+from pistage.core import codec
+from pistage.core.access import Account, Role
+from pistage.core.machine.access import rows
+from pistage.core.machine.outcome import Transaction
+from pistage.core.plans.secrets import SecretRule
+
+#: The columns, as `table.column`, that say whose account a row is a part of. Such rows go with their user.
+OF_ACCOUNT: Final = (
+    *("user.name", "member.user", "token.user", "login.owner", "login_link.owner"),
+    *("linked_account.user", "former_user.user"),
+)
+#: The columns that name who made something that stops with their role. `DEPENDENTS` finds these rows.
+OF_DEPENDENT: Final = (
+    *("repository.owner", "schedule.owner", "webhook.owner", "after_rule.owner", "receiver.owner"),
+    *("token.owner", "agent_invitation.owner", "login_link.inviter"),
+)
+#: The same for JSON lists of who else has seen a credential.
+OF_CREDENTIAL: Final = ("token.known_by", "webhook.known_by")
+#: The columns that name who made something that belongs to a project or to the cluster, and stays.
+OF_SETTING: Final = ("user.owner", "member.owner", "project.owner", "secret.owner", "action.owner", "forge.owner")
+#: The columns that say who did something. `run.earlier_owners` is a JSON list.
+OF_HISTORY: Final = ("run.owner", "run.earlier_owners", "approval.decided_by", "hold.decided_by", "audit.user")
+
+#: The role of an operator, above those of projects.
+OPERATOR: Final = "operator"
+_RANKS: Final[dict[str | None, int]] = {name: rank for rank, name in enumerate((None, *Role, OPERATOR))}
+
+
+class DependentKind(StrEnum):
+    """What acts for a user, or has a credential that they have seen."""
+
+    REPOSITORY = auto()
+    SCHEDULE = auto()
+    WEBHOOK = auto()
+    AFTER = auto()
+    RECEIVER = auto()
+    RUN = auto()
+    TOKEN = auto()
+    JOIN_TOKEN = auto()
+    INVITATION = auto()
+
+
+_TAKEOVERS: Final = {
+    DependentKind.REPOSITORY: "an admin takes it over: pistage repo add FORGE/PATH --name {0}, or {0} --url URL",
+    DependentKind.SCHEDULE: "an editor takes it over: pistage cron add {} FILE --cron …, or pistage run FILE",
+    DependentKind.WEBHOOK: "an editor takes it over, with a new secret: pistage webhook add {} FILE",
+    DependentKind.AFTER: "an editor takes it over: pistage run FILE, with the definition of {}",
+    DependentKind.RECEIVER: "an editor takes it over: pistage notice add {} URL",
+}
+#: Whether the user ?1 has seen the credential in a row of the table {0}.
+HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.known_by)))"
+#: The fields of each `Dependent` of the user ?1 at the time ?2. The schedules of a repository are a part of that.
+DEPENDENTS: Final = f"""
+SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE owner = ?1
+UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE owner = ?1 AND repository_id IS NULL
+UNION ALL SELECT 'webhook', project, name, id, 'editor', 1 FROM webhook WHERE {HAS_SEEN.format("webhook")}
+UNION ALL SELECT 'after', project, definition, id, 'editor', 1 FROM after_rule WHERE owner = ?1
+UNION ALL SELECT 'receiver', project, name, name, 'editor', 1 FROM receiver WHERE owner = ?1
+UNION ALL SELECT 'run', project, name || '#' || number, id, 'editor',
+    IIF(json_valid(started_by), json_extract(started_by, '$.kind') NOT IN ('api', 'retry'), 0)
+  FROM run WHERE state IN ('pending', 'queued', 'running') AND owner = ?1
+UNION ALL SELECT 'token', COALESCE(project, ''), id || ' of ' || user, id,
+    IIF(project IS NOT NULL AND kind = 'service' AND NOT is_operator, 'admin', '{OPERATOR}'), kind = 'service'
+  FROM token JOIN user ON user.name = token.user WHERE user != ?1 AND ends_at > ?2 AND {HAS_SEEN.format("token")}
+UNION ALL SELECT 'join_token', '', SUBSTR(digest, 1, 12), '', '{OPERATOR}', 0
+  FROM agent_invitation WHERE owner = ?1 AND ends_at > ?2
+UNION ALL SELECT 'invitation', '', owner, '', '{OPERATOR}', 0 FROM login_link WHERE inviter = ?1 AND ends_at > ?2
+ORDER BY 2, 1, 3, 4
+"""
+_DEMANDING: Final = "SELECT project, name, rule FROM secret WHERE INSTR(rule, ?) ORDER BY project, name"
+
+
+@dataclass(frozen=True, slots=True)
+class Dependent:
+    """A thing that stops when its maker loses the role that it `needs`. `project` is "" for the whole cluster."""
+
+    kind: DependentKind
+    project: str
+    name: str
+    id: str
+    needs: str
+    is_transferable: bool
+
+    @staticmethod
+    def of(row: Sequence[Any]) -> Dependent:
+        """From its fields in their order."""
+        return Dependent(DependentKind(row[0]), row[1], row[2], row[3], row[4], bool(row[5]))
+
+    def is_allowed_to(self, account: Account) -> bool:
+        """Whether this user has the role that it needs."""
+        return _rank_of(account, self.project) >= _RANKS[self.needs]
+
+
+def lost_among(found: Iterable[Sequence[Any]], before: Account, after: Account | None) -> list[Dependent]:
+    """The rows of `DEPENDENTS` that stop if an account changes in this way. None is a user who is removed."""
+    return [
+        one
+        for one in map(Dependent.of, found)
+        if after is None
+        or (not one.is_allowed_to(after) and _rank_of(after, one.project) < _rank_of(before, one.project))
+    ]
+
+
+def stop_text(kind: DependentKind, name: str, maker: str, *, is_removed: bool) -> str:
+    """Why something has stopped, and the command that takes it over."""
+    why = "was removed" if is_removed else "is no editor of the project any more"
+    return f"it was set up by {maker}, who {why}; {_TAKEOVERS[kind].format(shlex.quote(name))}"
+
+
+def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
+    """Why a trigger or a receiver may not act for its maker; "" if it may."""
+    if has_role(tx, maker, project, Role.EDITOR):
+        return ""
+    return stop_text(kind, name, maker, is_removed=rows.account_of(tx.db, maker) is None)
+
+
+def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:
+    """Whether an owner has this role, or a higher one. One that never was a user has all."""
+    if not rows.is_name_of_user(tx.db, owner):
+        return True
+    account = rows.account_of(tx.db, owner)
+    return account is not None and _rank_of(account, project) >= _RANKS[role]
+
+
+def disown(tx: Transaction, name: str) -> None:
+    """Call this before the name of a removed user is given to another, who must inherit nothing.
+
+    What the former user made, and each secret that demands their approval, gets a name that no user can have.
+    """
+    if not tx.db.execute("SELECT 1 FROM former_user WHERE name = ?", (name,)).fetchone():
+        return
+    former = f"{name} (former)"
+    tx.db.execute("INSERT OR IGNORE INTO former_user (name) VALUES (?)", (former,))
+    rows.remove_tokens(tx, HAS_SEEN.format("token"), (name,))  # older masters did not revoke these
+    for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING)):
+        tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (former, name))
+    for table, column in (one.split(".") for one in OF_CREDENTIAL):
+        sql = f"UPDATE {table} SET {column} = REPLACE({column}, ?1, ?2) WHERE INSTR({column}, ?1)"
+        tx.db.execute(sql, (json.dumps(name), json.dumps(former)))
+    for project, secret, text in tx.db.execute(_DEMANDING, (json.dumps(name),)).fetchall():
+        if (rule := codec.from_json_or_none(SecretRule, text)) is not None and name in rule.approved_by:
+            rule = replace(rule, approved_by=tuple(former if one == name else one for one in rule.approved_by))
+            changed = (codec.to_json(SecretRule, rule), project, secret)
+            tx.db.execute("UPDATE secret SET rule = ? WHERE project = ? AND name = ?", changed)
+
+
+def _rank_of(account: Account, project: str) -> int:
+    return _RANKS[OPERATOR if account.is_operator else account.roles.get(project)]

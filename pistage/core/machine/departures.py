@@ -1,0 +1,109 @@
+"""Ends what depends on a role that a user loses, or hands it to an heir.
+
+Triggers and receivers need no change to stop: each use checks the role of their makers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import astuple
+from typing import Final, assert_never
+
+from pistage.core import commands as c
+from pistage.core.access import Account
+from pistage.core.commands import versions
+from pistage.core.machine import notices
+from pistage.core.machine.access import accounts, owners, rows
+from pistage.core.machine.access.owners import Dependent, DependentKind
+from pistage.core.machine.masters import command_version
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs import cancellation
+from pistage.core.machine.subjects import Subject
+from pistage.core.machine.triggers import schedules
+from pistage.errors import Code, PistageError
+
+#: The key in the answer of a command that has an heir: a list with the fields of each `Dependent` that was lost.
+LOST: Final = "lost"
+
+
+def around(
+    tx: Transaction, command: c.Command, carry_out: Callable[[Transaction, c.Command], dict[str, object]]
+) -> dict[str, object]:
+    """Carry out any command. If that lowers the role of a user, deal with all that depends on it."""
+    before = _accounts_changed_by(tx, command)
+    if not before or command_version(tx.db) < versions.DEPARTURES_SINCE:
+        return carry_out(tx, command)
+    found = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
+    value = carry_out(tx, command)
+    heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""
+    for account in before:
+        after = rows.account_of(tx.db, account.name)
+        lost = owners.lost_among(found[account.name], account, after)
+        if heir:
+            _refuse_unfit(tx, heir, account.name, lost)
+            value |= {LOST: [list(astuple(one)) for one in lost]}
+        reason = f"{account.name} was removed" if after is None else f"{account.name} has lost their role"
+        for one in lost:
+            if heir and one.is_transferable:
+                _hand_over(tx, one, heir, reason)
+            else:
+                _end(tx, one, reason)
+    return value
+
+
+def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
+    """The users whose roles the command may lower."""
+    match command:
+        case c.RemoveUser(name=name) | c.SetOperator(name=name) | c.PutMember(user=name) | c.RemoveMember(user=name):
+            names = [name]
+        case c.SyncSsoUser():
+            names = [name for (name,) in tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,))]
+        case _:
+            return []
+    return [account for name in names if (account := rows.account_of(tx.db, name)) is not None]
+
+
+def _refuse_unfit(tx: Transaction, heir: str, leaver: str, lost: list[Dependent]) -> None:
+    if heir == leaver:
+        raise PistageError(Code.INVALID, f"{leaver} cannot take over from themselves", hint="name another user")
+    account = accounts.known_account(tx, heir)
+    for one in lost:
+        if one.is_transferable and not one.is_allowed_to(account):
+            hint = f"pistage member add {heir} --role {one.needs} --project {one.project}"
+            raise PistageError(
+                Code.CONFLICT,
+                f"{heir} must be an {one.needs} to take over the {one.kind} {one.name}; nothing was changed",
+                hint=f"pistage user set {heir} --operator" if one.needs == owners.OPERATOR else hint,
+            )
+
+
+def _end(tx: Transaction, one: Dependent, reason: str) -> None:
+    if one.kind is DependentKind.RUN:  # what cleans up is the user's code, too
+        cancellation.cancel(tx, c.CancelRun(run_id=one.id, owner="cluster", reason=reason, is_final=True))
+    elif one.kind is DependentKind.TOKEN:
+        rows.remove_tokens(tx, "id = ?", (one.id,))
+    elif one.kind is DependentKind.RECEIVER:
+        notices.give_up_waiting(tx, one.project, one.name, f"its receiver has stopped: {reason}")
+
+
+def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
+    match one.kind:
+        case DependentKind.REPOSITORY:
+            tx.db.execute("UPDATE repository SET owner = ? WHERE id = ?", (heir, one.id))
+            schedules.hand_over(tx, one.id, heir)
+            tx.subjects.append(Subject("repository", one.project, one.name))
+        case DependentKind.SCHEDULE:
+            schedules.hand_over_one(tx, one.id, heir)
+            tx.subjects.append(Subject("schedule", one.project, one.name))
+        case DependentKind.AFTER:
+            tx.db.execute("UPDATE after_rule SET owner = ? WHERE id = ?", (heir, one.id))
+            tx.subjects.append(Subject("after", one.project, one.name))
+        case DependentKind.RECEIVER:
+            tx.db.execute("UPDATE receiver SET owner = ? WHERE project = ? AND name = ?", (heir, one.project, one.name))
+            tx.subjects.append(Subject("notice", one.project, one.name))
+        case DependentKind.RUN:
+            pass  # a trigger made it, which is handed over
+        case DependentKind.WEBHOOK | DependentKind.TOKEN | DependentKind.JOIN_TOKEN | DependentKind.INVITATION:
+            _end(tx, one, reason)  # only a new credential revives it, and the leader makes that
+        case _:
+            assert_never(one.kind)

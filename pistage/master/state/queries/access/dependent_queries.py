@@ -1,0 +1,43 @@
+"""Queries for what depends on the roles of users."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core.machine.access import owners
+from pistage.core.machine.access.owners import DependentKind
+from pistage.master.state.database import Snapshot
+
+_STANDING: Final = """
+SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
+  (SELECT is_operator OR is_operator_by_group OR EXISTS (
+     SELECT 1 FROM member WHERE member.user = ?1 AND project = ?2 AND role IN ('editor', 'admin'))
+   FROM user WHERE name = ?1) AS is_editor
+"""
+
+
+async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
+    """The rows for `owners.lost_among`."""
+    return await snapshot.rows(owners.DEPENDENTS, (name, now))
+
+
+async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, name: str, *makers: str) -> str:
+    """Why a trigger or a receiver has stopped, as the state machine decides it; "" if it has not."""
+    for maker in makers:
+        ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
+        if is_editor == 0 or (is_editor is None and was_user):
+            return owners.stop_text(kind, name, maker, is_removed=is_editor is None)
+    return ""
+
+
+async def stop_reason_of_schedule(snapshot: Snapshot, row: Row) -> str:
+    """The same for a schedule. One that a repository has is taken over with that."""
+    kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
+    return await stop_reason(snapshot, kind, row["project"], row["repository"] or row["name"], row["owner"])
+
+
+async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
+    """The tokens of others that a user has seen, by id."""
+    sql = f"SELECT id, user, project, role, ends_at, name FROM token WHERE {owners.HAS_SEEN.format('token')}"
+    return {row["id"]: row for row in await snapshot.rows(f"{sql} AND user != ?1", (maker,))}

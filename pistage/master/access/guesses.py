@@ -11,7 +11,7 @@ from pistage.errors import Code, PistageError
 FREE_TRIES: Final = 5
 WAIT_MAX_S: Final = 900.0
 KEPT_S: Final = 6 * 3600.0  # after the last wrong password
-KEPT_MAX: Final = 10_000  # counts; beyond that the oldest are forgotten
+KEPT_MAX: Final = 10_000  # counts; beyond that the oldest are forgotten, but none before its wait is over
 _ANY_USER: Final = None
 _IPV6_BITS: Final = 64  # one machine can use all addresses of such a network
 
@@ -19,6 +19,12 @@ _IPV6_BITS: Final = 64  # one machine can use all addresses of such a network
 class _Count(NamedTuple):
     wrong: int
     at_s: float
+
+    def left_s(self, now_s: float) -> int:
+        """How long the next try must still wait; not above 0 if it need not."""
+        if self.wrong < FREE_TRIES:
+            return 0
+        return math.ceil(self.at_s + min(2.0 ** min(self.wrong - FREE_TRIES, 30), WAIT_MAX_S) - now_s)
 
 
 class Guesses:
@@ -29,16 +35,15 @@ class Guesses:
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str | None, str], _Count] = {}  # oldest first
+        # Those that were pushed out while they waited. The time that a password takes to check bounds their number.
+        self._waiting: dict[tuple[str | None, str], _Count] = {}
 
     def __len__(self) -> int:
-        return len(self._counts)
+        return len(self._counts) + len(self._waiting)
 
     def refuse_if_slowed(self, user: str, origin: str, now_s: float) -> None:
         """PistageError `forbidden` if this try comes too early. The wait doubles with each wrong password."""
-        wrong, at_s = self._count_of(user, origin, now_s)
-        if wrong < FREE_TRIES:
-            return
-        left_s = math.ceil(at_s + min(2.0 ** min(wrong - FREE_TRIES, 30), WAIT_MAX_S) - now_s)
+        left_s = self._count_of(user, origin, now_s).left_s(now_s)
         if left_s > 0:
             raise PistageError(
                 Code.FORBIDDEN,
@@ -53,7 +58,7 @@ class Guesses:
         self._add(user, origin, now_s)
 
     def note_right(self, user: str, origin: str) -> None:
-        self._counts.pop((user, origin), None)
+        self._forget(user, origin)
 
     def note_wrong(self, origin: str, now_s: float) -> None:
         self._add(_ANY_USER, origin, now_s)
@@ -63,15 +68,23 @@ class Guesses:
         return self._count_of(_ANY_USER, origin, now_s).wrong
 
     def _count_of(self, user: str | None, origin: str, now_s: float) -> _Count:
-        count = self._counts.get((user, origin))
+        count = self._counts.get((user, origin)) or self._waiting.get((user, origin))
         return count if count is not None and now_s < count.at_s + KEPT_S else _Count(0, now_s)
 
     def _add(self, user: str | None, origin: str, now_s: float) -> None:
         wrong = self._count_of(user, origin, now_s).wrong + 1
-        self._counts.pop((user, origin), None)
+        self._forget(user, origin)
         self._counts[user, origin] = _Count(wrong, now_s)
         if len(self._counts) > KEPT_MAX:
-            del self._counts[next(iter(self._counts))]
+            oldest = next(iter(self._counts))
+            if (count := self._counts.pop(oldest)).left_s(now_s) > 0:
+                self._waiting[oldest] = count
+        while self._waiting and self._waiting[first := next(iter(self._waiting))].left_s(now_s) <= 0:
+            del self._waiting[first]
+
+    def _forget(self, user: str | None, origin: str) -> None:
+        self._counts.pop((user, origin), None)
+        self._waiting.pop((user, origin), None)
 
 
 def origin_of(address: str) -> str:

@@ -56,6 +56,15 @@ def test_the_number_of_counts_is_limited() -> None:
     assert len(counts) == guesses.KEPT_MAX
 
 
+def test_other_names_push_out_no_count_before_its_wait_is_over() -> None:
+    _, now_s = guess(counts := Guesses(), 16)
+    for number in range(2 * guesses.KEPT_MAX):
+        counts.begin(f"user-{number}", "there", now_s)
+    assert (wait_s(counts, "ada", "there", now_s), len(counts)) == (900, guesses.KEPT_MAX + 1)
+    counts.begin("bob", "there", now_s + 900)
+    assert len(counts) == guesses.KEPT_MAX
+
+
 def test_the_addresses_of_one_ipv6_network_count_as_one() -> None:
     assert origin_of("2001:db8:1:2::1") == origin_of("2001:db8:1:2:ffff::9") != origin_of("2001:db8:1:3::1")
     assert origin_of("::ffff:192.0.2.1") == origin_of("192.0.2.1") != origin_of("::ffff:192.0.2.2")

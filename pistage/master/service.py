@@ -292,7 +292,9 @@ class Master:
         return {
             "directory": directory,
             "logins": logins,
-            "gate": ClientGate(directory, logins, self._token, clock.now_ms),
+            "gate": ClientGate(
+                directory, logins, self._token, clock.now_ms, partial(replica.is_cut_off, self._settings.lease)
+            ),
             "tickets": FileTickets(self._token, replica.identity.group_id, clock.now_ms),
             "audit": AuditTrail(replica, peers),
         }

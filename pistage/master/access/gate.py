@@ -29,7 +29,7 @@ from pistage.master.web.caller import (
     project_named,
 )
 from pistage.master.web.http import Handler
-from pistage.master.web.permissions import Permission, refuse_unless_permitted
+from pistage.master.web.permissions import LEAST_ROLE, Permission, refuse_unless_permitted
 
 _EXPIRY_LOOK_S: Final = 30.0  # how long a stream may outlast the expiry of its credential
 _SESSION_ID_CHARS: Final = 12
@@ -59,12 +59,21 @@ class _Admission:
 
 
 class ClientGate:
-    """Decides on every request of a client. Run `serve` on every master; `now_ms` is the time that they agree on."""
+    """Decides on every request of a client. Run `serve` on every master; `now_ms` is the time that they agree on.
+
+    `is_cut_off` says whether this master has been without a leader for too long to know who may read.
+    """
 
     def __init__(
-        self, directory: Directory, logins: LoginDigests, token: str | None, now_ms: Callable[[], int]
+        self,
+        directory: Directory,
+        logins: LoginDigests,
+        token: str | None,
+        now_ms: Callable[[], int],
+        is_cut_off: Callable[[], bool] = lambda: False,
     ) -> None:
         self._directory, self._logins, self._now_ms = directory, logins, now_ms
+        self._is_cut_off = is_cut_off
         key = (token or "").encode("utf-8", "surrogateescape")
         #: By this `RevokeClusterToken` names the cluster's token.
         self.cluster_token_digest = hmac.new(key, b"pistage clients", "sha256").hexdigest()
@@ -97,7 +106,7 @@ class ClientGate:
             self._readers.discard(admission)
 
     async def serve(self) -> None:
-        """Hang up on readers whose credential has expired, until cancelled."""
+        """Hang up on readers whose credential has expired or cannot be checked, until cancelled."""
         while True:
             await asyncio.sleep(_EXPIRY_LOOK_S)
             self._hang_up_on_refused()
@@ -148,6 +157,19 @@ class ClientGate:
                 return caller(is_operator=account.is_operator, roles=account.roles)
         raise PistageError(Code.UNAUTHENTICATED, "this session has ended", hint="log in again")
 
+    def refuse_if_cut_off(self, caller: Caller, needed: Permission) -> None:
+        """PistageError `unavailable` if the caller's right may have been revoked long ago, unknown to this master.
+
+        The cluster's token goes on, and so do operators outside projects: they must find the fault, and save the state.
+        """
+        is_exempt = caller.name in {CLUSTER, LOCAL} or (caller.is_operator and needed not in LEAST_ROLE)
+        if not is_exempt and self._is_cut_off():
+            raise PistageError(
+                Code.UNAVAILABLE,
+                "this master has no leader, and cannot tell who may still read",
+                hint="try again, or ask another master; an operator finds the fault by `pistage cluster status`",
+            )
+
     def is_outsider(self, request: web.Request) -> bool:
         """Whether a request has the cookie of a user without a role in the default project. It admits nothing."""
         secret = request.cookies.get(self._logins.cookie, "")
@@ -164,6 +186,8 @@ class ClientGate:
         request = admission.request
         caller = request[CALLER] = self.caller_of(admission.credential)
         refuse_unless_permitted(caller, admission.needed, project_named(request, caller), self._directory.projects)
+        if request.method in {"GET", "HEAD"}:  # a change is checked again by the leader
+            self.refuse_if_cut_off(caller, admission.needed)
         admission.changes = self._directory.changes
 
     async def _confirm(self, admission: _Admission) -> None:

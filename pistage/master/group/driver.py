@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import shutil
 import time
@@ -108,6 +109,7 @@ class Driver:
         self._applies: deque[raft.Entry] = deque()
         self._is_applying = self._is_installing = False
         self._applying_since = 0.0
+        self._led_at_s = -math.inf
         self._apply_idle = asyncio.Event()  # set while the state's thread has no batch
         self._apply_idle.set()
         self._durable_seq = 0
@@ -254,6 +256,12 @@ class Driver:
         return (self.node.now - self.node.heard_tick) * self.tick_s
 
     @property
+    def leaderless_s(self) -> float:
+        """Seconds since this master has heard a leader or was one; infinite if neither since the start."""
+        contact_s = self.leader_contact_s
+        return min(math.inf if contact_s is None else contact_s, time.monotonic() - self._led_at_s)
+
+    @property
     def apply_s(self) -> float:
         """How long the current batch has been applying; 0 if there is none."""
         return time.monotonic() - self._applying_since if self._is_applying else 0.0
@@ -265,6 +273,8 @@ class Driver:
         if self.is_closed:
             return
         with self._stop_on_error():
+            if self.node.leadership is not None:
+                self._led_at_s = time.monotonic()
             self._execute(self.node.step(event))
             self._write_next()
             self._apply_next()

@@ -236,6 +236,10 @@ class Replica:
         """Seconds since the last message of a leader: 0 on the leader, None if there was none since the start."""
         return self._driver.leader_contact_s
 
+    def is_cut_off(self, for_s: float) -> bool:
+        """Whether other masters may have made changes for that long, or since the start, that this one lacks."""
+        return not self.is_alone and self._driver.leaderless_s > for_s
+
     @property
     def lag_s(self) -> float:
         """The longest delay of the event loop in the last ten seconds."""

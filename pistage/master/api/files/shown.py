@@ -83,6 +83,7 @@ class ShownFileHandlers:
         try:
             caller = self._caller_of(holder)
             refuse_unless_permitted(caller, Permission.VISITOR, holder.project, self.directory.projects)
+            self.gate.refuse_if_cut_off(caller, Permission.VISITOR)
         except PistageError:
             return False
         return True

@@ -64,6 +64,16 @@ def grant_for(
     return Grant(account=account, project=project, role=role, ends_at=ends_at, is_shortened=ends_at < wanted_end)
 
 
+def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: str, caller: Caller) -> None:
+    """PistageError `forbidden` if a new member is a service account of others: an admin could act in its name."""
+    account, own = accounts.get(name), accounts.get(caller.name)
+    if account is None or own is None or account.kind is not UserKind.SERVICE or project in account.roles:
+        return
+    if any(own.role_in(other) is not Role.ADMIN for other in account.roles):
+        hint = "an operator can add it here, or add another for this project: pistage user add NAME --service"
+        raise PistageError(Code.FORBIDDEN, f"{name} is a service account of another project", hint=hint)
+
+
 def _account_for(name: str | None, caller: Caller, accounts: Mapping[str, Account]) -> Account:
     if name is None and caller.name in {CLUSTER, LOCAL}:
         hint = "name one by --user; `pistage user add NAME` adds one"

@@ -14,6 +14,7 @@ from pistage.core.access import Role
 from pistage.core.commands import PutMember, RemoveMember
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
+from pistage.master.access.token_rules import refuse_foreign_service
 from pistage.master.api.access.transfers import Handover, answer_dependents
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -57,6 +58,8 @@ class MemberHandlers:
         sent = await bodies.read(request, MemberBody, expected='{"role": "viewer", "runner", "editor" or "admin"}')
         project, name = self.callers.project_of(request), request.match_info["name"]
         owner = self.callers.owner_of(request)
+        await self.directory.until_current()
+        refuse_foreign_service(self.directory.accounts, name, project, self.callers.caller_of(request))
         await self.replica.propose(PutMember(project=project, user=name, role=Role(sent.role), owner=owner))
         async with self.replica.reader.single() as snapshot:
             if (row := await account_queries.member(snapshot, project, name)) is None:

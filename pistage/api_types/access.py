@@ -5,6 +5,15 @@ from __future__ import annotations
 from typing import NotRequired, TypedDict
 
 
+class LinkedAccount(TypedDict, total=False):
+    """An account of a user at a forge, or at the provider of single sign-on."""
+
+    provider: str  # the URL of the forge, or the issuer
+    account_id: str  # "" if only the login is known
+    logins: list[str]
+    is_sso: bool  # the user logs in with it
+
+
 class User(TypedDict, total=False):
     """A person or a service account."""
 
@@ -15,6 +24,7 @@ class User(TypedDict, total=False):
     has_password: bool
     roles: dict[str, str]  # by project
     groups: list[str]  # of single sign-on, at the last login
+    accounts: list[LinkedAccount]
     owner: str  # who added them
     at: str
 
@@ -39,6 +49,7 @@ class NewToken(ListedToken, total=False):
     token: str
     allows: str | None  # now: "operator", or its highest role; None if its user has none there
     is_shortened: bool  # it expires with the token that made it, sooner than was asked
+    ends_with_groups: bool  # it expires sooner, with a role that a group gives in a strict project
 
 
 class ProjectMember(TypedDict, total=False):

@@ -176,6 +176,7 @@ class SingleSignOn(_Section):
     )
     name_claim: str = Field("preferred_username", min_length=1)
     groups_claim: str = Field("groups", min_length=1)
+    userinfo: bool = True  # whether claims that the ID token lacks are asked for there
     ca: FilePath | None = None
 
 

@@ -55,6 +55,7 @@ class Account:
     is_operator: bool = False
     roles: Mapping[str, Role] = field(default_factory=dict)  # by project
     groups: tuple[str, ...] = ()
+    groups_until: int | None = None  # when they lapse in strict projects, milliseconds UTC
 
     def role_in(self, project: str) -> Role | None:
         """The role in a project. An operator is an admin of all."""
@@ -113,6 +114,11 @@ def refuse_bad_project_name(name: str) -> None:
             f"{name[:70]!r} cannot be the name of a project",
             hint="use up to 50 lower-case letters, digits, _ and -, and begin with a letter or a digit",
         )
+
+
+def is_user_name(name: str) -> bool:
+    """Whether a user can have this name."""
+    return name not in RESERVED_NAMES and _USER_NAME.fullmatch(name) is not None
 
 
 def refuse_bad_user_name(name: str) -> None:

@@ -103,6 +103,7 @@ SECRETS_SEALED_AT_ONCE: Final = 100  # in one command, which blocks every master
 PROJECTS_MAX: Final = 1_000  # they are listed in one answer
 USERS_MAX: Final = 50_000  # every master holds them in memory
 USER_LINKS_MAX: Final = 50  # linked accounts of one user, counted once for each login that they have had
+USER_GROUPS_CHARS_MAX: Final = 100_000  # of the names of one user's groups; every master holds them in memory
 SSO_SUBJECT_CHARS_MAX: Final = 255  # OpenID Connect Core 1.0, section 2
 USER_TOKENS_MAX: Final = 1_000  # of one user, without those that have expired
 TOKEN_S: Final = 90 * 24 * 3_600  # unless another time is asked for
@@ -112,6 +113,7 @@ USER_INVITATION_MS: Final = 7 * 24 * 3_600 * 1_000
 # --- logins of browsers ------------------------------------------------------------------------------------
 LOGIN_IDLE_MS: Final = 12 * 3_600 * 1_000  # without a request: a working day with its breaks, but no night
 LOGIN_AGE_MS: Final = 7 * 24 * 3_600 * 1_000  # used or not: a stolen cookie is worth a week at most
+GROUPS_AGE_MS: Final = LOGIN_AGE_MS  # how long groups count in a strict project: as long as their login can last
 LOGIN_USE_KNOWN_MS: Final = 5 * 60_000  # requests within this time after a recorded use are not recorded
 LOGIN_USES_AT_ONCE: Final = 1_000  # in one command, which blocks every master for a few milliseconds
 LOGINS_MAX: Final = 10_000  # of the cluster: every browser of a large company; beyond that the least used end

@@ -21,6 +21,15 @@ class UserBody(Body):
     password: str | None = Field(None, max_length=limits.LOGIN_BODY_BYTES_MAX, repr=False)
 
 
+class LinkBody(Body):
+    """An account at the `forge` with this URL, by its id, its login or both; or the `subject` of single sign-on."""
+
+    forge: OneLine = Field("", max_length=500)
+    account_id: OneLine = Field("", max_length=limits.SSO_SUBJECT_CHARS_MAX)
+    login: OneLine = Field("", max_length=limits.NAME_CHARS_MAX)
+    subject: OneLine = Field("", max_length=limits.SSO_SUBJECT_CHARS_MAX)
+
+
 class TokenBody(Body):
     """Whose a new token is, what it is for, and for how many seconds. By default it is the caller's, for 90 days."""
 

@@ -58,6 +58,20 @@ class AccountCalls(Calls):
         request = Request(method="PUT" if is_operator else "DELETE", path=f"{API}/users/{quoted(name)}/operator")
         return cast("User", await self._transport.fetch_json(request))
 
+    async def link_account(
+        self, name: str, *, forge: str = "", account_id: str = "", login: str = "", subject: str = ""
+    ) -> User:
+        """Link an account of the forge with that URL to a user, or the `subject` of single sign-on."""
+        body = {"forge": forge, "account_id": account_id, "login": login, "subject": subject}
+        return cast("User", await self._post(f"/users/{quoted(name)}/link", body))
+
+    async def unlink_account(
+        self, name: str, *, forge: str = "", account_id: str = "", login: str = "", subject: str = ""
+    ) -> User:
+        """Remove the links of a user that match; with `forge` alone, all at that forge."""
+        body = {"forge": forge, "account_id": account_id, "login": login, "subject": subject}
+        return cast("User", await self._post(f"/users/{quoted(name)}/unlink", body))
+
     async def remove_user(self, name: str) -> None:
         """Remove a user with their roles, tokens and sessions. Their dependents stop."""
         await self._delete(f"/users/{quoted(name)}")

@@ -15,7 +15,9 @@ import { table } from '../table.js'
 import { since, time } from '../time.js'
 
 /**
+ * @typedef {{provider: string, account_id: string, logins: string[]}} Account
  * @typedef {object} User
+ * @property {Account[]} [accounts]
  * @property {string} name @property {string} kind @property {boolean} is_operator @property {boolean} is_operator_by_group
  * @property {boolean} has_password @property {Record<string, string>} roles @property {string} owner @property {string} at
  */
@@ -66,7 +68,8 @@ export function open(place, frame) {
     /** @param {string} text @param {() => unknown} click */
     const button = (text, click) => h('button', { key: text, 'aria-label': inText`${text}: ${user.name}`, on: { click } }, text)
     return h('tr', { key: user.name },
-      h('td', { class: 'name' }, h('bdi', {}, user.name), h('span', { class: 'reason' }, kindOf(user))),
+      h('td', { class: 'name' }, h('bdi', {}, user.name), h('span', { class: 'reason' }, kindOf(user)),
+        (user.accounts ?? []).map((one) => h('span', { class: 'reason' }, inParts`${one.logins.join(', ') || `#${one.account_id}`} at ${one.provider}`))),
       h('td', {}, user.is_operator && h('span', { class: 'label' }, user.is_operator_by_group ? 'operator, by a group' : 'operator'),
         Object.entries(user.roles).map(([name, role]) => h('span', { class: 'label' }, inParts`${role} of ${name}`))),
       h('td', { 'data-name': 'added' }, since(user.at), h('span', { class: 'reason' }, inParts`by ${personOf(user.owner)}`)),

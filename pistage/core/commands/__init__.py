@@ -87,7 +87,7 @@ from pistage.core.commands.masters import (
     TurnBack,
 )
 from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTry
-from pistage.core.commands.people import LinkAccount, PersonCommand, UnlinkAccount
+from pistage.core.commands.people import LapseGroups, LinkAccount, PersonCommand, UnlinkAccount
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand
 from pistage.core.commands.repositories import (
@@ -261,6 +261,7 @@ __all__ = [
     "HoldEnded",
     "InviteAgents",
     "KeepGiven",
+    "LapseGroups",
     "Leg",
     "LinkAccount",
     "LogIn",

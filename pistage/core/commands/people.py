@@ -1,4 +1,4 @@
-"""Commands about who a user is: their accounts elsewhere, and their name."""
+"""Commands about who a user is: their accounts elsewhere, their groups, and their name."""
 
 from __future__ import annotations
 
@@ -31,4 +31,12 @@ class UnlinkAccount:
     login: str = ""
 
 
-PersonCommand = LinkAccount | UnlinkAccount
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LapseGroups:
+    """End the roles that groups give in strict projects, for some users whose last login is too long ago."""
+
+    kind: Literal["lapse_groups"] = "lapse_groups"
+    at: int = 0
+
+
+PersonCommand = LinkAccount | UnlinkAccount | LapseGroups

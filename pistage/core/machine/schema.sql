@@ -27,7 +27,8 @@ CREATE TABLE user (
   request_key TEXT, -- of the request that added the user
   owner TEXT NOT NULL, -- who added the user
   at INTEGER NOT NULL,
-  groups TEXT NOT NULL -- JSON list, of the last login by single sign-on
+  groups TEXT NOT NULL, -- JSON list, of the last login by single sign-on
+  groups_at INTEGER -- of that login; NULL if it was before version 5 of commands
 );
 CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
 

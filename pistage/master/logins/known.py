@@ -18,13 +18,14 @@ import aiohttp
 from aiohttp import web
 
 from pistage.core import limits
-from pistage.core.commands import LogIn, RefreshLogins, RefreshTokens, UseLoginLink
+from pistage.core.commands import LapseGroups, LogIn, RefreshLogins, RefreshTokens, UseLoginLink
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.group.freshness import until_fresh
 from pistage.master.group.peers import Peers
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import admission_queries
+from pistage.master.state.queries.access import sso_queries
 from pistage.master.web.browser import COOKIE, Login, set_cookie
 
 log = logging.getLogger(__name__)
@@ -135,7 +136,7 @@ class Logins:
                 log.info("the use of logins is reported later: %s", error or type(error).__name__)
 
     async def report(self) -> None:
-        """Tell the leader what was used. On the leader: record that, and remove those that have ended."""
+        """Tell the leader what was used. On the leader: record that, and end the logins and groups that are due."""
         used = list(self._used)[: limits.LOGIN_USES_AT_ONCE]
         if self._replica.is_leading:
             known_tokens = self._directory.tokens if self._directory else {}
@@ -146,6 +147,8 @@ class Logins:
                 await self._replica.propose(
                     RefreshLogins(used=logins, idle_ms=limits.LOGIN_IDLE_MS, age_ms=limits.LOGIN_AGE_MS)
                 )
+            if await self._has_lapsed_groups():
+                await self._replica.propose(LapseGroups())
         elif used:
             await self._send_to_leader(used)
         for digest in used:
@@ -154,6 +157,10 @@ class Logins:
     async def _has_ended(self) -> bool:
         async with self._replica.reader.single() as snapshot:
             return await admission_queries.has_ended_logins(snapshot, self._replica.now_ms())
+
+    async def _has_lapsed_groups(self) -> bool:
+        async with self._replica.reader.single() as snapshot:
+            return await sso_queries.has_lapsed_groups(snapshot, self._replica.now_ms())
 
     async def _send_to_leader(self, used: list[str]) -> None:
         url = self._peers.url_of(self._replica.leader or "")

@@ -6,7 +6,6 @@ import ssl
 import time
 from base64 import b64encode
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -21,27 +20,20 @@ from pistage.core import limits
 from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_token_file
+from pistage.master.sso.claims import ProviderUser, lacks_claims, user_in
 from pistage.master.sso.documents import CachedDocument, ProviderKeys, ProviderMetadata, ProviderTokens
 from pistage.master.sso.flows import SsoFlow
 
 CALLBACK_PATH: Final = "/api/v1/sso/callback"
-_ANSWER_S: Final = 10.0  # a login makes four requests, and the proxy to the leader waits for a minute
+_ANSWER_S: Final = 10.0  # a login makes up to five requests, and the proxy to the leader waits for a minute
 _ANSWER_BYTES_MAX: Final = limits.MIB
 _REQUESTS_AT_ONCE: Final = 20  # others wait for a connection, within their time
 _ALIVE_S: Final = 5.0  # nobody is sent to a provider that has not answered within this time
 _KEPT_S: Final = 600.0  # a key that the provider has withdrawn is good for this long at most
+_BASIC, _POST = "client_secret_basic", "client_secret_post"
 _MEANWHILE: Final = "try again later; whoever is logged in stays so, and tokens go on working"
 
 Answer = TypeVar("Answer")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProviderUser:
-    """Who has logged in, as the provider says. Only `subject` tells people apart."""
-
-    subject: str
-    name: str
-    groups: tuple[str, ...]
 
 
 class IdentityProvider:
@@ -58,6 +50,7 @@ class IdentityProvider:
         self._session: aiohttp.ClientSession | None = None
         self._metadata = CachedDocument(self._fetch_metadata)
         self._keys = CachedDocument(self._fetch_keys)
+        self._methods = [_BASIC, _POST]  # the one that worked last comes first
 
     async def close(self) -> None:
         """Close the connections."""
@@ -85,20 +78,16 @@ class IdentityProvider:
         metadata = await self._metadata.get(time.monotonic() - _KEPT_S)
         tokens = await self._redeem(metadata, flow, code)
         claims = await self._verified(tokens.id_token, flow.nonce)
-        if metadata.userinfo_endpoint and not {settings.name_claim, settings.groups_claim} <= claims.keys():
-            headers = {"Authorization": f"Bearer {tokens.access_token}"}
+        if not (settings.userinfo and metadata.userinfo_endpoint and lacks_claims(settings, claims)):
+            return user_in(settings, claims, {})
+        headers = {"Authorization": f"Bearer {tokens.access_token}"}
+        try:
             more = await self._ask(dict[str, Any], "userinfo", metadata.userinfo_endpoint, headers)
-            if more.get("sub") != claims["sub"]:  # section 5.3.2
-                raise PistageError(
-                    Code.UNAUTHENTICATED, "the provider's userinfo is not about the user of its ID token"
-                )
-            claims = more | claims
-        name, groups = claims.get(settings.name_claim), claims.get(settings.groups_claim)
-        return ProviderUser(
-            subject=claims["sub"],
-            name=name if isinstance(name, str) else "",
-            groups=tuple(one for one in (groups if isinstance(groups, list) else [groups]) if isinstance(one, str)),
-        )
+        except PistageError as error:  # AD FS refuses ordinary clients there; the login may need nothing of it
+            return user_in(settings, claims, {}, error.message)
+        if more.get("sub") != claims["sub"]:  # section 5.3.2
+            raise PistageError(Code.UNAUTHENTICATED, "the provider's userinfo is not about the user of its ID token")
+        return user_in(settings, claims, more)
 
     def _code_in(self, answer: Mapping[str, str]) -> str:
         if answer.get("iss", self.settings.issuer) != self.settings.issuer:  # RFC 9207
@@ -116,13 +105,27 @@ class IdentityProvider:
             "redirect_uri": self._redirect_uri,
             "code_verifier": flow.verifier,
         }
-        client_id, methods = self.settings.client_id, metadata.token_endpoint_auth_methods_supported or ()
-        if "client_secret_post" in methods and "client_secret_basic" not in methods:
+        # Discovery lists what the provider can do, while a client is registered for one method (section 9).
+        listed = metadata.token_endpoint_auth_methods_supported or ()
+        *first, last = [one for one in self._methods if one in listed] or self._methods
+        for method in first:
+            try:
+                return await self._redeem_by(method, metadata.token_endpoint, form)
+            except PistageError as error:
+                if error.code is not Code.UNAUTHENTICATED or "invalid_grant" in error.message:
+                    raise  # the provider may have accepted the client, and a code is good once
+        return await self._redeem_by(last, metadata.token_endpoint, form)
+
+    async def _redeem_by(self, method: str, url: str, form: dict[str, str]) -> ProviderTokens:
+        client_id = self.settings.client_id
+        if method == _POST:
             headers, form = {}, form | {"client_id": client_id, "client_secret": self._secret}
         else:  # RFC 6749, section 2.3.1
             pair = f"{quote(client_id, safe='')}:{quote(self._secret, safe='')}"
             headers = {"Authorization": f"Basic {b64encode(pair.encode()).decode()}"}
-        return await self._ask(ProviderTokens, "tokens", metadata.token_endpoint, headers, form)
+        tokens = await self._ask(ProviderTokens, "tokens", url, headers, form)
+        self._methods.sort(key=lambda one: one != method)  # some providers count refusals, and lock the client out
+        return tokens
 
     async def _verified(self, token: str, nonce: str) -> dict[str, Any]:
         """The claims of an ID token. If no known key has signed it, the provider may have new ones (section 10.1.1)."""

@@ -8,29 +8,37 @@ from collections.abc import Container
 from typing import Final
 
 from pistage.config import SingleSignOn
-from pistage.core.access import Role
+from pistage.core import limits
+from pistage.core.access import Role, is_user_name
 from pistage.core.commands import SyncSsoUser
-from pistage.master.sso.provider import ProviderUser
+from pistage.errors import Code, PistageError
+from pistage.master.sso.claims import ProviderUser
 
-_NAME_CHARS_MAX: Final = 58  # leaves room for a number
-#: Every master holds the groups of every user in memory. Those of the settings give their roles in any case.
-_GROUPS_MAX: Final = 100
-_GROUP_CHARS_MAX: Final = 200
+#: Latin letters that Unicode does not split into a plain one and an accent.
+_LETTERS: Final = str.maketrans(dict(zip("æðđıłøœþ", ("ae", "d", "d", "i", "l", "o", "oe", "th"), strict=True)))
 
 
 def sync_command(settings: SingleSignOn, user: ProviderUser, projects: Container[str]) -> SyncSsoUser:
-    """The command for a login. Of several roles in a project the highest holds; unknown projects are left out."""
+    """The command for a login. Of several roles in a project the highest holds; unknown projects are left out.
+
+    PistageError `forbidden` if the groups are too many to keep.
+    """
     roles: dict[str, Role] = {}
     for group in user.groups:
         for project, role in settings.groups.get(group, {}).items():
             if project in projects and role.includes(roles.get(project, role)):
                 roles[project] = role
-    groups = {group for group in user.groups if 0 < len(group) <= _GROUP_CHARS_MAX and group.isprintable()}
-    mapped = {*settings.groups, *settings.operators}
+    # The others have given their roles, and no `group:` of an approval can name them.
+    groups = {group for group in user.groups if 0 < len(group) <= limits.NAME_CHARS_MAX and group.isprintable()}
+    if sum(map(len, groups)) > limits.USER_GROUPS_CHARS_MAX:
+        most = f"{limits.USER_GROUPS_CHARS_MAX:,} characters"
+        message = f"the provider sends {len(groups):,} groups for you, whose names have over {most} together"
+        raise PistageError(Code.FORBIDDEN, message, hint="let it send only the groups that this cluster uses")
     return SyncSsoUser(
         subject=subject_of(settings, user.subject),
-        name=_user_name(user.name),
-        groups=tuple(sorted(sorted(groups, key=lambda group: (group not in mapped, group))[:_GROUPS_MAX])),
+        name=next(iter(names_for(user)), ""),
+        logins=tuple(one for one in user.logins if len(one) <= limits.NAME_CHARS_MAX and one.isprintable()),
+        groups=tuple(sorted(groups)),
         roles=roles,
         is_operator=not set(settings.operators).isdisjoint(user.groups),
     )
@@ -41,7 +49,16 @@ def subject_of(settings: SingleSignOn, sub: str) -> str:
     return f"{settings.issuer} {sub}"
 
 
+def names_for(user: ProviderUser) -> list[str]:
+    """The names that a new user may get, the better one first: that of the claim, and the verified address."""
+    return [name for name in dict.fromkeys(map(_user_name, (user.name, user.address))) if is_user_name(name)]
+
+
 def _user_name(given: str) -> str:
-    """The nearest name that a user can have: "Zoë Berg" becomes zoe-berg."""
-    plain = unicodedata.normalize("NFKD", given[:1000]).encode("ascii", "ignore").decode().lower()
-    return re.sub(r"[^a-z0-9._@-]+", "-", plain).strip("._@-")[:_NAME_CHARS_MAX] or "user"
+    """The nearest name: "Zoë Berg" becomes zoe-berg. "" if letters would be lost, or an address become another."""
+    decomposed = unicodedata.normalize("NFKD", given[:1000]).casefold().translate(_LETTERS)
+    if "@" in decomposed:
+        return given.lower() if given.isascii() else ""
+    if any(char.isalnum() and not char.isascii() for char in decomposed):
+        return ""
+    return re.sub(r"[^a-z0-9._-]+", "-", decomposed.encode("ascii", "ignore").decode()).strip("._-")

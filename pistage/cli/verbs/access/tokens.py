@@ -113,7 +113,9 @@ def _describe(made: NewToken) -> None:
     where = "all projects" if made["project"] is None else f"project {made['project']}"
     until = moments.second_of(made["expires_at"] or "")
     stdio.say(f"token {made['id']} of {made['user']}: {made['allows'] or 'no role'} in {where}, until {until}")
-    if made["is_shortened"]:
+    if made.get("ends_with_groups"):
+        stdio.say("it expires with a role from a group in a strict project; use a service account", fg="yellow")
+    elif made["is_shortened"]:
         stdio.say("it expires with the token that made it; one from the console can last longer", fg="yellow")
     if made["allows"] is None:
         project = "" if made["project"] is None else f" --project {made['project']}"

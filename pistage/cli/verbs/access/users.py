@@ -1,4 +1,4 @@
-"""The verbs `user add|invite|ls|set|rm`."""
+"""The verbs `user add|invite|ls|set|link|unlink|rm`."""
 
 from __future__ import annotations
 
@@ -21,6 +21,10 @@ if TYPE_CHECKING:
     from pistage.api_types.cluster import LoginLink
 
 _LASTING: Final = "an invitation needs a master"
+_FORGE: Final = click.option("--forge", default="", metavar="URL", help="The forge, as `pistage forge ls` shows it.")
+_ID: Final = click.option("--id", "account_id", default="", metavar="ID", help="The id of the account at the forge.")
+_LOGIN: Final = click.option("--login", default="", metavar="LOGIN", help="The login of the account.")
+_SSO: Final = click.option("--sso", "subject", default="", metavar="SUBJECT", help="The subject of single sign-on.")
 
 user_verb = click.Group("user", help="Add, list and remove people and service accounts. For operators.")
 
@@ -79,7 +83,7 @@ def invite_user(*, name: str, config: Config[ClientConfig]) -> None:
     _print_invitation(name, ask(config, lambda client: client.invite_user(name), lasting=_LASTING))
 
 
-@user_verb.command("ls", help="List users with their roles.")
+@user_verb.command("ls", help="List users with their roles and linked accounts.")
 @stdio.format_option()
 @options.client_options
 def list_users(*, fmt: str, config: Config[ClientConfig]) -> None:
@@ -89,6 +93,7 @@ def list_users(*, fmt: str, config: Config[ClientConfig]) -> None:
         "ADDED": stdio.age_of("at"),
         "BY": lambda one: str(one["owner"]),
         "ROLES": _roles,
+        "ACCOUNTS": _accounts,
     }
     stdio.print_items(ask(config, lambda client: all_items(client.fetch_users)), columns, fmt=fmt, name="name")
 
@@ -102,6 +107,42 @@ def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig
         raise PistageError(Code.USAGE, "nothing to set", hint="give --operator or --no-operator")
     user = ask(config, lambda client: client.set_operator(name, is_operator=is_operator))
     stdio.say(f"{name}: {_roles(user)}")
+
+
+@user_verb.command(
+    "link",
+    help="""Link an account at a forge, or of single sign-on, to a user.
+
+    What the account pushes, merges or opens then counts as started by the user, who cannot approve it. An id holds when
+    the login changes. With --sso the user also logs in by single sign-on, in place of an earlier subject.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_user)
+@_FORGE
+@_ID
+@_LOGIN
+@_SSO
+@options.client_options
+def link_account(*, name: str, config: Config[ClientConfig], **account: str) -> None:
+    stdio.say(f"{name}: {_accounts(ask(config, lambda client: client.link_account(name, **account)))}")
+
+
+@user_verb.command(
+    "unlink",
+    help="""Remove the links of a user that match; with --forge alone, all at that forge.
+
+    With the account of single sign-on, the user loses their sessions and the roles of groups.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_user)
+@_FORGE
+@_ID
+@_LOGIN
+@_SSO
+@options.client_options
+def unlink_account(*, name: str, config: Config[ClientConfig], **account: str) -> None:
+    user = ask(config, lambda client: client.unlink_account(name, **account))
+    stdio.say(f"{name}: {_accounts(user) or 'no linked account'}")
 
 
 @user_verb.command(
@@ -153,3 +194,11 @@ def _kind(user: Any) -> str:
 def _roles(user: Any) -> str:
     operator = ["operator by a group" if user["is_operator_by_group"] else "operator"] if user["is_operator"] else []
     return ", ".join(operator + [f"{role} of {project}" for project, role in user["roles"].items()]) or "no role"
+
+
+def _accounts(user: Any) -> str:
+    shown = (
+        (*one["logins"], one["account_id"] and f"#{one['account_id']}", "at", one["provider"])
+        for one in user.get("accounts", ())  # older masters name none
+    )
+    return terminal.one_line(", ".join(" ".join(filter(None, words)) for words in shown))

@@ -11,7 +11,7 @@ from pistage.core import limits
 from pistage.core.access import CLUSTER, Account, Role, refuse_bad_user_name
 from pistage.core.commands import versions
 from pistage.core.machine import meta
-from pistage.core.machine.access import owners, rows, walls
+from pistage.core.machine.access import group_lapse, owners, rows, walls
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import AccessChange, Transaction
 from pistage.errors import Code, PistageError
@@ -53,7 +53,7 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
         case c.RemoveMember():
             _remove_member(tx, command)
         case c.CreateToken():
-            _create_token(tx, command)
+            return {"ends_at": _create_token(tx, command)}
         case c.RevokeToken():
             if not rows.remove_tokens(tx, "id = ?", (command.id,)):
                 raise PistageError(Code.NOT_FOUND, f"no token {command.id!r}", hint="`pistage token ls` lists them")
@@ -161,7 +161,7 @@ def _remove_member(tx: Transaction, command: c.RemoveMember) -> None:
     rows.announce_account(tx, command.user)
 
 
-def _create_token(tx: Transaction, command: c.CreateToken) -> None:
+def _create_token(tx: Transaction, command: c.CreateToken) -> int:
     user = known_account(tx, command.user).name
     rows.remove_tokens(tx, "user = ? AND ends_at <= ?", (user, tx.at))
     if tx.db.execute(_IS_MADE, (command.id, user, command.owner)).fetchone():
@@ -172,7 +172,9 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> None:
         raise PistageError(Code.CONFLICT, message, hint="revoke some: pistage token rm ID")
     if tx.db.execute("SELECT 1 FROM token WHERE digest = ? OR id = ?", (command.digest, command.id)).fetchone():
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")
+    ends_at = group_lapse.token_end(tx.db, user, command.project, command.ends_at)
     scope = (user, command.project, command.role)
-    about = (command.owner, tx.at, command.ends_at, command.name, json.dumps(command.known_by))
+    about = (command.owner, tx.at, ends_at, command.name, json.dumps(command.known_by))
     tx.db.execute(_CREATE_TOKEN, (command.digest, command.id, *scope, *about))
     rows.announce_token(tx, command.digest)
+    return ends_at

@@ -8,6 +8,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from pistage.core import limits
 from pistage.core.access import Account, Project, Role, Session, Token, UserKind
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import AccessChange, Transaction
@@ -16,7 +17,12 @@ from pistage.core.machine.outcome import AccessChange, Transaction
 REVOKED_TOKEN: Final = "revoked_token"
 #: The same for the token with which no new agent may join.
 CLOSED_TOKEN: Final = "closed_token"
-_USERS: Final = "SELECT name, kind, is_operator OR is_operator_by_group, groups FROM user"
+IS_NAME_OF_USER: Final = "SELECT 1 FROM user WHERE name = ?1 UNION ALL SELECT 1 FROM former_user WHERE name = ?1"
+#: When the groups of a row of `user` lapse. Of a login before version 5, only the roles that it gave tell the time.
+GROUPS_UNTIL: Final = f"""IIF(subject IS NULL, NULL, {limits.GROUPS_AGE_MS} + COALESCE(
+  groups_at, (SELECT MAX(member.at) FROM member WHERE member.user = user.name AND is_by_group), user.at
+))"""
+_USERS: Final = f"SELECT name, kind, is_operator OR is_operator_by_group, groups, {GROUPS_UNTIL} FROM user"
 _TOKENS: Final = "SELECT id, digest, user, project, role, ends_at, used_at, owner, known_by FROM token"
 _SESSIONS: Final = "SELECT digest, owner, used_at, ends_at, is_invited FROM login"
 _PROJECTS: Final = "SELECT name, is_public, is_strict FROM project"
@@ -43,8 +49,7 @@ def account_of(db: sqlite3.Connection, name: str) -> Account | None:
 
 def is_name_of_user(db: sqlite3.Connection, name: str) -> bool:
     """Whether a user has this name, or had it."""
-    sql = "SELECT 1 FROM user WHERE name = ?1 UNION ALL SELECT 1 FROM former_user WHERE name = ?1"
-    return db.execute(sql, (name,)).fetchone() is not None
+    return db.execute(IS_NAME_OF_USER, (name,)).fetchone() is not None
 
 
 def makers_of(owner: str, known_by: str | None) -> list[str]:
@@ -91,14 +96,19 @@ def remove_sessions(tx: Transaction, where: str, parameters: Sequence[object]) -
 
 
 def _account(db: sqlite3.Connection, row: Sequence[Any]) -> Account:
-    name, kind, is_operator, groups = row
+    name, kind, is_operator, groups, until = row
     given = db.execute("SELECT project, role FROM member WHERE user = ? ORDER BY project", (name,))
     roles: dict[str, Role] = {}
     for project, role in given:
         if project not in roles or Role(role).includes(roles[project]):
             roles[project] = Role(role)
     return Account(
-        name=name, kind=UserKind(kind), is_operator=bool(is_operator), roles=roles, groups=tuple(json.loads(groups))
+        name=name,
+        kind=UserKind(kind),
+        is_operator=bool(is_operator),
+        roles=roles,
+        groups=tuple(json.loads(groups)),
+        groups_until=until,
     )
 
 

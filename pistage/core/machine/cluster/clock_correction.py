@@ -20,6 +20,7 @@ _WAITS: Final = (
     "UPDATE login SET made_at = MIN(made_at, :at), used_at = :at, ends_at = ends_at - :by WHERE used_at > :at",
     "UPDATE token SET made_at = :at, ends_at = ends_at - :by WHERE made_at > :at",
     "UPDATE token SET used_at = :at WHERE used_at > :at",
+    "UPDATE user SET groups_at = :at WHERE groups_at > :at",
     "UPDATE login_link SET ends_at = ends_at - :by WHERE ends_at > :at",
     "UPDATE webhook_delivery SET until = until - :by, at = at - :by WHERE until > :at AND at > :at",
     """

@@ -2,6 +2,7 @@
 ALTER TABLE repository ADD COLUMN is_lost INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN is_restored INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE repository ADD COLUMN status_scope TEXT NOT NULL DEFAULT '';
+ALTER TABLE user ADD COLUMN groups_at INTEGER;
 ALTER TABLE former_user ADD COLUMN user TEXT;
 CREATE INDEX former_user_of ON former_user (user) WHERE user IS NOT NULL;
 CREATE TABLE linked_account (

@@ -10,9 +10,11 @@ from typing import Final, NamedTuple
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.approvals import ApprovalState, ApprovalTerms, Approver, approver_of, refusal_of
+from pistage.core.machine.access.group_lapse import as_approver
 from pistage.core.machine.access.rows import account_of
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import approval_requests, cancellation, states
+from pistage.core.machine.strictness import is_strict
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
@@ -89,7 +91,8 @@ def _refuse_unless_open(asked: _Asked, task: str, at: int) -> None:
 
 def _approver(tx: Transaction, command: c.DecideApproval, asked: _Asked) -> Approver:
     """Who decides. PistageError `forbidden` if they may not."""
-    who = approver_of(command.owner, account_of(tx.db, command.owner), asked.project, command.role_max)
+    account = as_approver(account_of(tx.db, command.owner), is_strict=is_strict(tx.db, asked.project), at=tx.at)
+    who = approver_of(command.owner, account, asked.project, command.role_max)
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, asked.terms)
     demands = approval_requests.load_demands(tx.db, asked.project, terms)
     if (refusal := refusal_of(who, terms, demands, has_people=approval_requests.has_people(tx.db))) is not None:

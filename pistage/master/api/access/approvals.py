@@ -20,6 +20,7 @@ from pistage.core.approvals import ApprovalTerms, Approver, approver_of, refusal
 from pistage.core.commands import DecideApproval
 from pistage.core.definition.inputs import schema_of
 from pistage.core.definition.readers.approvals import checked_inputs, declared_inputs
+from pistage.core.machine.access.group_lapse import as_approver
 from pistage.core.model import Starter
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
@@ -69,7 +70,9 @@ class ApprovalHandlers:
             heads = await runs.runs_of(snapshot, sorted({row["run_id"] for row in rows}))
             applied_index = await snapshot.applied_index()
         name = self.callers.owner_of(request)
-        who = approver_of(name, self.directory.accounts.get(name), project, self._role_of(request, project))
+        is_strict = project in self.directory.projects and self.directory.projects[project].is_strict
+        account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
+        who = approver_of(name, account, project, self._role_of(request, project))
         items = await asyncio.to_thread(_listed, rows, who, demands, has_people=has_people)  # patterns are compiled
         for item in items:
             item.update(_people_at_forge(heads[item["run_id"]]))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from aiohttp import hdrs, web
@@ -22,10 +23,13 @@ from pistage.master.group.members import Members
 from pistage.master.group.replica import Replica
 from pistage.master.logins.known import Logins
 from pistage.master.sso import flows, roles
-from pistage.master.sso.provider import CALLBACK_PATH, IdentityProvider, ProviderUser
+from pistage.master.sso.claims import ProviderUser
+from pistage.master.sso.provider import CALLBACK_PATH, IdentityProvider
 from pistage.master.state.queries.access import sso_queries
 from pistage.master.web import browser, http
 from pistage.master.web.permissions import Permission
+
+log = logging.getLogger(__name__)
 
 _LOGIN_PATH: Final = "/api/v1/sso/login"
 _COOKIE: Final = "pistage_sso"
@@ -112,25 +116,42 @@ class SsoHandlers:
 
     async def _admit(self, request: web.Request, settings: SingleSignOn, user: ProviderUser) -> str:
         """Record the user's groups, and return their name. PistageError `forbidden` if they have no role then."""
-        async with self.replica.reader.single() as snapshot:
+        async with self.replica.reader.snapshot() as snapshot:
             name = await sso_queries.name_of(snapshot, roles.subject_of(settings, user.subject)) or ""
+            free = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
         await self.directory.until_current()
         request[CLAIMED_USER] = name
-        command = roles.sync_command(settings, user, self.directory.projects)
+        command = replace(roles.sync_command(settings, user, self.directory.projects), name=next(iter(free), name))
+        if self.replica.command_version < versions.PERSONS_SINCE:
+            command = replace(command, logins=())
+        if user.why_no_groups:
+            self._refuse_if_groups_matter(name, user)
         # Anybody may have an account at the provider: who has nothing to gain or lose here writes nothing to the log.
         if command.roles or command.is_operator or self._has_role(name):
+            if not command.name:
+                raise _no_name(user)
             name = str((await self.replica.propose(command)).value["name"])
             await self.directory.until_current()
         if not self._has_role(name):
-            add = f"pistage user add {command.name} --sso {shlex.quote(user.subject)}"
+            add = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
             by_hand = f"give the user {name} one" if name else f"add you with `{add}` and give you one"
-            groups = beginning_of(", ".join(command.groups), 300) or "none"
+            groups = user.why_no_groups and f"unknown, since {user.why_no_groups}"
+            groups = groups or beginning_of(", ".join(command.groups), 300) or "none"
             raise PistageError(
                 Code.FORBIDDEN,
                 f"the provider knows you, but you have no role in this cluster (your groups: {groups})",
                 hint=f"ask an operator of the cluster which group has a role, or to {by_hand}",
             )
         return name
+
+    def _refuse_if_groups_matter(self, name: str, user: ProviderUser) -> None:
+        """Unknown groups neither confirm those of the last login nor take them away."""
+        account = self.directory.accounts.get(name)
+        if account is not None and account.groups:
+            hint = "try again later; else let the provider put them into the ID token, and set sso.userinfo to false"
+            raise PistageError(Code.UNAVAILABLE, f"your groups are unknown: {user.why_no_groups}", hint=hint)
+        if account is not None:
+            log.warning("the groups of %s are unknown: %s", name, user.why_no_groups)
 
     def _has_role(self, name: str) -> bool:
         account = self.directory.accounts.get(name)
@@ -144,6 +165,17 @@ class SsoHandlers:
                 hint="every master needs the settings sso and public_url; a trial restore ignores them",
             )
         return self.identity_provider
+
+
+def _no_name(user: ProviderUser) -> PistageError:
+    """A number would make a name that tells nobody who it is, so an operator chooses one."""
+    subject = shlex.quote(user.subject)
+    reason = user.why_no_name or f"{user.name[:70]!r} cannot be the name of a user"
+    hint = f"ask an operator of the cluster to choose one: `pistage user add NAME --sso {subject}`"
+    if taken := roles.names_for(user):
+        reason = f"the name {taken[0]!r} is, or was, that of another user"
+        hint += f". If you have a user here already: `pistage user link NAME --sso {subject}`"
+    return PistageError(Code.FORBIDDEN, f"the provider knows you, but you get no name here: {reason}", hint=hint)
 
 
 def _redirect(url: str) -> web.Response:

@@ -175,7 +175,7 @@ class TerminalLoginHandlers:
     async def _make_token(self, user: str, project: str | None) -> TerminalToken:
         await self._refuse_unless_member(user, project)
         (token_id, token), ends_at = new_token(), self.replica.now_ms() + limits.TOKEN_S * 1000
-        await self.replica.propose(
+        made = await self.replica.propose(
             CreateToken(
                 id=token_id,
                 digest=digest_of_token(token),
@@ -186,6 +186,7 @@ class TerminalLoginHandlers:
                 owner=user,
             )
         )
+        ends_at = int(str(made.value["ends_at"]))
         return {"token": token, "id": token_id, "user": user, "project": project, "expires_at": rfc3339(ends_at)}
 
     async def _refuse_unless_member(self, user: str, project: str | None) -> None:

@@ -109,7 +109,7 @@ class TokenHandlers:
         if self.replica.command_version >= versions.DEPARTURES_SINCE:
             others = tuple(name for name in caller.witnesses if name not in {command.owner, command.user})
             command = replace(command, known_by=others)
-        await self.replica.propose(command)
+        ends_at = int(str((await self.replica.propose(command)).value["ends_at"]))
         made: NewToken = {
             "id": token_id,
             "name": command.name,
@@ -118,11 +118,12 @@ class TokenHandlers:
             "role": command.role,
             "owner": command.owner,
             "at": rfc3339(now),
-            "expires_at": rfc3339(command.ends_at),
+            "expires_at": rfc3339(ends_at),
             "used_at": None,
             "token": text,
             "allows": grant.allows,
             "is_shortened": grant.is_shortened,
+            "ends_with_groups": ends_at < grant.ends_at,
         }
         return http.answer(made, status=201, headers={"Cache-Control": "no-store"})
 

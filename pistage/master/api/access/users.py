@@ -1,4 +1,4 @@
-"""Routes of users: add, list and remove them, make operators, and invite people."""
+"""Routes of users: add, list and remove them, make operators, link accounts, and invite people."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.api_types.access import User, UserDependents
+from pistage.api_types.access import LinkedAccount, User, UserDependents
 from pistage.api_types.cluster import LoginLink
-from pistage.api_types.requests.access import UserBody
+from pistage.api_types.requests.access import LinkBody, UserBody
 from pistage.api_types.requests.common import Body
+from pistage.config import SingleSignOn
 from pistage.core import limits
 from pistage.core.access import Role, UserKind, refuse_bad_user_name
-from pistage.core.commands import AddUser, MakeLoginLink, RemoveUser, SetOperator
+from pistage.core.commands import AddUser, LinkAccount, MakeLoginLink, RemoveUser, SetOperator, UnlinkAccount
 from pistage.core.machine.access.accounts import no_user
+from pistage.core.machine.access.linked_accounts import provider_of
+from pistage.core.repositories.addresses import checked_url
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
@@ -38,6 +41,7 @@ from pistage.master.web.permissions import Permission
 
 _SECRET_BYTES: Final = 32
 _EXPECTED: Final = '{"kind": "local" or "service", "is_operator": false, "password": text}, or nothing'
+_LINK: Final = '{"forge": URL, "account_id": text, "login": text}, or {"subject": text}'
 
 
 @dataclass
@@ -143,6 +147,32 @@ class UserHandlers:
         await self.replica.propose(SetOperator(name=name, is_operator=False))
         return http.answer(_shown(await self._load(name)))
 
+    # Links hold in every project, and decide who may not approve there: so they are not for the admin of one.
+    @Route("POST", "/api/v1/users/{name}/link", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
+    @summary("""Link an account to a user: one of the {"forge"} with that URL, by its {"account_id"}, its {"login"} or
+    both; or the {"subject"} with which they log in by single sign-on.""")
+    async def link(self, request: web.Request) -> web.Response:
+        name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
+        provider, account_id = self._account_in(sent)
+        if not (account_id or sent.login):
+            raise PistageError(
+                Code.INVALID, "an account of a forge needs an id or a login", hint="give both if you can"
+            )
+        await self.replica.propose(
+            LinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login, is_sso=not sent.forge)
+        )
+        return http.answer(_shown(await self._load(name)))
+
+    @Route("POST", "/api/v1/users/{name}/unlink", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
+    @summary("""Remove a user's links at the {"forge"}: all, or those with the {"account_id"} or the {"login"}. Without
+    their {"subject"} they lose single sign-on, their sessions and the roles of groups.""")
+    async def unlink(self, request: web.Request) -> web.Response:
+        name, sent = request.match_info["name"], await bodies.read(request, LinkBody, expected=_LINK)
+        provider, account_id = self._account_in(sent)
+        self._refuse_lockout(request)
+        await self.replica.propose(UnlinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login))
+        return http.answer(_shown(await self._load(name)))
+
     @Route(
         "POST",
         "/api/v1/users/{name}/invitation",
@@ -182,9 +212,18 @@ class UserHandlers:
         if sent.kind != "sso" or sent.subject is None or sent.password is not None:
             hint = "the page that refuses their login shows it"
             raise PistageError(Code.INVALID, "a user of the kind sso needs a subject, and has no password", hint=hint)
+        return subject_of(self._sso(), sent.subject)
+
+    def _account_in(self, sent: LinkBody) -> tuple[str, str]:
+        """The provider and the id."""
+        if bool(sent.forge) == bool(sent.subject) or (sent.subject and sent.account_id):
+            raise PistageError(Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of forges")
+        return (checked_url(sent.forge), sent.account_id) if sent.forge else (self._sso().issuer, sent.subject)
+
+    def _sso(self) -> SingleSignOn:
         if self.identity_provider is None:
             raise PistageError(Code.CONFLICT, "the masters have no single sign-on", hint="set sso of every master")
-        return subject_of(self.identity_provider.settings, sent.subject)
+        return self.identity_provider.settings
 
     async def _load(self, name: str) -> Row:
         async with self.replica.reader.single() as snapshot:
@@ -213,6 +252,19 @@ def _shown(row: Row) -> User:
         "has_password": bool(row["has_password"]),
         "roles": dict(given),  # of two in one project the higher stays
         "groups": json.loads(row["groups"]),
+        "accounts": _accounts_in(row),
         "owner": row["owner"],
         "at": rfc3339(row["at"]) or "",
     }
+
+
+def _accounts_in(row: Row) -> list[LinkedAccount]:
+    issuer, _, sub = (row["subject"] or "").partition(" ")
+    of_sso = (provider_of(issuer), sub)
+    logins: dict[tuple[str, str], list[str]] = {of_sso: []} if sub else {}
+    for provider, account_id, login in sorted(json.loads(row["links"])):
+        logins.setdefault((provider, account_id), []).extend([login] if login else [])
+    return [
+        {"provider": key[0], "account_id": key[1], "logins": names, "is_sso": key == of_sso}
+        for key, names in logins.items()
+    ]

@@ -156,6 +156,40 @@ async def test_userinfo_has_what_the_token_lacks_and_is_about_the_same_user(
     assert (await log_in(browser))[0] == 200
 
 
+async def test_who_has_no_groups_to_lose_logs_in_although_userinfo_refuses(
+    api: Api, provider: FakeProvider, browser: Api
+) -> None:
+    provider.claims = {"groups": None}
+    provider.answers["/userinfo"] = answering(lambda: web.Response(status=401))
+    await assert_refused(browser, 403, "your groups: unknown, since")
+    await api.call("PUT", "/api/v1/users/grace", json={"kind": "sso", "subject": "1", "is_operator": True})
+    assert (await log_in(browser))[1]["owner"] == "grace"
+
+
+async def test_userinfo_can_be_turned_off(provider: FakeProvider, tmp_path: Path) -> None:
+    provider.claims = {"groups": None}
+    async with a_master_for(provider, tmp_path, userinfo=False) as api, a_browser(api.url) as browser:
+        await assert_refused(browser, 403, "your groups: none")
+    assert provider.asked["/userinfo"] == 0
+
+
+@pytest.mark.parametrize("listed", [None, ["client_secret_basic", "client_secret_post"]])
+async def test_the_method_for_which_the_client_is_registered_is_found_and_remembered(
+    provider: FakeProvider, browser: Api, listed: list[str] | None
+) -> None:
+    provider.wants_post, provider.metadata = True, {"token_endpoint_auth_methods_supported": listed}
+    assert [(await log_in(browser))[0] for _ in range(2)] == [200, 200]
+    assert provider.asked["/token"] == 3
+    provider.wants_post = False
+    assert (await log_in(browser))[0] == 200
+
+
+async def test_a_code_that_was_refused_is_not_sent_again(provider: FakeProvider, browser: Api) -> None:
+    provider.answers["/token"] = answering(lambda: web.json_response({"error": "invalid_grant"}, status=400))
+    await assert_refused(browser, 401, "invalid_grant")
+    assert provider.asked["/token"] == 1
+
+
 @each(
     ("path", "make", "words"),
     [

@@ -3,14 +3,17 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from pistage.core import commands as c
+from pistage.core import limits
 from pistage.core.access import Role, UserKind
 from tests.support import program
-from tests.support.master.api.browsers import SESSION
+from tests.support.master.api.browsers import SESSION, a_browser
 from tests.support.master.fakes import TOKEN, Api
 from tests.support.master.people import a_token, a_user, propose
 from tests.support.master.sso.fake_provider import FakeProvider
-from tests.support.master.sso.logins import log_in, roles_in
+from tests.support.master.sso.logins import a_master_for, log_in, roles_in
 
 
 async def log_in_as(provider: FakeProvider, browser: Api, **claims: Any) -> dict[str, Any]:
@@ -95,24 +98,54 @@ async def test_a_login_is_one_row_of_the_audit_with_what_groups_gave(
     assert rows[1]["details"] == {"groups": "shop", "roles": "default:viewer", "operator": False}
 
 
-async def test_a_name_takes_over_nobody(api: Api, provider: FakeProvider, browser: Api) -> None:
+async def test_a_name_that_is_or_was_taken_is_refused_with_the_way_out(
+    api: Api, provider: FakeProvider, browser: Api
+) -> None:
     await a_user(api, "ada", is_operator=True)
     await a_user(api, "deploy", kind=UserKind.SERVICE, default="admin")
-    wanted = ["ada", "ADA", "deploy", "cluster", "local", "anonymous", "Zoë <b>Berg", "李", None, "b" * 99, "b" * 99]
-    sessions = [
-        await log_in_as(provider, browser, sub=str(at), preferred_username=name) for at, name in enumerate(wanted)
-    ]
-    assert [session["owner"] for session in sessions] == [
-        *("ada-2", "ada-3", "deploy-2", "cluster-2", "local-2", "anonymous-2", "zoe-b-berg", "user", "user-2"),
-        *("b" * 58, "b" * 58 + "-2"),
-    ]
-    assert [roles_in(session) for session in sessions] == [{"default": "viewer"}] * len(wanted)
+    await a_user(api, "bob")
+    await propose(api, c.RemoveUser(name="bob"))
+    for name in ("ada", "ADA", "deploy", "bob"):
+        refusal = await log_in_as(provider, browser, preferred_username=name)
+        assert (refusal["status"], "that of another user" in refusal["detail"]) == (403, True)
+        assert "`pistage user link NAME --sso 1`" in refusal["hint"]
+    assert sorted(api.master.context.directory.accounts) == ["ada", "deploy"]
+    assert (await api.call("POST", "/api/v1/users/ada/link", json={"subject": "1"}))[0] == 200
+    assert (await log_in_as(provider, browser))["owner"] == "ada"
 
 
-async def test_nobody_gets_the_name_of_a_user_who_was_removed(api: Api, provider: FakeProvider, browser: Api) -> None:
+async def test_a_name_tells_who_it_is_or_the_login_is_refused(api: Api, provider: FakeProvider, browser: Api) -> None:
+    for name in ("cluster", "李", "李2", "\u0430da", None, "b" * 99, "lead@exämple.org", "lead\uff20example.org", "--"):
+        refusal = await log_in_as(provider, browser, preferred_username=name)
+        assert (refusal.get("status"), "user add NAME --sso 1" in refusal["hint"]) == (403, True), name
+    for name, given in {"Zoë <b>Berg": "zoe-b-berg", "Søren Weiß": "soren-weiss", "Ada@X.org": "ada@x.org"}.items():
+        assert (await log_in_as(provider, browser, sub=given, preferred_username=name))["owner"] == given
+
+
+async def test_a_verified_address_stands_in_for_a_name_and_the_login_is_kept(
+    api: Api, provider: FakeProvider, browser: Api
+) -> None:
     await a_user(api, "ada")
-    await propose(api, c.RemoveUser(name="ada"))
-    assert (await log_in_as(provider, browser))["owner"] == "ada-2"
+    assert (await log_in_as(provider, browser, email="al@example.org"))["status"] == 403
+    assert (await log_in_as(provider, browser, email_verified=True))["owner"] == "al@example.org"
+    account = {"provider": provider.issuer, "account_id": "1", "logins": ["ada", "al@example.org"], "is_sso": True}
+    assert [one["accounts"] for one in (await api.call("GET", "/api/v1/users"))[1]["items"]] == [[], [account]]
+
+
+async def test_an_unverified_address_is_no_name(provider: FakeProvider, tmp_path: Path) -> None:
+    async with a_master_for(provider, tmp_path, name_claim="email") as api, a_browser(api.url) as browser:
+        for verdict in (False, "false", None):
+            refusal = await log_in_as(provider, browser, email="lead@example.org", email_verified=verdict)
+            assert (refusal["status"], "has not verified" in refusal["detail"]) == (403, True)
+        provider.claims = {"email": "lead@example.org", "email_verified": None}  # userinfo vouches for another
+        assert (await log_in_as(provider, browser, email="own@example.org", email_verified=True))["status"] == 403
+        session = await log_in_as(provider, browser, email="lead@example.org", email_verified="true")
+        assert session["owner"] == "lead@example.org"
+
+
+async def test_an_unverified_address_is_no_name_in_another_claim(provider: FakeProvider, browser: Api) -> None:
+    claims = {"preferred_username": "lead@example.org", "email": "Lead@example.org", "email_verified": False}
+    assert "has not verified" in (await log_in_as(provider, browser, **claims))["detail"]
 
 
 async def test_a_user_is_known_by_issuer_and_subject(api: Api, provider: FakeProvider, browser: Api) -> None:
@@ -122,10 +155,37 @@ async def test_a_user_is_known_by_issuer_and_subject(api: Api, provider: FakePro
     assert (await log_in_as(provider, browser, preferred_username="bob"))["owner"] == "ada"
 
 
-async def test_among_very_many_groups_those_of_the_settings_count(
-    api: Api, provider: FakeProvider, browser: Api
-) -> None:
+async def test_all_groups_are_kept_or_the_login_is_refused(api: Api, provider: FakeProvider, browser: Api) -> None:
     groups = [*(f"a{number}" for number in range(2000)), "\ud800", "a" * 201, "shop"]
     assert roles_in(await log_in_as(provider, browser, groups=groups)) == {"default": "viewer"}
-    kept = api.master.context.directory.accounts["ada"].groups
-    assert (len(kept), "shop" in kept) == (100, True)
+    assert len(api.master.context.directory.accounts["ada"].groups) == 2001
+    refusal = await log_in_as(provider, browser, groups=["shop", *(f"{number:0200}" for number in range(500))])
+    assert (refusal["status"], "501 groups" in refusal["detail"]) == (403, True)
+
+
+async def test_groups_that_the_provider_withholds_are_not_taken_for_none(provider: FakeProvider, browser: Api) -> None:
+    await log_in_as(provider, browser)
+    assert "no list of strings" in (await log_in_as(provider, browser, groups={"shop": 1}))["detail"]
+    del provider.user["groups"]
+    assert "too many" in (await log_in_as(provider, browser, _claim_names={"groups": "src1"}))["detail"]
+    assert roles_in((await browser.call("GET", SESSION))[1]) == {"default": "viewer"}
+    assert "too many" in (await log_in_as(provider, browser, sub="2"))["detail"]
+
+
+async def test_in_a_strict_project_a_token_and_a_role_end_with_the_groups(
+    api: Api, provider: FakeProvider, browser: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await log_in_as(provider, browser, groups=["shop:developers"])
+    await propose(api, c.PutProject(name="lab", is_strict=True, owner="cluster"))
+    made = [
+        (await api.call("POST", "/api/v1/tokens", json={"user": "ada", "project": one}))[1]
+        for one in ("lab", "default")
+    ]
+    assert [one["ends_with_groups"] for one in made] == [True, False]
+    assert made[0]["expires_at"] < made[1]["expires_at"]
+    context = api.master.context
+    later = context.replica.now_ms() + limits.GROUPS_AGE_MS
+    monkeypatch.setattr(context.replica, "now_ms", lambda: later)
+    await context.logins.report()
+    await context.directory.until_current()
+    assert context.directory.accounts["ada"].roles == {"default": Role.EDITOR}

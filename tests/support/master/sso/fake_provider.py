@@ -45,6 +45,7 @@ class FakeProvider:
         """Make no mistake from now on."""
         self.user: dict[str, Any] = {"sub": "1", "preferred_username": "ada", "groups": ["shop"]}
         self.claims: dict[str, Any] = {}
+        self.wants_post = False  # the client is registered for client_secret_post
         self.metadata: dict[str, Any] = {}
         self.answers: dict[str, Handler] = {}  # by path, in place of its own
         self.sign: Callable[[dict[str, Any]], str] = self.signed
@@ -103,10 +104,10 @@ class FakeProvider:
 
     async def _token(self, request: web.Request) -> web.Response:
         form = {key: str(value) for key, value in (await request.post()).items()}
-        if self.metadata.get("token_endpoint_auth_methods_supported") == ["client_secret_post"]:
+        if self.wants_post or self.metadata.get("token_endpoint_auth_methods_supported") == ["client_secret_post"]:
             client = [form.get("client_id"), form.get("client_secret")]
         else:
-            pair = b64decode(request.headers["Authorization"].removeprefix("Basic ")).decode()
+            pair = b64decode(request.headers.get("Authorization", "").removeprefix("Basic ")).decode()
             client = [unquote_plus(part) for part in pair.split(":")]
         if client != [CLIENT_ID, CLIENT_SECRET]:
             return web.json_response({"error": "invalid_client"}, status=401)

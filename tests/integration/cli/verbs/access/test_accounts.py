@@ -36,6 +36,29 @@ def test_a_person_is_invited_given_a_role_and_removed(served: Served, verb: Verb
     assert [verb("user rm ada").code for _ in range(2)] == [0, 5]
 
 
+def test_an_operator_links_and_unlinks_accounts_and_an_admin_cannot(served: Served, verb: Verb) -> None:
+    admin, forge = served.do(a_user(served.api, "ada", default="admin")).token, "--forge https://git.example.org/"
+    assert verb(f"user link ada {forge} --id 7 --login Lovelace").code == 0
+    assert "lovelace #7 at https://git.example.org" in verb("user ls").out
+    for wrong in ("", forge, "--forge git --id 7", "--id 7", f"{forge} --sso 7", "--sso 7"):
+        assert verb(f"user link ada {wrong}").code == 2, wrong
+    assert [verb(f"user {one} ada {forge} --id 7", admin).code for one in ("link", "unlink")] == [4, 4]
+    assert "ada: no linked account" in verb(f"user unlink ada {forge}").err
+    assert verb(f"user unlink ada {forge}").code == 5
+
+
+def test_an_admin_cannot_make_a_member_of_the_service_account_of_others(served: Served, verb: Verb) -> None:
+    served.do(a_project(served.api, "data"))
+    ada = served.do(a_user(served.api, "ada", data="admin")).token
+    both = served.do(a_user(served.api, "both", default="admin", data="admin")).token
+    verb("user add ci --service")
+    assert verb("member add ci --role runner", both).code == 0
+    assert "of another project" in verb("member add ci --role runner --project data", ada).err
+    assert verb("token create --user ci --project data", ada).code == 4
+    assert verb("member add ci --role runner --project data", both).code == 0
+    assert verb("member add ci --role editor --project data", ada).code == 0
+
+
 def test_a_password_comes_from_a_file_and_no_invitation_is_made(served: Served, verb: Verb, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("a long enough password\n")
     assert verb(f"user add ada --password-file {tmp_path}/password")[:2] == (0, "")

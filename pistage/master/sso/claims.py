@@ -1,0 +1,75 @@
+"""Reads who has logged in from the claims of an ID token and of userinfo (OpenID Connect Core 1.0, section 5.1)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from pistage.config import SingleSignOn
+
+_EMAIL, _VERIFIED = "email", "email_verified"
+#: Forges that are providers have their login in one of these.
+_LOGIN_CLAIMS: Final = ("preferred_username", "nickname")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProviderUser:
+    """Who has logged in, as the provider says. Only `subject` tells people apart."""
+
+    subject: str
+    name: str  # "" if the claim is missing, or is an address that is not verified
+    groups: tuple[str, ...]
+    address: str = ""  # only one that is verified
+    logins: tuple[str, ...] = ()  # all that the provider calls the user, without unverified addresses
+    why_no_name: str = ""
+    why_no_groups: str = ""  # not "" if the groups are unknown, which differs from having none
+
+
+def lacks_claims(settings: SingleSignOn, claims: Mapping[str, Any]) -> bool:
+    """Whether userinfo may tell something that a login needs."""
+    needed = {settings.name_claim, settings.groups_claim, *([_VERIFIED] if settings.name_claim == _EMAIL else [])}
+    return not needed <= claims.keys()
+
+
+def user_in(
+    settings: SingleSignOn, token: Mapping[str, Any], userinfo: Mapping[str, Any], failure: str = ""
+) -> ProviderUser:
+    """The user of an ID token. `failure` says why userinfo is empty, if it was asked for."""
+    claims = {**userinfo, **token}
+    email, name = _text(claims, _EMAIL), _text(claims, settings.name_claim)
+    # A verdict counts only for the address that stands beside it. Some providers send it as a string.
+    verdicts = {str(one.get(_VERIFIED)).lower() for one in (token, userinfo) if _text(one, _EMAIL) == email}
+    address = email if "true" in verdicts and "false" not in verdicts else ""
+    is_doubted = not address and ("false" in verdicts or settings.name_claim == _EMAIL)
+    texts = (name, address, *(_text(claims, claim) for claim in _LOGIN_CLAIMS))
+    logins = tuple(dict.fromkeys(one for one in texts if one and not (is_doubted and one.lower() == email.lower())))
+    if name:
+        why_no_name = "" if name in logins else f"the provider has not verified the address {name[:70]!r}"
+    else:
+        why_no_name = failure or f"the provider sends no claim {settings.name_claim!r} (sso.name_claim)"
+    sent = claims.get(settings.groups_claim)
+    groups = tuple(one for one in (sent if isinstance(sent, list) else [sent]) if isinstance(one, str))
+    return ProviderUser(
+        subject=token["sub"],
+        name="" if why_no_name else name,
+        groups=groups,
+        address=address,
+        logins=logins,
+        why_no_name=why_no_name,
+        why_no_groups="" if groups else _why_no_groups(settings.groups_claim, claims, failure),
+    )
+
+
+def _why_no_groups(claim: str, claims: Mapping[str, Any], failure: str) -> str:
+    if claim in claims:
+        return f"the claim {claim!r} is no list of strings" if claims[claim] else ""
+    elsewhere = claims.get("_claim_names")  # section 5.6.2; Entra ID does so above 200 groups
+    if (isinstance(elsewhere, dict) and claim in elsewhere) or claims.get("hasgroups"):
+        return "the provider has left them out of the ID token, as it does when they are too many"
+    return failure
+
+
+def _text(claims: Mapping[str, Any], claim: str) -> str:
+    value = claims.get(claim)
+    return value if isinstance(value, str) else ""

@@ -182,6 +182,7 @@ class Queue(TypedDict, total=False):
     priority: int
     limit: int | None
     placing: str
+    allows_untrusted: bool  # the definitions of strangers may name it
     is_set: bool  # something was said about it
     running: int
     waiting: int

@@ -26,6 +26,7 @@ class ListedAction(TypedDict, total=False):
     sha256: str
     updated_at: str | None
     owner: NotRequired[str]
+    allows_untrusted: NotRequired[bool]  # of a registered one: the definitions of strangers may use it
     about: str
 
 

@@ -48,6 +48,8 @@ class RepositoryState(TypedDict, total=False):
     forge: str
     poll_s: float | None
     forks: str
+    untrusted_branches: list[str]  # patterns; a strict project adds those of Dependabot and Renovate
+    untrusted_authors: list[str]  # logins at the forge; the same
     owner: str
     stopped: str  # why it does not act for its owner, and what takes it over; else ""
     created_at: str

@@ -183,6 +183,7 @@ class Receiver(TypedDict, total=False):
     body: str
     headers: list[str]
     has_secret: bool
+    allows_untrusted: bool  # the definitions of strangers may name it
     owner: str
     stopped: str  # why it does not act for its owner, and what takes it over; else ""
     changed_at: str

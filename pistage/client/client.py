@@ -283,11 +283,19 @@ class Client(
         """Fetch the inputs of an action as JSON Schema."""
         return cast(dict[str, Any], await self._get(f"/actions/{quoted(name)}/schema"))
 
-    async def put_action(self, name: str, text: str) -> dict[str, Any]:
-        """Register `text` as action `name`: a new version, unless it equals the newest one."""
+    async def put_action(self, name: str, text: str, *, allows_untrusted: bool | None = None) -> dict[str, Any]:
+        """Register `text` as action `name`: a new version, unless it equals the newest one.
+
+        `allows_untrusted` says whether the definitions of strangers may use it; with None that stays as it is.
+        """
+        query = {} if allows_untrusted is None else {"untrusted": str(int(allows_untrusted))}
         headers = {"Content-Type": "application/yaml"}
         request = Request(
-            method="PUT", path=f"{API}/actions/{quoted(name)}", headers=headers, body=text.encode("utf-8")
+            method="PUT",
+            path=f"{API}/actions/{quoted(name)}",
+            parameters=query,
+            headers=headers,
+            body=text.encode("utf-8"),
         )
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
@@ -304,9 +312,12 @@ class Client(
         """Fetch all queues that are configured or have runs."""
         return cast("list[Queue]", (await self._get("/queues"))["items"])
 
-    async def put_queue(self, name: str, *, priority: int, limit: int | None, placing: str) -> Queue:
-        """Configure a queue."""
+    async def put_queue(
+        self, name: str, *, priority: int, limit: int | None, placing: str, allows_untrusted: bool = False
+    ) -> Queue:
+        """Configure a queue. With `allows_untrusted` the definitions of strangers may name it."""
         body = {"priority": priority, "limit": limit, "placing": placing}
+        body |= {"allows_untrusted": True} if allows_untrusted else {}
         return cast("Queue", await self._send("PUT", f"/queues/{quoted(name)}", body))
 
     async def delete_queue(self, name: str) -> None:

@@ -99,6 +99,7 @@ class RunBegun:
     queue: str
     group: str | None
     project: str = DEFAULT_PROJECT
+    is_apart: bool = False  # it is untrusted, and so takes no place of a trusted run
 
 
 @dataclass(frozen=True, slots=True)

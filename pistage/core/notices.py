@@ -60,6 +60,7 @@ class Receiver:
     secret: str = field(default="", repr=False)
     kept_as: tuple[str, str] | None = None
     on_approval: bool = False  # it is also told when a task waits for an approval
+    allows_untrusted: bool = False  # strangers may name it, and so write what is sent
 
     def is_told_of(self, pipeline: str, end: str) -> bool:
         """Whether it gets a notice about this end, or about ON_APPROVAL, without being named by the definition."""

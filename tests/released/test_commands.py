@@ -15,6 +15,12 @@ VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3,
 ADDED: dict[int, set[str]] = {}
 ADDED[5] = {
     "plan.fingerprints",
+    "put_action.allows_untrusted",
+    "put_queue.allows_untrusted",
+    "receiver.allows_untrusted",
+    "repository.untrusted_branches",
+    "repository.untrusted_authors",
+    "git.is_marked_untrusted",
     "git.queue_branch",
     "moves.skips",
     *("remove_user.heir", "remove_member.heir", "create_token.known_by", "put_webhook.known_by"),

@@ -11,6 +11,7 @@ from pistage.core import limits
 
 _URL_CHARS_MAX: Final = 1_000
 _Token = Annotated[str, Field(max_length=4 * limits.KIB, pattern=r"^[!-~]*$")]
+_Login = Annotated[str, Field(max_length=limits.NAME_CHARS_MAX, pattern=r"^[^\s\x00-\x1f*@,]+$")]
 _Authority = Annotated[str, Field(max_length=64 * limits.KIB)]
 
 
@@ -27,7 +28,10 @@ class ForgeBody(Body):
 
 
 class RepositoryBody(Body):
-    """A repository at the `path` of a `forge`, or at a `url` with its login and authority. Without `forks` it stays."""
+    """A repository at the `path` of a `forge`, or at a `url` with its login and authority.
+
+    `forks`, `untrusted_branches` and `untrusted_authors` stay as they are if they are left out.
+    """
 
     forge: str = Field("", max_length=limits.NAME_CHARS_MAX)
     path: str = Field("", max_length=_URL_CHARS_MAX)
@@ -37,4 +41,6 @@ class RepositoryBody(Body):
     authority: _Authority = ""
     poll_s: float | None = Field(None, ge=1, le=86_400)
     forks: Literal["approve", "run", "ignore"] | None = None
+    untrusted_branches: list[str] | None = Field(None, max_length=limits.FILTER_PATTERNS_MAX)
+    untrusted_authors: list[_Login] | None = Field(None, max_length=limits.FILTER_PATTERNS_MAX)
     move: bool = False  # the repository of this name has this address from now on

@@ -55,6 +55,7 @@ class ReceiverBody(Body):
     body: str = Field("", max_length=limits.NOTICE_TEMPLATE_BYTES_MAX)
     headers: dict[str, str] = Field(default_factory=dict)
     secret: str = ""
+    allows_untrusted: bool = False
 
     @property
     def receiver(self) -> Receiver:
@@ -69,4 +70,5 @@ class ReceiverBody(Body):
             headers=self.headers,
             secret=self.secret,
             on_approval=ON_APPROVAL in on,
+            allows_untrusted=self.allows_untrusted,
         )

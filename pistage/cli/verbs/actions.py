@@ -38,6 +38,7 @@ def list_actions(*, fmt: str, config: Config[ClientConfig]) -> None:
         "VERSION": lambda action: str(action.get("version") or "-"),
         "UPDATED": stdio.age_of("updated_at"),
         "SHA256": lambda action: str(action.get("sha256", ""))[:12],
+        "UNTRUSTED": lambda action: "yes" if action.get("allows_untrusted", action.get("is_predefined")) else "-",
     }
     stdio.print_items(signals.run(fetch())["items"], columns, fmt=fmt, name="name")
 
@@ -50,9 +51,17 @@ def list_actions(*, fmt: str, config: Config[ClientConfig]) -> None:
     """,
 )
 @click.argument("files", nargs=-1, required=True, metavar="FILE...")
+@click.option(
+    "--untrusted/--no-untrusted",
+    "allows_untrusted",
+    default=None,
+    help="Whether untrusted runs may use them; at first not.",
+)
 @stdio.format_option()
 @options.client_options
-def put_actions(*, files: tuple[str, ...], fmt: str, config: Config[ClientConfig]) -> None:
+def put_actions(
+    *, files: tuple[str, ...], fmt: str, config: Config[ClientConfig], allows_untrusted: bool | None = None
+) -> None:
     texts = [(*_named(read_text(file), file), file) for file in files]
 
     async def put() -> list[dict[str, Any]]:
@@ -60,7 +69,7 @@ def put_actions(*, files: tuple[str, ...], fmt: str, config: Config[ClientConfig
         async with connect(config, may_found=True) as connection:
             for name, text, file in texts:
                 with documents.named(file):
-                    put_items.append(await connection.client.put_action(name, text))
+                    put_items.append(await connection.client.put_action(name, text, allows_untrusted=allows_untrusted))
         return put_items
 
     for action in (put_items := signals.run(put())):

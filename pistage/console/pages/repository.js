@@ -4,7 +4,7 @@
 import { get } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h, inParts } from '../dom.js'
-import { inText } from '../marks.js'
+import { apart, inText } from '../marks.js'
 import { empty } from '../pieces.js'
 import { said } from '../said.js'
 import { once } from '../once.js'
@@ -114,6 +114,8 @@ const about = (repository) => h('section', { class: 'heads sheet', 'aria-label':
   ['Forge', repository.forge && h('bdi', {}, repository.forge)],
   ['Polled', repository.poll_s && `every ${duration(repository.poll_s * 1000)}`],
   ['Forks', repository.forge && (FORKS[repository.forks] ?? repository.forks)],
+  ['Untrusted branches', repository.untrusted_branches?.map(apart).join(', ')],
+  ['Untrusted authors', repository.untrusted_authors?.map(apart).join(', ')],
   ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
 ]))
 

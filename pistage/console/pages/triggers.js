@@ -92,12 +92,13 @@ function addReceiver(change) {
   const submit = (event) => {
     event.preventDefault()
     const form = new FormData(event.target)
-    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on') }, 'saved')
+    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on'), ...(form.has('untrusted') && { allows_untrusted: true }) }, 'saved')
   }
   dialog.open('Add a notice of how runs end', () => h('form', { class: 'fields', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'name', required: true })),
     h('label', {}, 'URL that takes a POST', h('input', { name: 'url', type: 'url', required: true })),
     h('fieldset', {}, h('legend', {}, 'When a run'), ['failed', 'lost', 'cancelled', 'succeeded', 'approval'].map((end) =>
       h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'on', value: end, checked: end === 'failed' || end === 'lost' }), end === 'approval' ? 'waits for an approval' : end))),
+    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'untrusted' }), 'Untrusted runs may name it'),
     h('button', { class: 'main' }, 'Save')))
 }

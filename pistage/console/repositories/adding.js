@@ -11,6 +11,7 @@ import { said } from '../said.js'
 /** @typedef {import('../listed.js').Frame} Frame */
 
 const KINDS = [['gitea', 'Gitea or Forgejo'], ['github', 'GitHub'], ['gitlab', 'GitLab']]
+const WORDS = /[^\s,]+/g
 const TYPED = { required: true, spellcheck: 'false', autocapitalize: 'off' }
 
 /** @param {Frame} frame @param {() => void} done */
@@ -29,8 +30,11 @@ export const askForge = (frame, done) => ask('Add a forge', () => [
 export const askRepository = (frame, forges, done) => ask('Add a repository', () => [
   h('label', {}, 'Forge', h('select', { name: 'forge' }, forges.map(({ name }) => h('option', { value: name }, name)))),
   h('label', {}, 'Path at the forge', h('input', { ...TYPED, name: 'path', placeholder: 'such as shop/prices' })),
+  h('label', {}, 'Untrusted branches', h('input', { ...TYPED, required: false, name: 'branches', placeholder: 'optional, such as try/* bot/**' })),
+  h('label', {}, 'Untrusted authors', h('input', { ...TYPED, required: false, name: 'authors', placeholder: 'optional: logins at the forge' })),
   h('p', { class: 'hint' }, 'This makes its hook and tries a delivery, which can take half a minute.'),
-], 'Add', async (body) => {
+], 'Add', async ({ branches, authors, ...place }) => {
+  const body = { forge: place.forge, path: place.path, untrusted_branches: branches.match(WORDS), untrusted_authors: authors.match(WORDS) }
   const added = await frame.act(inText`${body.path} is added`, 'PUT', `/repositories/${encodeURIComponent(body.path)}`, body)
   if (!added) return
   /** @type {{hook: {has_arrived: boolean, problem: string}?, files?: {path: string, findings: {message: string}[]}[]}} */

@@ -16,6 +16,7 @@ class PutAction:
     owner: str
     name: str
     text: str
+    allows_untrusted: bool | None = None  # whether strangers may use it; None: as before, and at first not
     sha256: str
 
 

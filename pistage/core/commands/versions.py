@@ -47,6 +47,7 @@ from pistage.core.commands import (
     NoteRepository,
     PersonCommand,
     ProjectCommand,
+    PutAction,
     PutAfter,
     PutProject,
     PutReceiver,
@@ -103,6 +104,8 @@ OFFERS_SINCE: Final = 4
 REPOSITORIES_SINCE: Final = 4
 #: From this version on, the last result of tasks is kept, and each ref has its own claim on a commit's status.
 RESULTS_SINCE: Final = 5
+#: From this version on, untrusted runs have an allow-list and are counted apart, and projects have shares of limits.
+ALLOW_LISTS_SINCE: Final = 5
 #: From this version on, users have linked accounts, and single sign-on numbers no names.
 PERSONS_SINCE: Final = 5
 #: From this version on, all that depends on a user's role stops with it.
@@ -144,7 +147,7 @@ SINCE: Final[dict[type, int]] = (
 
 def version_of(command: Command) -> int:
     """The version that a master must know to apply the command."""
-    if _uses_fields_of_version_5(command):
+    if _uses_fields_of_version_5(command) or _says_what_is_untrusted(command):
         return 5
     if any(plan.git is not None or any(map(_is_of_version_4, plan.tasks)) for plan in _plans_in(command)):
         return 4
@@ -176,6 +179,18 @@ def _uses_fields_of_version_5(command: Command) -> bool:  # noqa: PLR0911 - one 
             return bool(command.agents_digest)
         case _:
             return any(plan.fingerprints or (plan.git and plan.git.queue_branch) for plan in _plans_in(command))
+
+
+def _says_what_is_untrusted(command: Command) -> bool:
+    match command:
+        case PutAction():
+            return command.allows_untrusted is not None
+        case PutReceiver(receiver=receiver):
+            return receiver.allows_untrusted
+        case PutRepository(repository=repository):
+            return bool(repository.untrusted_branches or repository.untrusted_authors)
+        case _:
+            return any(plan.git is not None and plan.git.is_marked_untrusted for plan in _plans_in(command))
 
 
 def _uses_fields_of_version_4(command: Command) -> bool:  # noqa: PLR0911 - one arm a command

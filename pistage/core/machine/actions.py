@@ -4,14 +4,27 @@ from __future__ import annotations
 
 from pistage.core import commands as c
 from pistage.core.machine import meta
+from pistage.core.machine.masters import has_allow_list
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
 _NEWEST = "SELECT version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1"
 _INSERT = "INSERT INTO action (project, name, version, sha256, text, owner, at) VALUES (?, ?, ?, ?, ?, ?, ?)"
+_IS_OPEN = "SELECT MAX(allows_untrusted) FROM action WHERE project = ? AND name = ?"
+_SET_OPEN = "UPDATE action SET allows_untrusted = ?1 WHERE project = ?2 AND name = ?3 AND allows_untrusted != ?1"
 
 
 def put(tx: Transaction, command: c.PutAction) -> dict[str, object]:
+    """Register an action, and say whether strangers may use it."""
+    key, is_open = (command.project, command.name), command.allows_untrusted
+    if is_open is None:
+        is_open = bool(tx.db.execute(_IS_OPEN, key).fetchone()[0]) or not has_allow_list(tx.db)
+    answer = _put_version(tx, command)
+    tx.db.execute(_SET_OPEN, (is_open, *key))
+    return answer
+
+
+def _put_version(tx: Transaction, command: c.PutAction) -> dict[str, object]:
     """Register a new version of an action, unless the newest one has the same text."""
     newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
     if newest is not None and newest[1] == command.sha256:

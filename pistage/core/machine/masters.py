@@ -62,6 +62,11 @@ def command_version(db: sqlite3.Connection) -> int:
     return int(meta.get(db, "command_version") or 1)
 
 
+def has_allow_list(db: sqlite3.Connection) -> bool:
+    """Whether all masters confine untrusted runs, count them apart, and keep projects to their shares."""
+    return command_version(db) >= versions.ALLOW_LISTS_SINCE
+
+
 def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]:
     """Let newer commands come; a lower version than the one in force changes nothing."""
     before = command_version(tx.db)

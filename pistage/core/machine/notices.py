@@ -12,7 +12,7 @@ from pistage.core.access import Role
 from pistage.core.commands import versions
 from pistage.core.machine import secrets
 from pistage.core.machine.access import owners
-from pistage.core.machine.masters import command_version
+from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import IS_UNAPPROVED, is_meant_by_name
 from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, NoticeState, Notify, Receiver, occasions_of
@@ -40,6 +40,13 @@ _LAST = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id = ?"
 _OLDEST = """
 SELECT run_id, position FROM delivery WHERE state = 'waiting'
 ORDER BY created_at DESC, run_id DESC, position DESC LIMIT -1 OFFSET ?
+"""
+# The project that has most gives way, and in it the notices of untrusted runs.
+_OLDEST_OF_FULLEST = """
+SELECT run_id, position FROM delivery LEFT JOIN run ON run.id = run_id WHERE delivery.state = 'waiting'
+ORDER BY ROW_NUMBER() OVER (
+    PARTITION BY delivery.project ORDER BY is_untrusted, delivery.created_at DESC, run_id DESC, position DESC),
+  delivery.created_at DESC, run_id DESC, position DESC LIMIT -1 OFFSET ?
 """
 _WAITING_FOR = "SELECT run_id, position FROM delivery WHERE state = 'waiting' AND project = ? AND receiver = ?"
 _GIVE_UP = """
@@ -183,7 +190,10 @@ def _stop_reason(tx: Transaction, project: str, run_id: str, receiver: str | Non
 
 
 def _give_up_excess(tx: Transaction) -> None:
-    for run_id, position in tx.db.execute(_OLDEST, (limits.NOTICES_WAITING_MAX,)).fetchall():
+    excess = tx.db.execute(_OLDEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
+    if excess and has_allow_list(tx.db):
+        excess = tx.db.execute(_OLDEST_OF_FULLEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
+    for run_id, position in excess:
         _give_up(tx, run_id, position, f"more than {limits.NOTICES_WAITING_MAX} notices wait, and this is the oldest")
 
 

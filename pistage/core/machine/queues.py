@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from pistage.core import commands as c
 from pistage.core.changes import QueueChanged, QueueSettings
+from pistage.core.machine.masters import has_allow_list
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
 _PUT = """
-INSERT INTO queue (name, priority, run_limit, placing) VALUES (?, ?, ?, ?)
+INSERT INTO queue (name, priority, run_limit, placing, allows_untrusted) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT (name) DO UPDATE
-SET priority = excluded.priority, run_limit = excluded.run_limit, placing = excluded.placing
+SET priority = excluded.priority, run_limit = excluded.run_limit, placing = excluded.placing,
+  allows_untrusted = excluded.allows_untrusted
 """
 
 
@@ -22,7 +24,8 @@ def carry_out(tx: Transaction, command: c.QueueCommand) -> dict[str, object]:
 def _put(tx: Transaction, command: c.PutQueue) -> dict[str, object]:
     """Change the settings of a queue. Runs that have started are not affected."""
     queue = command.queue
-    tx.db.execute(_PUT, (queue.name, queue.priority, queue.limit, queue.placing))
+    is_open = command.allows_untrusted or not has_allow_list(tx.db)
+    tx.db.execute(_PUT, (queue.name, queue.priority, queue.limit, queue.placing, is_open))
     tx.changes.append(QueueChanged(queue))
     return {}
 

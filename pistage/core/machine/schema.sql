@@ -177,6 +177,7 @@ CREATE TABLE action (
   sha256 TEXT NOT NULL,
   owner TEXT NOT NULL,
   at INTEGER NOT NULL,
+  allows_untrusted INTEGER NOT NULL DEFAULT 1, -- the same in all versions; those from before command version 5 do
   text TEXT NOT NULL,
   PRIMARY KEY (project, name, version)
 );
@@ -248,7 +249,7 @@ CREATE INDEX run_in_queue ON run (queue) WHERE state = 'running';
 CREATE UNIQUE INDEX run_by_number ON run (project, name, number);
 -- The last two are the same in each of its rows; with them SQLite can answer from the index alone.
 CREATE INDEX run_with_output
-  ON run (project, name, finished_at, id, output_bytes, output_dropped_at, is_pinned)
+  ON run (project, name, finished_at, id, output_bytes, is_untrusted, output_dropped_at, is_pinned)
   WHERE finished_at IS NOT NULL AND output_dropped_at IS NULL AND is_pinned = 0;
 
 CREATE TABLE task (
@@ -515,7 +516,8 @@ CREATE TABLE queue (
   name TEXT PRIMARY KEY,
   priority INTEGER NOT NULL,
   run_limit INTEGER, -- how many of its runs may run at one time, in each project
-  placing TEXT NOT NULL -- spread or pack
+  placing TEXT NOT NULL, -- spread or pack
+  allows_untrusted INTEGER NOT NULL DEFAULT 1 -- those from before command version 5 do
 ) WITHOUT ROWID;
 
 -- What is to be run by itself, and when.

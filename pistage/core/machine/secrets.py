@@ -10,6 +10,7 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule
 from pistage.errors import Code, PistageError
 
@@ -18,7 +19,7 @@ INSERT OR REPLACE INTO secret (project, name, version, data_key, owner, at, rule
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
 #: Those that were given are as many as the runs that need them.
-_COUNT: Final = f"SELECT COUNT(*) FROM secret WHERE name NOT GLOB '{SECRET_GIVEN}*'"
+_LIMIT: Final = SharedLimit(rows=f"secret WHERE name NOT GLOB '{SECRET_GIVEN}*'", things="secrets", verb="secret")
 _FORGET_GIVEN: Final = f"""
 DELETE FROM secret WHERE project = ? AND name = ? AND at <= ? AND name GLOB '{SECRET_GIVEN}*'
 """
@@ -70,13 +71,7 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
     if secret.version != max(0 if known is None else known[0], meta.counted_from(tx.db)) + 1:
         raise PistageError(Code.CONFLICT, f"the secret {secret.name!r} was changed just now", hint="try again")
     if known is None:
-        (count,) = tx.db.execute(_COUNT).fetchone()
-        if count >= limits.SECRETS_MAX:
-            raise PistageError(
-                Code.CONFLICT,
-                f"there are {count} secrets; a cluster has at most {limits.SECRETS_MAX}",
-                hint="remove some with pistage secret rm",
-            )
+        _LIMIT.refuse_unless_room(tx, secret.project, most=limits.SECRETS_MAX)
     head = (secret.project, secret.name, secret.version, secret.data_key, owner, tx.at)
     tx.db.execute(_PUT, (*head, codec.to_json(SecretRule, rule), secret.sealed))
     tx.db.execute(_FORGET_KEYS)

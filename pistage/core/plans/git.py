@@ -62,6 +62,7 @@ class GitFacts:
     commit_url: str = ""
     directory: str = ""  # the top of a working tree
     queue_branch: str = ""  # if the commit is not the head of its pull request, but its merge in a merge queue
+    is_marked_untrusted: bool = False  # the repository's settings distrust its branch or its author
 
     @property
     def ref(self) -> str:
@@ -73,6 +74,10 @@ class GitFacts:
     @property
     def is_of_fork(self) -> bool:
         return self.pull_request is not None and self.pull_request.is_fork
+
+    @property
+    def is_untrusted(self) -> bool:
+        return self.is_of_fork or self.is_marked_untrusted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -44,3 +44,5 @@ class Repository:
     forks: ForkRule = ForkRule.APPROVE
     hook_id: str = ""  # at the forge
     authority: str = ""  # as that of a forge, for a repository without one
+    untrusted_branches: tuple[str, ...] = ()  # patterns
+    untrusted_authors: tuple[str, ...] = ()  # logins at the forge

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -13,6 +14,7 @@ from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
 from pistage.core.repositories.ref_rules import ref_text
 
 _PREFIX: Final = "Pistage"
+_PLACE_IN_FILE: Final = re.compile(r"\.pistage/[^\s:]+(:[0-9]+)?")
 
 
 class StatusState(StrEnum):
@@ -57,6 +59,7 @@ class RunStanding:
     waits_for_approval: bool = False
     is_debugged: bool = False
     repeats_blind_skip: bool = False  # it retries a run of release 0.3.0, whose `paths` relied on no result
+    is_untrusted: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -146,10 +149,16 @@ def _standing(run: RunStanding) -> tuple[StatusState, str]:
     if run.state is State.SUCCEEDED:
         how = "had nothing to do" if run.seconds is None else f"succeeded in {_duration(run.seconds)}"
         return StatusState.SUCCESS, f"#{run.number} {how}"
-    said = " ".join(run.reason.split())
+    said = _for_strangers(run.reason) if run.is_untrusted else " ".join(run.reason.split())
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")
     return StatusState.FAILURE, f"#{run.number} failed: {said}"
+
+
+def _for_strangers(reason: str) -> str:
+    """A reason may name anything of the project. Strangers get no more than a place in their own files."""
+    place = _PLACE_IN_FILE.match(reason)
+    return "members of the project can see why" if place is None else f"{place[0]}: `pistage lint` checks this file"
 
 
 def _duration(seconds: int) -> str:

@@ -3,6 +3,7 @@
 Bands take turns. The most urgent one is first (`Band.level`: the priority of queue and run, plus a point for each
 minute without a placement, so that no band starves). Among equals it is the one whose owner has reserved the smallest
 share of the cluster, then the one that was served longest ago. Within a band the oldest run is first.
+Once projects are kept apart, each offers its first band, and these take turns without the priority of their runs.
 
 A task for which no agent has room is passed over, so that small tasks use the room that large ones leave. After
 `KEEP_AFTER_MS` an agent is kept free for such a task until it fits. The same holds within the quota of a project.
@@ -107,27 +108,48 @@ class _Turns:
         self._lines: dict[int, list[tuple[Place, int, WaitingLine]]] = {}  # by the identity of the band
         self._count = 0
         view.joined.clear()
-        bands = (band for band in view.bands.values() if band.lines) if view.due else ()
-        self._bands = [(*self._turn_of(band), self._next_number(), band) for band in bands]
-        heapify(self._bands)
+        self._bands: dict[str, list[tuple[int, float, int, int, Band]]] = {}  # by project
+        self._projects: list[tuple[int, float, int, int, str]] = []  # each at least once, and no later than its turn
+        for band in view.bands.values() if view.due else ():
+            if band.lines:
+                self._add(band)
 
     def next(self) -> WaitingLine | None:
         """The line with the next task to place; None if there is none."""
         self._join_new_lines()
-        while self._bands:
-            *said, _, band = self._bands[0]
+        while self._projects:
+            *said, _, project = self._projects[0]
+            if (line := self._next_in(self._bands[project])) is None:
+                heappop(self._projects)
+            elif len(self._bands) > 1 and (turn := self._turn_among_projects(line.band)) > tuple(said):
+                heapreplace(self._projects, (*turn, self._next_number(), project))
+            else:
+                return line
+        return None
+
+    def _add(self, band: Band) -> None:
+        project = band.project.name if self._view.gates.are_queues_by_project else ""
+        heappush(self._bands.setdefault(project, []), (*self._turn_of(band), self._next_number(), band))
+        heappush(self._projects, (*self._turn_among_projects(band), self._next_number(), project))
+
+    def _next_in(self, bands: list[tuple[int, float, int, int, Band]]) -> WaitingLine | None:
+        while bands:
+            *said, _, band = bands[0]
             turn = self._turn_of(band)
             if turn > tuple(said):  # its position has become worse
-                heapreplace(self._bands, (*turn, self._next_number(), band))
+                heapreplace(bands, (*turn, self._next_number(), band))
                 continue
             line = self._first_of(band)
             if line is not None:
                 return line
-            heappop(self._bands)
+            heappop(bands)
         return None
 
     def _turn_of(self, band: Band) -> tuple[int, float, int]:
         return -band.level(self._now), self._view.fleet.share_of(band.owner), band.served_at
+
+    def _turn_among_projects(self, band: Band) -> tuple[int, float, int]:
+        return -band.level_among_projects(self._now), self._view.fleet.share_of(band.owner), band.served_at
 
     def _first_of(self, band: Band) -> WaitingLine | None:
         """The line with the band's oldest task that may be placeable."""
@@ -165,7 +187,7 @@ class _Turns:
             lines = self._lines.get(id(line.band))
             if lines is not None and line:
                 heappush(lines, (line.first, self._next_number(), line))
-            heappush(self._bands, (*self._turn_of(line.band), self._next_number(), line.band))
+            self._add(line.band)
         self._view.joined.clear()
 
     def _next_number(self) -> int:

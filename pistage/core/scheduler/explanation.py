@@ -147,11 +147,8 @@ class Explainer:
         if queue.limit is not None and (count := gates.count_in_queue(line.band)) >= queue.limit:
             named = _named(gates.queues.get(queue.name, {}).get(project.name, set())) or f"of {_OTHER_PROJECTS}"
             holds.append(f"queue {queue.name}: {count} of {queue.limit} runs running ({named})")
-        if (
-            project.quota.runs is not None
-            and len(runs := gates.projects.get(project.name, set())) >= project.quota.runs
-        ):
-            holds.append(quota_texts.too_many_runs(project, len(runs), _named(runs)))
+        if project.quota.runs is not None and (count := gates.count_in_project(line.band)) >= project.quota.runs:
+            holds.append(quota_texts.too_many_runs(project, count, _named(gates.projects.get(project.name, set()))))
         if project.is_full:
             holds.append(quota_texts.too_much_stored(project))
         return holds
@@ -170,10 +167,14 @@ class Explainer:
             if band is own:
                 continue
             whose = band.owner if band.project is own.project else _OTHER_PROJECTS
+            is_first = other_share < share
+            if band.project is not own.project and self._view.gates.are_queues_by_project:
+                is_first = (other_share, band.served_at) <= (share, own.served_at)
+                other_level += own.priority - band.priority  # see `Band.level_among_projects`
             if other_level > level:
                 ahead[whose] += length
             elif other_level == level:  # bands of one level take turns
-                ahead[whose] += min(length, before + (other_share < share))
+                ahead[whose] += min(length, before + is_first)
         most = ahead.most_common(1)
         behind = most[0][0] if most and most[0][1] > before else (own.owner if before else None)
         place_now = before + ahead.total() + 1

@@ -117,6 +117,9 @@ class View:
             case ch.RunBegun(run_id=run_id, queue=queue, group=group, project=project):
                 self._begun.add(run_id)
                 self._hold_place(run_id, queue, group, project)
+                if change.is_apart:
+                    self.gates.apart.add(run_id)
+                    self._note_free_place(queue, group, project)
             case ch.RunEnded(run_id=run_id):
                 self._end_run(run_id)
             case ch.AgentChanged():
@@ -336,7 +339,9 @@ class View:
         if held is None:
             return
         self._requeue(self._waiting.get(run_id, {}).values())
-        queue, group, name = held
+        self._note_free_place(*held)
+
+    def _note_free_place(self, queue: str, group: str | None, name: str) -> None:
         waiting = list(self._lines_of_group.get(group, {})) if group is not None else []
         if (settings := self.queues.get(queue)) is not None and settings.limit is not None:
             waiting += [line for band in self.bands.values() if band.queue is settings for line in band.all_lines()]

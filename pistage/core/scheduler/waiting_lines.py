@@ -55,6 +55,10 @@ class Band:
         of_queue = 0 if self.is_untrusted else self.queue.priority
         return of_queue + self.priority + max(0, now - self.served_at) // AGEING_MS
 
+    def level_among_projects(self, now: int) -> int:
+        """The urgency against other projects. Editors choose the priority of runs, so that counts only in their own."""
+        return self.level(now) - self.priority
+
     def all_lines(self) -> Iterator[WaitingLine]:
         """All lines, in no particular order."""
         for of_shape in self.lines.values():
@@ -70,6 +74,7 @@ class Gates:
     begun: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)  # run -> its queue, group and project
     projects: dict[str, set[str]] = field(default_factory=dict)
     are_queues_by_project: bool = True
+    apart: set[str] = field(default_factory=set)  # untrusted runs, which count only against their like
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
         self.begun[run_id] = (queue, group, project)
@@ -81,6 +86,7 @@ class Gates:
     def release(self, run_id: str) -> tuple[str, str | None, str] | None:
         """Stop counting a run. Returns its queue, group and project; None if it was not counted."""
         held = self.begun.pop(run_id, None)
+        self.apart.discard(run_id)
         if held is not None:
             queue, group, project = held
             for holders, key in ((self.queues[queue], project), (self.groups, group), (self.projects, project)):
@@ -96,8 +102,12 @@ class Gates:
         """How many runs count towards the limit of the band's queue."""
         by_project = self.queues.get(band.queue.name, {})
         if self.are_queues_by_project:
-            return len(by_project.get(band.project.name, ()))
-        return sum(map(len, by_project.values()))
+            return self._count(by_project.get(band.project.name, set()), band)
+        return sum(self._count(runs, band) for runs in by_project.values())
+
+    def count_in_project(self, band: Band) -> int:
+        """How many runs count towards the quota of the band's project."""
+        return self._count(self.projects.get(band.project.name, set()), band)
 
     def is_open(self, band: Band, gate: Gate) -> bool:
         """Whether limits allow another run of this line to start."""
@@ -106,6 +116,9 @@ class Gates:
         if gate.group is not None and len(self.groups.get(gate.group, ())) >= gate.limit:
             return False
         project = band.project
-        if project.quota.runs is not None and len(self.projects.get(project.name, ())) >= project.quota.runs:
+        if project.quota.runs is not None and self.count_in_project(band) >= project.quota.runs:
             return False
         return not project.is_full and (band.queue.limit is None or self.count_in_queue(band) < band.queue.limit)
+
+    def _count(self, runs: set[str], band: Band) -> int:
+        return len(runs) if band.is_untrusted else len(runs) - len(runs & self.apart)

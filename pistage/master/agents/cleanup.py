@@ -104,16 +104,19 @@ class Cleanup:
             pipelines = await retention_queries.every_pipeline(snapshot)
         for pipeline in pipelines:
             if (bounds := settings.of(pipeline).history) is not None:
-                await self._remove_runs_of(pipeline, bounds)
+                for is_untrusted in (False, True):
+                    await self._remove_runs_of(pipeline, bounds, is_untrusted=is_untrusted)
 
-    async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention) -> None:
+    async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention, *, is_untrusted: bool) -> None:
         last, kept, now = "", Kept(runs=0, output_bytes=0), self._earliest_ms()
         if bounds.runs_max is not None:
             async with self._replica.reader.single() as snapshot:
-                kept = await retention_queries.history(snapshot, pipeline)
+                kept = await retention_queries.history(snapshot, pipeline, is_untrusted=is_untrusted)
         while True:
             async with self._replica.reader.single() as snapshot:
-                runs = await retention_queries.oldest_runs(snapshot, pipeline, last, REMOVALS_MAX, now=now)
+                runs = await retention_queries.oldest_runs(
+                    snapshot, pipeline, last, REMOVALS_MAX, now=now, is_untrusted=is_untrusted
+                )
             decision = decide(bounds, runs, kept, now)
             if decision.drops:
                 outcome = await self._replica.propose(RemoveRuns(removals=decision.drops, owner=_OWNER))

@@ -15,6 +15,8 @@ from pistage import wire
 from pistage.background import running
 from pistage.client.shells.line import ShellLine
 from pistage.core import limits
+from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
 from pistage.master.group.replica import Replica
@@ -34,6 +36,7 @@ class AskedShell:
     agent_name: str
     user: str
     credential: str
+    project: str = DEFAULT_PROJECT
     asked_at: float = field(default_factory=time.monotonic)
     is_allowed: bool = False  # its run is marked
     agent_line: asyncio.Future[ShellLine] | None = None  # once it is claimed
@@ -56,10 +59,12 @@ class ShellRelay:
         oldest = time.monotonic() - _CLAIM_S
         self._shells = {key: one for key, one in self._shells.items() if one.agent_line or one.asked_at > oldest}
         shells, attempt_id = self._shells.values(), shell.order.attempt_id
+        own = sum(one.project == shell.project for one in shells)
         for whose, count, most in (
             ("this task", sum(one.order.attempt_id == attempt_id for one in shells), limits.SHELLS_OF_ATTEMPT_MAX),
             (shell.user, sum(one.user == shell.user for one in shells), limits.SHELLS_OF_USER_MAX),
             ("the cluster", len(shells), limits.SHELLS_MAX),
+            ("the project", own, share_of(limits.SHELLS_MAX, of_others=len(shells) - own)),
         ):
             if count >= most:
                 raise PistageError(Code.CONFLICT, f"{whose} has {count} shells, which is the most", hint="end one")

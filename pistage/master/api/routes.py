@@ -64,6 +64,7 @@ from pistage.master.api.triggers.notices import NoticeHandlers
 from pistage.master.api.triggers.schedules import ScheduleHandlers
 from pistage.master.api.triggers.webhook_receiver import HookHandlers
 from pistage.master.api.triggers.webhooks import WebhookHandlers
+from pistage.master.api.visitors import with_allow_list
 from pistage.master.web import http
 from pistage.master.web.caller import CONFIRM
 from pistage.master.web.http import Handler
@@ -122,7 +123,7 @@ def routes_of(context: ApiContext) -> list[declaration.Route]:
     routes = []
     for route_class in (one for classes in ROUTE_CLASSES.values() for one in classes):
         owner = wire(route_class, context)
-        routes += [replace(one, handler=_handler_of(one, owner, context.masters)) for one in routes_in(route_class)]
+        routes += [replace(one, handler=_handler_of(one, owner, context)) for one in routes_in(route_class)]
     return routes
 
 
@@ -136,8 +137,11 @@ def served(routes: Sequence[declaration.Route]) -> list[tuple[str, str, Handler]
     return [(one.method, _for_any_name(path), one.handler) for one in routes for path in (one.path, *one.aliases)]
 
 
-def _handler_of(route: declaration.Route, owner: object, masters: Masters) -> Handler:
-    answer = _answered_by(route, _confirmed(MethodType(route.handler, owner)), masters)
+def _handler_of(route: declaration.Route, owner: object, context: ApiContext) -> Handler:
+    handler: Handler = MethodType(route.handler, owner)
+    if route.permission is Permission.VISITOR:
+        handler = with_allow_list(route.template, handler, context.callers)
+    answer = _answered_by(route, _confirmed(handler), context.masters)
     if (before := route.before) is None:
         return with_query_check(route, answer)
 

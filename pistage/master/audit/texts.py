@@ -64,6 +64,8 @@ _SHOWN: Final = {
     "rule.branches": "branches",
     "rule.tags": "tags",
     "rule.allows_untrusted": "untrusted",
+    "allows_untrusted": "untrusted",
+    "receiver.allows_untrusted": "untrusted",
     "agent_id": "agent",
     "agents_max": "agents",
     "with_agents": "with_agents",
@@ -89,6 +91,8 @@ _SHOWN: Final = {
     "forge.url": "url",
     "repository.url": "url",
     "repository.forks": "forks",
+    "repository.untrusted_branches": "untrusted_branches",
+    "repository.untrusted_authors": "untrusted_authors",
 }
 
 

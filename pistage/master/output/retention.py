@@ -67,19 +67,22 @@ class OutputRetention:
             ]
         drops: list[Drop] = []
         for pipeline in due:
-            await self._decide(pipeline, settings, now, drops)
+            for is_untrusted in (False, True):
+                await self._decide(pipeline, settings, now, drops, is_untrusted=is_untrusted)
         await self._propose(drops)
 
-    async def _decide(self, pipeline: Pipeline, settings: RetentionSettings, now: int, drops: list[Drop]) -> None:
+    async def _decide(
+        self, pipeline: Pipeline, settings: RetentionSettings, now: int, drops: list[Drop], *, is_untrusted: bool
+    ) -> None:
         """Add to `drops` the runs of the pipeline that lose their output; propose them whenever a command is full."""
         retention, last = settings.of(pipeline), None
         kept = Kept(runs=0, output_bytes=0)
         if retention.runs_max is not None or retention.bytes_max is not None:
             async with self._replica.reader.single() as snapshot:
-                kept = await retention_queries.usage(snapshot, pipeline)
+                kept = await retention_queries.usage(snapshot, pipeline, is_untrusted=is_untrusted)
         while True:
             async with self._replica.reader.single() as snapshot:
-                runs = await retention_queries.oldest(snapshot, pipeline, last, DROPS_MAX)
+                runs = await retention_queries.oldest(snapshot, pipeline, last, DROPS_MAX, is_untrusted=is_untrusted)
             decision = decide(retention, runs, kept, now)
             drops.extend(decision.drops)
             while len(drops) >= DROPS_MAX:

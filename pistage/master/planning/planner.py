@@ -113,6 +113,11 @@ class Submission:
         return self.is_untrusted or bool(self.hold_s)
 
     @property
+    def has_text_of_stranger(self) -> bool:
+        """Whether a stranger may have written its definition, which then finds only actions that are open."""
+        return (self.is_untrusted and self.action is None) or (self.commit is not None and self.commit.git.is_untrusted)
+
+    @property
     def size(self) -> int:
         """How much text may have to be read for it, beside that of actions."""
         return len(self.text) if self.commit is None else sum(map(len, self.commit.files.values()))
@@ -215,7 +220,8 @@ class Planner:
 
         asked = _Asked(submission, self._may_share(), self._knows_approvals())
         if self._recent is None or (key := asked.key()) is None:
-            return await self._with_actions(project, partial(self._make_plan, asked), size=submission.size)
+            make, is_stranger = partial(self._make_plan, asked), submission.has_text_of_stranger
+            return await self._with_actions(project, make, size=submission.size, is_for_stranger=is_stranger)
         if (known := await self._recent.find(project, key)) is not None:
             return known
 
@@ -352,9 +358,11 @@ class Planner:
             project, lambda actions: form_schema(_text_of(submission, actions)), size=len(submission.text)
         )
 
-    async def _with_actions(self, project: str, work: Callable[[Actions], T], *, size: int = 0) -> T:
+    async def _with_actions(
+        self, project: str, work: Callable[[Actions], T], *, size: int = 0, is_for_stranger: bool = False
+    ) -> T:
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._waiting.append(_Job(project, work, answer, size <= _SMALL_BYTES))
+        self._waiting.append(_Job(project, work, answer, size <= _SMALL_BYTES, is_for_stranger))
         self._begin()
         return await answer
 
@@ -408,7 +416,7 @@ class _Asked:
         submission = self.submission
         if submission.is_stored or submission.commit is not None or submission.size > _SMALL_BYTES:
             return None
-        if not _is_small(submission.parameters):
+        if submission.is_untrusted or not _is_small(submission.parameters):
             return None
         return dumps(submission.parameters), (_KEYED(submission), self.may_share, self.knows_approvals)
 
@@ -436,12 +444,14 @@ class _Job:
     work: Callable[[Actions], Any]
     answer: asyncio.Future[Any]
     is_small: bool
+    is_for_stranger: bool
 
     def result(self, opened: Callable[[], sqlite3.Connection]) -> _Result:
         if self.answer.done():  # the client hung up
             return _Result(None)
         try:
-            return _Result(self.work(_catalogue(opened, self.project)))
+            catalogue = _open_catalogue if self.is_for_stranger else _catalogue
+            return _Result(self.work(catalogue(opened, self.project)))
         except Exception as error:
             return _Result(None, error)
 
@@ -460,6 +470,15 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Action
         yield from action_queries.names(opened(), project, _NAMES_MAX)
 
     return Catalogue(lambda name: action_queries.newest(opened(), project, name) or predefined_action(name), names)
+
+
+def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Actions:
+    """To a stranger, an action that is not open does not exist."""
+    whole, names = _catalogue(opened, project), action_queries.open_names(opened(), project)
+    return Catalogue(
+        lambda name: whole(name) if name in names else predefined_action(name),
+        lambda: [*predefined_actions(), *names[:_NAMES_MAX]],
+    )
 
 
 def predefined_action(name: str) -> ActionText | None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from pistage.core.commands import HeadMove
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts, PullRequest
 from pistage.core.repositories import merge_queue
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, kind_of, move_to
+from pistage.core.repositories.distrust import Distrust
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.mirror import MasterMirror
 
@@ -25,11 +26,12 @@ class CommitReader:
     default_branch: str
     sender: str
     were_open: tuple[SeenHead, ...] = ()  # pull requests, at the look before: one may be merged during this look
+    distrust: Distrust = field(default_factory=Distrust)
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
         """What is known of a move without its commit."""
         kind, forge = kind_of(move.ref), self.at_forge
-        return GitFacts(
+        facts = GitFacts(
             repository=self.name,
             event=kind,
             commit=move.after,
@@ -41,6 +43,7 @@ class CommitReader:
             url="" if forge is None else forge.url,
             commit_url="" if forge is None else forge.commit_url(move.after),
         )
+        return self.distrust.marked(facts)
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
         """The commit as each move of the event sees it; none if it is no commit. PistageError as of `MasterMirror`.
@@ -58,6 +61,8 @@ class CommitReader:
         )
         if facts[0].branch and (queued := await self._queued_in(event)) is not None:
             push = replace(facts[0], pull_request=queued)
+            if not queued.is_fork and await self._has_marked_code(event, queued):
+                push = replace(push, is_marked_untrusted=True)
             facts[:1] = [push, replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)]
         return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
 
@@ -79,7 +84,7 @@ class CommitReader:
         """The pull request in a branch of the merge queue. It is a fork's if the branch has code of any fork."""
         if self.at_forge is None or merge_queue.queued_in(event.git_ref, {}) is None:
             return None
-        pulls = {one.number: one for head in (*self.were_open, *self.seen.values()) if (one := head.pull_request)}
+        pulls = self._pull_requests()
         about = merge_queue.queued_in(event.git_ref, pulls)
         if about is None or about.is_fork:
             return about
@@ -87,3 +92,14 @@ class CommitReader:
             return replace(about, is_fork=True)
         added = await self.mirror.commits_between(base.commit, event.commit)
         return replace(about, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))
+
+    async def _has_marked_code(self, event: RepositoryEvent, queued: PullRequest) -> bool:
+        """Whether a branch of the merge queue has the code of a pull request that the repository distrusts."""
+        pulls = {n: replace(one, is_fork=self.distrust.covers(one)) for n, one in self._pull_requests().items()}
+        if not any(one.is_fork for one in pulls.values()):
+            return False
+        added = await self.mirror.commits_between(self.seen[BRANCHES + queued.base].commit, event.commit)
+        return self.distrust.covers(queued) or merge_queue.has_code_of_fork(added, self.seen, pulls)
+
+    def _pull_requests(self) -> dict[int, PullRequest]:
+        return {one.number: one for head in (*self.were_open, *self.seen.values()) if (one := head.pull_request)}

@@ -16,6 +16,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, events_between, heads_of, move_to
+from pistage.core.repositories.distrust import Distrust
 from pistage.core.repositories.settings import ForkRule
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.group.replica import Replica
@@ -28,6 +29,7 @@ from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.skipper import Skipper
+from pistage.master.state.queries.access import project_queries
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.wire.git import GitRemote
 
@@ -136,6 +138,8 @@ class Looker:
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
+            project = (await project_queries.settings_of(snapshot, [repository.project]))[repository.project]
+        reader = replace(reader, distrust=Distrust.of(repository.settings, is_strict=project.is_strict))
         events, unread = events_between(known, reader.seen, reader.were_open), []
         for event in events:
             try:
@@ -213,13 +217,15 @@ class Looker:
         commits = await reader.read(event)
         if not commits:
             return [replace(first, reason="it names no commit")]
-        if (is_of_fork := commits[0].git.is_of_fork) and ignores_forks:  # in the merge queue
+        if commits[0].git.is_of_fork and ignores_forks:  # in the merge queue
             return [replace(first, reason=_IGNORED)]
         if first.ref == BRANCHES + reader.default_branch:
             await follow_default_branch(self._parts.replica, self._parts.planner, repository, commits[0])
         moves = await self._with_runs(repository, reader, event, commits)
         is_counted = any(move.runs for move in moves) and not repository.is_restored  # whose runs do not start
-        is_admitted = not is_counted or self._rate.admits(is_of_fork=is_of_fork, is_tag=first.ref.startswith(TAGS))
+        is_admitted = not is_counted or self._rate.admits(
+            is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
+        )
         return moves if is_admitted else event_runs.refused(moves, _TOO_MANY)
 
     async def _with_runs(

@@ -19,6 +19,7 @@ from pistage.core.definition.templates.notice_messages import TEST, NoticeConten
 from pistage.core.machine import Outcome
 from pistage.core.notices import NoticeState, Receiver, retry_delay_ms
 from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import notification_queries
@@ -46,6 +47,7 @@ class RequestSender(Protocol):
 class _Target:
     """The notices for one receiver; `due` is a heap by time."""
 
+    project: str
     due: list[tuple[int, Key]] = field(default_factory=list)
     in_flight: int = 0
 
@@ -69,7 +71,7 @@ class Notifier:
         self._reveal = reveal  # opens the credentials of a receiver
         self._targets: dict[str, _Target] = {}
         self._due_at: dict[Key, int] = {}
-        self._in_flight: set[Key] = set()
+        self._in_flight: dict[Key, str] = {}  # with their projects
         self._changed: set[Key] = set()
         self._has_new = asyncio.Event()
         self._is_idle = asyncio.Event()  # no notice is due
@@ -119,7 +121,7 @@ class Notifier:
     # --- waiting notices --------------------------------------------------------------------------------------------
 
     async def _reload_changed(self) -> None:
-        changed = self._changed - self._in_flight  # those in flight are reloaded afterwards
+        changed = self._changed - self._in_flight.keys()  # those in flight are reloaded afterwards
         if not changed:
             return
         self._changed -= changed
@@ -132,7 +134,7 @@ class Notifier:
     def _add(self, there: list[notification_queries.WaitingNotice]) -> None:
         for one in there:
             self._due_at[one.key] = one.due_at
-            heapq.heappush(self._targets.setdefault(one.target, _Target()).due, (one.due_at, one.key))
+            heapq.heappush(self._targets.setdefault(one.target, _Target(one.project)).due, (one.due_at, one.key))
 
     # --- delivery ----------------------------------------------------------------------------------------------
 
@@ -146,7 +148,7 @@ class Notifier:
             _, key = heapq.heappop(target.due)
             del self._due_at[key]
             target.in_flight += 1
-            self._in_flight.add(key)
+            self._in_flight[key] = target.project
             self._is_idle.clear()
             tasks.create_task(self._deliver(key, found[1]))
 
@@ -161,9 +163,13 @@ class Notifier:
             if not target.due:
                 if not target.in_flight:
                     del self._targets[name]
-            elif target.in_flight < limits.NOTICES_TO_ONE_AT_ONCE:
+            elif target.in_flight < limits.NOTICES_TO_ONE_AT_ONCE and self._has_share(target.project):
                 best = min(best or (target.due[0][0], name), (target.due[0][0], name))
         return best
+
+    def _has_share(self, project: str) -> bool:
+        own = list(self._in_flight.values()).count(project)
+        return own < share_of(limits.NOTICES_AT_ONCE, of_others=len(self._in_flight) - own)
 
     async def _deliver(self, key: Key, target: str) -> None:
         try:
@@ -172,7 +178,7 @@ class Notifier:
             if notice is not None:
                 await self._record(await self._try(notice))
         finally:
-            self._in_flight.discard(key)
+            self._in_flight.pop(key, None)
             self._targets[target].in_flight -= 1
             self._has_new.set()
 

@@ -223,11 +223,13 @@ def test_a_queue_is_listed_set_in_part_and_removed(
     known = {"name": "q", "priority": 5, "limit": 3, "placing": "pack", "is_set": True, "running": 1, "waiting": 2}
     master.queues = [known]
     assert pistage("queue", "ls") == 0
-    assert capsys.readouterr().out.splitlines()[1].split() == ["q", "5", "3", "pack", "1", "2", "yes"]
+    assert capsys.readouterr().out.splitlines()[1].split() == ["q", "5", "3", "pack", "1", "2", "yes", "yes"]
     assert pistage("queue", "set", "q", "--limit", "none") == 0
     assert master.requests[-1] == ("PUT", "/queues/q", {"priority": 5, "limit": None, "placing": "pack"})
     assert pistage("queue", "set", "new", "--limit", "2") == 0
     assert master.requests[-1] == ("PUT", "/queues/new", {"priority": 0, "limit": 2, "placing": "spread"})
+    assert pistage("queue", "set", "new", "--untrusted") == 0
+    assert master.requests[-1][2]["allows_untrusted"] is True
     assert pistage("queue", "rm", "q") == 0
     capsys.readouterr()
     for argv in (["--limit", "0"], ["--limit", "many"], ["--placing", "best"], ["--priority", "-1"], []):

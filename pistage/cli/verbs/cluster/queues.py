@@ -42,6 +42,7 @@ def list_queues(*, fmt: str, config: Config[ClientConfig]) -> None:
         "RUNNING": lambda queue: str(queue["running"]),
         "WAITING": lambda queue: str(queue["waiting"]),
         "SET": lambda queue: "yes" if queue["is_set"] else "-",
+        "UNTRUSTED": lambda queue: "yes" if queue.get("allows_untrusted", True) else "-",
     }
     stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
 
@@ -68,21 +69,35 @@ def _limit(value: str) -> int:
 @click.option(
     "--placing", type=click.Choice(["spread", "pack"]), help="Prefer the emptiest agent (spread) or the fullest (pack)."
 )
+@click.option(
+    "--untrusted/--no-untrusted",
+    "allows_untrusted",
+    default=None,
+    help="Whether untrusted runs may name it; at first not.",
+)
 @options.client_options
 def set_queue(
-    *, name: str, priority: int | None, limit: int | None, placing: str | None, config: Config[ClientConfig]
+    *,
+    name: str,
+    priority: int | None,
+    limit: int | None,
+    placing: str | None,
+    config: Config[ClientConfig],
+    allows_untrusted: bool | None = None,
 ) -> None:
-    if priority is None and limit is None and placing is None:
-        raise click.UsageError("nothing to set: give --priority, --limit or --placing")
+    if priority is None and limit is None and placing is None and allows_untrusted is None:
+        raise click.UsageError("nothing to set: give --priority, --limit, --placing or --untrusted")
 
     async def put() -> Queue:
         async with connect(config, may_found=True) as connection:
             known = next((one for one in await connection.client.fetch_queues() if one["name"] == name), _DEFAULTS)
+            was_open = bool(known.get("is_set") and known.get("allows_untrusted"))
             return await connection.client.put_queue(
                 name,
                 priority=known["priority"] if priority is None else priority,
                 limit=known["limit"] if limit is None else limit or None,
                 placing=known["placing"] if placing is None else placing,
+                allows_untrusted=was_open if allows_untrusted is None else allows_untrusted,
             )
 
     queue = signals.run(put())

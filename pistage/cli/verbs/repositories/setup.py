@@ -39,6 +39,20 @@ if TYPE_CHECKING:
     type=click.Choice(["approve", "run", "ignore"]),
     help="Runs of pull requests from forks wait for an approval (at first), run at once, or are not made.",
 )
+@click.option(
+    "--untrusted-branch",
+    "branches",
+    multiple=True,
+    metavar="PATTERN",
+    help="Runs of such branches are untrusted; repeatable. Replaces the list; '' empties it.",
+)
+@click.option(
+    "--untrusted-author",
+    "authors",
+    multiple=True,
+    metavar="LOGIN",
+    help="The same for what this account at the forge pushes or opens, and for pushes of unknown senders.",
+)
 @click.option("--move", "is_move", is_flag=True, help="Change its address although the former one still answers.")
 @options.duration_option("--poll", "poll_s", "Make no hook, and look so often; 30s with --url.")
 @click.option("--url", metavar="URL", help="The HTTP or HTTPS address of a repository without a forge.")
@@ -58,8 +72,12 @@ def add_repository(
     ca_file: Path | None,
     config: Config[ClientConfig],
     is_move: bool = False,
+    branches: tuple[str, ...] = (),
+    authors: tuple[str, ...] = (),
 ) -> None:
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
+    marks = {"untrusted_branches": branches, "untrusted_authors": authors}
+    body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
     body |= {"authority": read_secret(ca_file) if ca_file else ""}
     if url is None:

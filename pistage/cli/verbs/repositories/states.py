@@ -94,6 +94,9 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     yield f"  events   {line(_events_of(repository))}"
     if repository["forge"]:
         yield f"  forks    {line(repository['forks'])}"
+    for kind, key in (("branches", "untrusted_branches"), ("authors", "untrusted_authors")):
+        if marked := repository.get(key):
+            yield f"  untrusted {kind}: {line(', '.join(marked))}"
     yield f"  owner    {line(repository['owner'])}"
 
 

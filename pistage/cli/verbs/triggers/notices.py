@@ -46,6 +46,7 @@ def list_receivers(*, fmt: str, config: Config[ClientConfig]) -> None:
         "PIPELINES": _pipelines_cell,
         "SIGNED": lambda one: "yes" if one["has_secret"] else "-",
         "BY": lambda one: str(one.get("owner") or "-"),
+        "UNTRUSTED": lambda one: "yes" if one.get("allows_untrusted") else "-",
     }
     stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
 
@@ -78,6 +79,12 @@ def list_receivers(*, fmt: str, config: Config[ClientConfig]) -> None:
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
     help="File with the key to sign with.",
 )
+@click.option(
+    "--untrusted",
+    "allows_untrusted",
+    is_flag=True,
+    help="Let untrusted runs name it in `notify`, with a body of theirs.",
+)
 @options.client_options
 def add_receiver(
     *,
@@ -90,10 +97,12 @@ def add_receiver(
     headers: tuple[str, ...],
     secret_file: Path | None,
     config: Config[ClientConfig],
+    allows_untrusted: bool = False,
 ) -> None:
     if when_named and pipelines:
         raise click.UsageError("--when-named and --pipeline exclude each other")
     asked: dict[str, Any] = {"url": url, "headers": dict(map(_header, headers))}
+    asked |= {"allows_untrusted": True} if allows_untrusted else {}
     asked |= {"on": list(on)} if on else {}
     asked |= {"pipelines": list(pipelines)} if pipelines or when_named else {}
     asked |= {"body": read_text(body_file, code=Code.USAGE)} if body_file is not None else {}

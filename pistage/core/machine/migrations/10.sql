@@ -17,6 +17,12 @@ ALTER TABLE head ADD COLUMN skips TEXT;
 ALTER TABLE token ADD COLUMN known_by TEXT;
 ALTER TABLE webhook ADD COLUMN known_by TEXT;
 ALTER TABLE project ADD COLUMN is_strict INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE action ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;
+ALTER TABLE queue ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;
+DROP INDEX run_with_output;
+CREATE INDEX run_with_output
+  ON run (project, name, finished_at, id, output_bytes, is_untrusted, output_dropped_at, is_pinned)
+  WHERE finished_at IS NOT NULL AND output_dropped_at IS NULL AND is_pinned = 0;
 ALTER TABLE commit_status RENAME TO former_status;
 CREATE TABLE commit_status (
   repository_id TEXT NOT NULL,

@@ -84,13 +84,17 @@ def _question(git: GitFacts) -> str:
 def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
     git = run.plan.git
     fork = git.pull_request if git is not None and git.is_of_fork else None
+    if fork is not None:
+        stranger = strangers.of_pull_request(f"repository {repository.name}", fork.number)
+    else:
+        stranger = f"{ref_text(git.ref)} of repository {repository.name}" if git and git.is_untrusted else None
     return Origin(
         project=repository.project,
         owner=repository.owner,
         source=run.source,
         repository_id=repository.id,
         trigger=Trigger(kind=Starter.REPOSITORY, name=repository.name),
-        is_untrusted=fork is not None,
+        is_untrusted=stranger is not None,
         needs_approval=fork is not None and repository.settings.forks is not ForkRule.RUN,
-        stranger=None if fork is None else strangers.of_pull_request(f"repository {repository.name}", fork.number),
+        stranger=stranger,
     )

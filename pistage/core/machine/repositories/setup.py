@@ -12,6 +12,7 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import file_schedules
 from pistage.core.machine.runs import kept_files
+from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.subjects import Subject
 from pistage.core.machine.triggers import schedules
 from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY, SecretRule
@@ -36,6 +37,7 @@ _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM repository_event WHERE repository_id = ?",
     "DELETE FROM repository WHERE id = ?",
 )
+_LIMIT: Final = SharedLimit(rows="repository", things="repositories", verb="repo")
 
 
 def carry_out(tx: Transaction, command: c.SetupCommand) -> dict[str, object]:
@@ -96,7 +98,7 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     known = tx.db.execute("SELECT id, spec FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()
     before: Repository | None = known and codec.from_json(Repository, known[1])
     if before is None:
-        _refuse_too_many(tx)
+        _LIMIT.refuse_unless_room(tx, project, most=limits.REPOSITORIES_MAX)
     elif not command.is_move:
         refuse_other_address(name, before, repository)
     if command.sealed is not None:
@@ -143,13 +145,6 @@ def _refuse_with_repositories(tx: Transaction, project: str, forge: str, refused
         listed = ", ".join(names[:5]) + (", …" if len(names) > 5 else "")
         message = f"{refused}the forge {forge!r} has repositories: {listed}"
         raise PistageError(Code.CONFLICT, message, hint="remove them first with pistage repo rm")
-
-
-def _refuse_too_many(tx: Transaction) -> None:
-    (count,) = tx.db.execute("SELECT COUNT(*) FROM repository").fetchone()
-    if count >= limits.REPOSITORIES_MAX:
-        message = f"there are {count} repositories; a cluster has at most {limits.REPOSITORIES_MAX}"
-        raise PistageError(Code.CONFLICT, message, hint="remove some with pistage repo rm")
 
 
 def _has_forge(tx: Transaction, project: str, name: str) -> bool:

@@ -11,12 +11,13 @@ from pistage.core.machine.access.walls import has_walls
 from pistage.core.machine.outcome import SendAssignment, Transaction
 from pistage.core.machine.runs import states
 from pistage.core.machine.runs.project_rooms import ProjectRoom
+from pistage.core.machine.runs.strangers import IS_APART
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
 _TASK = """
 SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus_milli, task.memory_bytes, task.gpus,
-  run.state, run.owner, run.project, run.queue, run.concurrency, run.concurrency_limit
+  run.state, run.owner, run.project, run.queue, run.concurrency, run.concurrency_limit, run.is_untrusted
 FROM task JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
 _USED = """
@@ -27,7 +28,9 @@ WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running')
 _AGENT = "SELECT epoch, state, is_draining, cpus_milli, memory_bytes, gpus, slots FROM agent WHERE id = ?"
 _GIVEN_TO = "SELECT projects FROM agent_projects WHERE agent_id = ?"
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
-_IN_QUEUE = "SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1)"
+_IN_QUEUE = f"""
+SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1) AND (? OR NOT {IS_APART})
+"""
 # The networks and volumes of a gang are on the agent of its latest attempt, as long as that agent is up.
 _GANG_AGENT = """
 SELECT attempt.agent_id, agent.state FROM attempt
@@ -95,11 +98,11 @@ def _assign(
     project = projects.get(task[10])
     if project is None:
         project = projects[task[10]] = ProjectRoom(tx.db, task[10])
-    project.refuse_unless_free(room.given_to, wanted, is_first=run_state == State.QUEUED)
+    project.refuse_unless_free(room.given_to, wanted, is_first=run_state == State.QUEUED, is_untrusted=bool(task[14]))
     if gang is not None:
         _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
     if run_state == State.QUEUED:
-        _refuse_unless_run_may_begin(tx.db, *task[10:])
+        _refuse_unless_run_may_begin(tx.db, *task[10:14], is_untrusted=bool(task[14]))
     room.take(wanted)
     project.take(wanted)
     if gang is not None:
@@ -146,7 +149,7 @@ def _refuse_unless_with_its_gang(
 
 
 def _refuse_unless_run_may_begin(
-    db: sqlite3.Connection, project: str, queue: str, group: str | None, limit: int
+    db: sqlite3.Connection, project: str, queue: str, group: str | None, limit: int, *, is_untrusted: bool
 ) -> None:
     if group is not None and db.execute(_IN_GROUP, (group,)).fetchone()[0] >= limit:
         raise PistageError(Code.CONFLICT, f"{limit} runs of the concurrency group {group!r} are running")
@@ -154,5 +157,5 @@ def _refuse_unless_run_may_begin(
     if row is None or row[0] is None:
         return
     counted = project if has_walls(db) else None
-    if db.execute(_IN_QUEUE, (queue, counted)).fetchone()[0] >= row[0]:
+    if db.execute(_IN_QUEUE, (queue, counted, is_untrusted)).fetchone()[0] >= row[0]:
         raise PistageError(Code.CONFLICT, f"{row[0]} runs of the queue {queue!r} are running")

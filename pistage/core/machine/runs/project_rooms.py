@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from pistage.core.changes import ProjectChanged
+from pistage.core.machine.runs.strangers import IS_APART
 from pistage.core.quotas import Quota, takes_tasks_of
 from pistage.errors import Code, PistageError
 
@@ -20,7 +21,7 @@ CROSS JOIN attempt ON attempt.id = task.attempt_id AND attempt.state IN ('queued
 _RESERVED: Final = f"""
 SELECT TOTAL(task.cpus_milli), TOTAL(task.memory_bytes), TOTAL(task.gpus) FROM {RESERVING} WHERE run.project = ?
 """
-_RUNNING: Final = "SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running'"
+_RUNNING: Final = f"SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND (? OR NOT {IS_APART})"
 
 
 def project_in(row: Sequence[Any]) -> ProjectChanged:
@@ -40,7 +41,9 @@ class ProjectRoom:
         self._is_limited = self._project.quota.limits_resources
         self._used = [int(total) for total in db.execute(_RESERVED, (name,)).fetchone()] if self._is_limited else []
 
-    def refuse_unless_free(self, given_to: Collection[str] | None, wanted: Sequence[int], *, is_first: bool) -> None:
+    def refuse_unless_free(
+        self, given_to: Collection[str] | None, wanted: Sequence[int], *, is_first: bool, is_untrusted: bool = False
+    ) -> None:
         """PistageError `conflict` unless a task may go to an agent with these projects, and the quota has room for it.
 
         `is_first` if the task would begin its run.
@@ -50,7 +53,8 @@ class ProjectRoom:
             raise PistageError(Code.CONFLICT, f"the agent takes no tasks of project {name}")
         if self._is_limited and not quota.has_room(self._used, wanted):
             raise PistageError(Code.CONFLICT, f"the quota of project {name} has no room")
-        if is_first and quota.runs is not None and self._db.execute(_RUNNING, (name,)).fetchone()[0] >= quota.runs:
+        counted = (name, is_untrusted)
+        if is_first and quota.runs is not None and self._db.execute(_RUNNING, counted).fetchone()[0] >= quota.runs:
             raise PistageError(Code.CONFLICT, f"{quota.runs} runs of project {name} are running")
 
     def take(self, wanted: Sequence[int]) -> None:

@@ -111,6 +111,8 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     about = {"run_id": command.run_id, "at": tx.at, "source": command.retry_of}
     apart = {"stranger": stranger, "group": concurrency.stored_group(space, plan.concurrency)}
     tx.db.execute(_COPY_RUN, about | apart | {"number": number, "owner": command.owner, "trigger": trigger})
+    if is_untrusted and repository_id is not None:
+        _confine(tx, project, command.run_id, plan)
     tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
     tx.db.execute(_COPY_LEGS, about)
     _set_hold(tx, command)
@@ -124,6 +126,14 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))
     remember_answer(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
+
+
+def _confine(tx: Transaction, project: str, run_id: str, head: Plan) -> None:
+    """Take from the retry of a stranger's file what has been closed since its first run."""
+    head, notes = strangers.confined(tx.db, project, head)
+    if notes:
+        confined = (codec.to_json(Plan, head), head.queue, codec.canonical_json(notes), run_id)
+        tx.db.execute("UPDATE run SET plan = ?, queue = ?, notes = ? WHERE id = ?", confined)
 
 
 def _set_hold(tx: Transaction, command: c.RetryRun) -> None:

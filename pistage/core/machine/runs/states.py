@@ -16,6 +16,7 @@ from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approval_requests, legs, outputs, queued_tasks, stored_bytes
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
+from pistage.core.machine.runs.strangers import BEGUN
 from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import When
 from pistage.errors import Code, PistageError
@@ -207,8 +208,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
     )
     if new is State.RUNNING:
         tx.record(run_id, "run_started")
-        row = tx.db.execute("SELECT queue, concurrency, project FROM run WHERE id = ?", (run_id,)).fetchone()
-        tx.changes.append(RunBegun(run_id, *row))
+        tx.changes.append(RunBegun(*tx.db.execute(f"{BEGUN} WHERE id = ?", (run_id,)).fetchone()))
     if new.is_terminal:
         stored_bytes.count_for_run(tx, run_id, output_bytes or 0)
         tx.changes.append(RunEnded(run_id))

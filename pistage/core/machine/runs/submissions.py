@@ -25,7 +25,7 @@ from pistage.core.machine.runs import strangers
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
-from pistage.core.model import State, Trigger, check_transition
+from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Overflow, Plan, Task, When
 from pistage.core.recent import Recent
@@ -79,6 +79,11 @@ class Origin:
     def group_space(self) -> str:
         """Among which runs the name of a concurrency group counts."""
         return strangers.group_space(self.project, self.stranger, self.repository_id)
+
+    @property
+    def has_text_of_stranger(self) -> bool:
+        """Whether a stranger may have written the definition. That of a webhook or of `after` is the project's own."""
+        return self.is_untrusted and self.trigger.kind not in {Starter.WEBHOOK, Starter.RUN}
 
     def priority_of(self, plan: Plan) -> int:
         """The priority that a run begins with: a stranger cannot ask for one."""
@@ -143,6 +148,8 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
         if (stranger, repository_id) != (origin.stranger, origin.repository_id):
             origin = replace(origin, stranger=stranger, repository_id=repository_id)
+    if origin.has_text_of_stranger:
+        runs = [(run_id, _confined(tx, origin.project, draft)) for run_id, draft in runs]
     groups.refuse_if_full(tx, origin.group_space, [draft.concurrency for _, draft in runs])
     made = _numbered(tx, origin.project, runs)
     run_rows = [_run_row(origin, tx.at, *one) for one in made]
@@ -170,6 +177,11 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         newest, ref = f"{made[-1][2].name}#{made[-1][1]}", ref_of(made[-1][2].plan, origin.repository_id)
         groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
     return [(run_id, number) for run_id, number, _ in made]
+
+
+def _confined(tx: Transaction, project: str, draft: Draft) -> Draft:
+    plan, notes = strangers.confined(tx.db, project, draft.plan)
+    return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
 
 
 def _stays_as_written(draft: Draft) -> bool:
@@ -229,6 +241,7 @@ class Draft:
     events: tuple[tuple[str, str], ...]  # kinds and fields of the events after run_submitted
     queued: tuple[_Queued, ...]
     has_due_tasks: bool
+    notes: tuple[str, ...] = ()  # for people
 
     @property
     def name(self) -> str:
@@ -242,7 +255,8 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     group = (groups.stored_group(origin.group_space, draft.concurrency), _limit_of(draft.concurrency))
     finished_at, output_bytes = (at, 0) if draft.state.is_terminal else (None, None)
     trust = (1 if origin.is_untrusted else None, origin.stranger)
-    end = ("[]", 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
+    notes = codec.canonical_json(draft.notes) if draft.notes else "[]"
+    end = (notes, 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
     return (*head, *started_by, draft.state, plan.refusal, origin.priority_of(plan), plan.queue, *group, *end)
 
 

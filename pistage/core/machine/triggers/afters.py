@@ -11,6 +11,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.approval_requests import inherit_starters
 from pistage.core.machine.runs.debug_marks import hand_to_later
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
+from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
 from pistage.core.trigger_settings import AfterRule
@@ -42,6 +43,7 @@ _FORGET = """
 DELETE FROM after_due WHERE after_id = :id AND outcome <> '' AND run_id NOT IN (
   SELECT run_id FROM after_due WHERE after_id = :id AND outcome <> '' ORDER BY at DESC, run_id DESC LIMIT :kept)
 """
+_LIMIT = SharedLimit(rows="after_rule", things="definitions that come after others", verb="after")
 
 
 def carry_out(tx: Transaction, command: c.AfterCommand) -> dict[str, object]:
@@ -163,13 +165,8 @@ def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
 
 
 def _refuse_too_many(tx: Transaction, command: c.PutAfter, known: str | None) -> None:
-    (count,) = tx.db.execute("SELECT COUNT(*) FROM after_rule").fetchone()
-    if known is None and count >= limits.AFTERS_MAX:
-        raise PistageError(
-            Code.CONFLICT,
-            f"{count} definitions come after others; a cluster has at most {limits.AFTERS_MAX}",
-            hint="remove some with pistage after rm",
-        )
+    if known is None:
+        _LIMIT.refuse_unless_room(tx, command.project, most=limits.AFTERS_MAX)
     for after in command.rule.afters:
         (others,) = tx.db.execute(
             "SELECT COUNT(*) FROM after_pipeline WHERE project = ? AND pipeline = ? AND after_id IS NOT ?",

@@ -15,6 +15,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import repository_id_of
 from pistage.core.machine.runs import concurrency, strangers
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
+from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.plan import Concurrency, Overflow
@@ -71,6 +72,7 @@ _MADE_BEFORE = "SELECT id FROM run WHERE schedule_id = ? AND nominal = ?"
 _WAITING = """
 SELECT COUNT(*) FROM run WHERE concurrency = ? AND state IN ('pending', 'queued') AND cancel_reason IS NULL
 """
+_LIMIT: Final = SharedLimit(rows="schedule", things="schedules", verb="cron")
 
 
 def carry_out(tx: Transaction, command: c.ScheduleCommand) -> dict[str, object]:
@@ -127,14 +129,8 @@ def _times_of(spec: str) -> tuple[str, str] | None:
 
 
 def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection[str]) -> None:
-    (count,) = tx.db.execute("SELECT COUNT(*) FROM schedule").fetchone()
     names = {new.name for new in command.schedules}
-    if count - len(known) + len(names) > limits.SCHEDULES_MAX:
-        raise PistageError(
-            Code.CONFLICT,
-            f"there are {count} schedules; a cluster has at most {limits.SCHEDULES_MAX}",
-            hint="remove some with pistage cron rm",
-        )
+    _LIMIT.refuse_unless_room(tx, command.project, most=limits.SCHEDULES_MAX, more=len(names) - len(known))
     if len(names) < len(command.schedules):
         raise PistageError(Code.INVALID, "two of these schedules have one name", hint="give each a name of its own")
     for new in command.schedules:

@@ -14,6 +14,7 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import strangers
 from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
+from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.secrets import SECRET_OF_WEBHOOK, SecretRule
@@ -47,6 +48,7 @@ _FORGET = """
 DELETE FROM webhook_delivery WHERE (webhook_id, key) IN (
   SELECT webhook_id, key FROM webhook_delivery WHERE until < ? ORDER BY until, webhook_id, key LIMIT ?)
 """
+_LIMIT: Final = SharedLimit(rows="webhook", things="webhooks", verb="webhook")
 
 
 def carry_out(tx: Transaction, command: c.WebhookCommand) -> dict[str, object]:
@@ -73,13 +75,7 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
         with secrets.overwriting(tx):
             tx.db.execute(_CHANGE, (*said, known))
         return {"is_new": False}
-    (count,) = tx.db.execute("SELECT COUNT(*) FROM webhook").fetchone()
-    if count >= limits.WEBHOOKS_MAX:
-        raise PistageError(
-            Code.CONFLICT,
-            f"there are {count} webhooks; a cluster has at most {limits.WEBHOOKS_MAX}",
-            hint="remove some with pistage webhook rm",
-        )
+    _LIMIT.refuse_unless_room(tx, command.project, most=limits.WEBHOOKS_MAX)
     head = (command.id, command.project, command.name, command.owner, tx.index, tx.at, tx.at)
     tx.db.execute(_INSERT, (*head, spec, command.action, secret, command.source))
     return {"is_new": True}

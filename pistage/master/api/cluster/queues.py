@@ -38,7 +38,8 @@ class QueueHandlers:
         caller = self.callers.caller_of(request)
         projects = None if caller.is_operator else caller.roles.keys()
         async with self.replica.reader.snapshot() as snapshot:
-            items = [_view(*queue) for queue in await scheduler_queries.queues(snapshot, projects)]
+            closed = await scheduler_queries.closed_queues(snapshot)
+            items = [_view(*queue, closed) for queue in await scheduler_queries.queues(snapshot, projects)]
             applied_index = await snapshot.applied_index()
         return http.answer({"items": items, "next": None, "applied_index": applied_index})
 
@@ -51,7 +52,8 @@ class QueueHandlers:
         needs_body=False,
         answers={200: Queue},
     )
-    @summary('Set a queue: {"priority", "limit" for each project, "placing"}; a key that is left out gets its default.')
+    @summary("""Set a queue: {"priority", "limit" for each project, "placing", "allows_untrusted"}; a key that is left
+    out gets its default.""")
     async def put(self, request: web.Request) -> web.Response:
         name = _name_in(request)
         expected = (
@@ -59,7 +61,7 @@ class QueueHandlers:
         )
         sent = await bodies.read(request, QueueBody, expected=expected)
         queue = QueueSettings(name=name, priority=sent.priority, limit=sent.limit, placing=sent.placing)
-        await self.replica.propose(PutQueue(queue=queue))
+        await self.replica.propose(PutQueue(queue=queue, allows_untrusted=sent.allows_untrusted))
         return await self._answer(name)
 
     @Route("DELETE", "/api/v1/queues/{name}", Permission.OPERATOR, By.LEADER, answers={204: None})
@@ -71,8 +73,9 @@ class QueueHandlers:
     async def _answer(self, name: str) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             found = [queue for queue in await scheduler_queries.queues(snapshot) if queue[0].name == name]
+            closed = await scheduler_queries.closed_queues(snapshot)
         # Somebody else may have reset the queue since the change.
-        return http.answer(_view(*found[0]) if found else _view(QueueSettings(name=name), False, 0, 0))
+        return http.answer(_view(*found[0], closed) if found else _view(QueueSettings(name=name), False, 0, 0, closed))
 
 
 def _name_in(request: web.Request) -> str:
@@ -86,12 +89,13 @@ def _name_in(request: web.Request) -> str:
     return name
 
 
-def _view(queue: QueueSettings, is_set: bool, running: int, waiting: int) -> dict[str, Any]:
+def _view(queue: QueueSettings, is_set: bool, running: int, waiting: int, closed: set[str]) -> dict[str, Any]:
     return {
         "name": queue.name,
         "priority": queue.priority,
         "limit": queue.limit,
         "placing": queue.placing,
+        "allows_untrusted": queue.name not in closed,
         "is_set": is_set,
         "running": running,
         "waiting": waiting,

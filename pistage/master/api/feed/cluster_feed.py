@@ -10,10 +10,12 @@ from itertools import islice, zip_longest
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import Outcome
+from pistage.core.shares import SharedPlaces
 from pistage.errors import Code, PistageError
-from pistage.master.api.feed.encoding import SCHEDULE_ID, encode_changes
+from pistage.master.api.feed.encoding import SCHEDULE_ID, encode_changes, for_visitor
 from pistage.master.api.feed.recent_changes import ChangedThing, FeedPosition, RecentChange, RecentChanges
 from pistage.master.group.replica import Replica
 
@@ -67,7 +69,7 @@ class ClusterFeed:
         self._waiting: dict[asyncio.Future[None], None] = {}  # in the order in which they came
         self._batches: dict[tuple[FeedPosition, Audience], FeedBatch] = {}
         self._reading = asyncio.Lock()
-        self._listeners = 0
+        self._listeners, self._places = 0, SharedPlaces("listeners")
         self.is_over = False  # this master stops
         self.status = self._status_now()
         replica.on_applied(self._note)
@@ -75,14 +77,15 @@ class ClusterFeed:
     # --- for listeners --------------------------------------------------------------------------------------------
 
     @contextmanager
-    def listening(self, *, is_visitor: bool = False) -> Iterator[None]:
+    def listening(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
         """Count a listener while the block runs. PistageError `unavailable` if there are too many."""
         most = limits.LISTENERS_MAX // 2 if is_visitor else limits.LISTENERS_MAX  # they must leave room for members
         if self._listeners >= most:
             raise PistageError(Code.UNAVAILABLE, f"{most} others listen here", hint="try again")
         self._listeners += 1
         try:
-            yield
+            with self._places.taken(project, limits.LISTENERS_MAX):
+                yield
         finally:
             self._listeners -= 1
 
@@ -106,7 +109,7 @@ class ClusterFeed:
         changes = [change for change in changes if change.number <= told.number and change.index > position.entry]
         await self._encode(changes)
         end = FeedPosition(max(told.number, position.number), max(told.entry, position.entry))
-        batch = _batch_of([change for change in changes if audience.hears(change)], end)
+        batch = _batch_of([change for change in changes if audience.hears(change)], end, audience)
         if told == self._told and len(self._batches) < _BATCHES_KEPT:
             self._batches[position, audience] = batch
         return batch
@@ -208,7 +211,7 @@ class ClusterFeed:
             self._news.set()
 
 
-def _batch_of(changes: Sequence[RecentChange], end: FeedPosition) -> FeedBatch:
+def _batch_of(changes: Sequence[RecentChange], end: FeedPosition, audience: Audience) -> FeedBatch:
     """The events of the changes, as many as are sent at once. `end` is the position after all of them."""
     parts: list[bytes] = []
     size = 0
@@ -218,7 +221,7 @@ def _batch_of(changes: Sequence[RecentChange], end: FeedPosition) -> FeedBatch:
         # A client that gets no further than this event must also get the others of the same entry when it returns.
         is_last = following is None or following.index > change.index
         index = change.index if is_last else change.index - 1
-        parts.append(b"id: %d\n%b" % (index, change.event))
+        parts.append(b"id: %d\n%b" % (index, for_visitor(change.event) if audience.is_visitor else change.event))
         size += len(change.event)
         if size >= _BATCH_BYTES and following is not None:
             return FeedBatch(b"".join(parts), FeedPosition(change.number, index))

@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final, Literal
 
+from pistage.master.api import visitors
 from pistage.master.api.feed.recent_changes import RecentChange, RecentChanges
 from pistage.master.api.views import runs as views
 from pistage.master.state.database import Snapshot
@@ -46,6 +47,13 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
 def event_text(kind: str, data: dict[str, Any]) -> bytes:
     """An event without its id, which its last change gives it."""
     return f"event: {kind}\ndata: {json.dumps(data, ensure_ascii=False)}\n\n".encode("utf-8", "replace")
+
+
+def for_visitor(event: bytes) -> bytes:
+    """The event of a run with the fields that visitors see. That of a removal has only its kind and id."""
+    if not event.startswith(b"event: run\n"):
+        return event
+    return event_text("run", visitors.RUN(json.loads(event.partition(b"\ndata: ")[2])))
 
 
 def _changed(kind: str, name: str) -> bytes:

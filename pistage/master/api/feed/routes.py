@@ -55,7 +55,7 @@ class FeedHandlers:
         )
         last = last_event(request)
         position = feed.newest if last is None else await self._position_of(last[0])
-        with feed.listening(is_visitor=audience.is_visitor):
+        with feed.listening(is_visitor=audience.is_visitor, project=audience.project):
             sender = SlicedResponse(request, "text/event-stream")
             await sender.begin()
             status = feed.status

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Final, assert_never
 
 from pistage.core import limits
+from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.shares import SharedPlaces
 from pistage.errors import Code, PistageError
 from pistage.master.api.output.encoding import LineWriter, encode_events
 from pistage.master.api.output.event_cache import EventCache
@@ -54,17 +56,19 @@ class ReaderResources:
         self.files = OutputFiles(directory)
         self.searchers = SearchPool()
         self.turns = FairShare()
+        self._places = SharedPlaces("readers of output")
         self.event_cache = EventCache(self.files, self.turns)
 
     @contextmanager
-    def reader(self, *, is_visitor: bool = False) -> Iterator[None]:
+    def reader(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
         """Count a reader while the block runs. PistageError `unavailable` if there are too many."""
         most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # they must leave room for members
         if self.turns.readers >= most:
             raise PistageError(Code.UNAVAILABLE, f"{most} others are reading output here", hint="try again")
         self.turns.readers += 1
         try:
-            yield
+            with self._places.taken(project, limits.READERS_MAX):
+                yield
         finally:
             self.turns.readers -= 1
 

@@ -74,7 +74,7 @@ class OutputHandlers:
         options = options_in(request)
         if options.form is AnswerFormat.EVENTS and last_event(request) == (http.LAST_EVENT, 0):
             return http.no_more_events()
-        with self.readers.reader(is_visitor=self.callers.is_visitor(request)):
+        with self.readers.reader(is_visitor=self.callers.is_visitor(request), project=self.callers.project_of(request)):
             return await self._logs(request, options)
 
     async def _logs(self, request: web.Request, options: OutputOptions) -> web.StreamResponse:

@@ -110,7 +110,7 @@ class SearchHandlers:
         cursor = _cursor_in(request)
         if not options.is_stale:
             await self.replica.read_barrier()
-        with self.readers.reader(is_visitor=self.callers.is_visitor(request)):
+        with self.readers.reader(is_visitor=self.callers.is_visitor(request), project=self.callers.project_of(request)):
             async with self.readers.searchers.slot():  # refuse now if there is none: later the answer has begun
                 pass
             sender = SlicedResponse(request, "application/x-ndjson", self.readers.turns)

@@ -25,6 +25,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repositories.setup import refuse_other_address
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
 from pistage.core.repositories.addresses import checked_path, checked_url, refuse_unless_name
+from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.repositories.settings import ForkRule, Repository
 from pistage.core.repositories.statuses import in_scope
 from pistage.errors import Code, PistageError
@@ -72,6 +73,16 @@ class _Addition:
     def forks(self) -> ForkRule:
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
 
+    def with_marks(self, settings: Repository) -> Repository:
+        """The settings with the untrusted branches and authors that were sent, else with the known ones."""
+        branches, authors = self.sent.untrusted_branches, self.sent.untrusted_authors
+        known = self.known.settings if self.known else settings
+        return replace(
+            settings,
+            untrusted_branches=known.untrusted_branches if branches is None else tuple(branches),
+            untrusted_authors=known.untrusted_authors if authors is None else tuple(authors),
+        )
+
 
 @dataclass
 class RepositorySetupHandlers:
@@ -99,13 +110,15 @@ class RepositorySetupHandlers:
         answers={201: AddedRepository, 200: AddedRepository},
     )
     @summary("""Add a repository, or mend it: {"forge", "path"}, or for operators {"url", "username", "password",
-    "authority"}; "poll_s", "forks". Makes its hook, tries a delivery, and lints the files of its default branch. Its
-    address changes with "move": true, or if its server does not have it at the former one.""")
+    "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors". Makes its hook, tries a delivery, and
+    lints the files of its default branch. Its address changes with "move": true, or if its server does not have it at
+    the former one.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         refuse_unless_name(name, "a repository", has_slashes=True)
         sent = await bodies.read(request, RepositoryBody, expected=_EXPECTED)
         _refuse_unless_one(sent)
+        _refuse_bad_marks(sent)
         if sent.url:
             self.callers.require(request, Permission.OPERATOR)
         until = asyncio.get_running_loop().time() + _ANSWER_S
@@ -201,6 +214,7 @@ class RepositorySetupHandlers:
 
     async def _store(self, addition: _Addition, settings: Repository, credentials: RepositoryCredentials | None) -> str:
         """Propose the repository, which keeps its credentials unless it gets new ones. Returns its id."""
+        settings = addition.with_marks(settings)
         command = PutRepository(
             id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
         )
@@ -263,6 +277,14 @@ def _about_scope(repository: StoredRepository) -> list[str]:
         return []
     context = in_scope("Pistage/ci", repository.status_scope)
     return [f"it was added elsewhere first, so its statuses have names of their own: {context} for ci.yaml"]
+
+
+def _refuse_bad_marks(sent: RepositoryBody) -> None:
+    for pattern in sent.untrusted_branches or ():
+        if not is_ref_pattern(pattern):
+            raise PistageError(Code.INVALID, f"untrusted_branches: {pattern[:100]!r} is no pattern", hint=REF_PATTERNS)
+    if sent.untrusted_authors and not sent.forge:
+        raise PistageError(Code.INVALID, "untrusted_authors: only a forge tells who pushed", hint="mark branches")
 
 
 def _refuse_unless_one(sent: RepositoryBody) -> None:

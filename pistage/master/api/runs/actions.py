@@ -58,10 +58,12 @@ class ActionHandlers:
         "/api/v1/actions/{name}",
         Permission.EDITOR,
         By.LEADER,
+        query="untrusted",
         body={JSON: JsonDefinition, **YAML},
         answers={201: RegisteredAction, 200: RegisteredAction},
     )
-    @summary("Register the definition in the body as the action {name}; a changed text makes a new version.")
+    @summary("""Register the definition in the body as the action {name}; a changed text makes a new version.
+    ?untrusted=1 lets the definitions of strangers use it, until ?untrusted=0.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         text = document_in(await http.read_body(request, bytes_max=limits.DOCUMENT_BYTES_MAX))
@@ -89,6 +91,7 @@ class ActionHandlers:
                 name=name,
                 text=text,
                 sha256=_sha256(text),
+                allows_untrusted=http.is_set(request, "untrusted") if "untrusted" in request.query else None,
             )
         )
         answered = {"name": name, "version": outcome.value["version"], "is_new": outcome.value["is_new"]}
@@ -115,6 +118,7 @@ class ActionHandlers:
                 "sha256": row["sha256"],
                 "updated_at": rfc3339(row["at"]),
                 "owner": row["owner"],
+                "allows_untrusted": bool(row["allows_untrusted"]),
             }
         described = self._about | await asyncio.to_thread(_predefined_about)
         ordered = [items[name] | {"about": described[items[name]["sha256"]]} for name in sorted(items)]

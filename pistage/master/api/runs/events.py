@@ -10,6 +10,7 @@ from aiohttp import web
 
 from pistage.api_types.runs import RunEvent
 from pistage.core import limits
+from pistage.master.api import visitors
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import EVENTS, JSON, By, PageOf, Route, summary
 from pistage.master.api.output.request import last_run_event
@@ -59,7 +60,7 @@ class EventHandlers:
             async with self.replica.reader.snapshot() as snapshot:
                 is_over = await run_queries.is_over(snapshot, run_id)
                 items = await _events_after(snapshot, run_id, after, _EVENTS_AT_ONCE)
-            for item in items:
+            for item in visitors.RUN_EVENT(items) if self.callers.is_visitor(request) else items:
                 await sender.event(str(item["id"]), item["kind"], json.dumps(item, ensure_ascii=False))
                 after = item["id"]
             await sender.flush()

@@ -83,6 +83,7 @@ class ShellHandlers:
             terminal=None if sent.terminal is None else wire.ShellTerminal(**sent.terminal.model_dump()),
         )
         where = {key: attempt[key] for key in ("run_id", "agent_id", "agent_name")}
+        where["project"] = self.callers.project_of(request)
         shell = AskedShell(order=order, user=caller.name, credential=caller.credential, **where)
         self.shell_relay.add(shell)
         try:

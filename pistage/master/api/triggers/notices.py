@@ -72,8 +72,8 @@ class NoticeHandlers:
     @Route(
         "PUT", "/api/v1/notices/{name}", Permission.EDITOR, By.LEADER, body=ReceiverBody, answers={200: ReceiverAnswer}
     )
-    @summary("""Set the receiver {name}: {"url", "on", "pipelines", "body", "headers", "secret"}. "pipelines" null
-    means all, [] only those whose definition names it. Replaces all earlier settings.""")
+    @summary("""Set the receiver {name}: {"url", "on", "pipelines", "body", "headers", "secret", "allows_untrusted"}.
+    "pipelines" null means all, [] only those whose definition names it. Replaces all earlier settings.""")
     async def put(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
@@ -162,6 +162,7 @@ async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
         "body": receiver.body,
         "headers": sorted(receiver.headers),
         "has_secret": bool(receiver.secret),
+        "allows_untrusted": receiver.allows_untrusted,
         "owner": row["owner"],
         "stopped": await _stop_reason(snapshot, row),
         "changed_at": rfc3339(row["at"]),

@@ -52,6 +52,8 @@ class RepositoryView:
             "forge": settings.forge,
             "poll_s": settings.poll_s,
             "forks": settings.forks,
+            "untrusted_branches": settings.untrusted_branches,
+            "untrusted_authors": settings.untrusted_authors,
             "owner": row["owner"],
             "stopped": await dependent_queries.stop_reason(
                 self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"], row["owner"]

@@ -18,6 +18,7 @@ from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.recent import Recent
+from pistage.master.api import visitors
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
 from pistage.master.api.views.usage import usage_by_step
@@ -153,11 +154,10 @@ def _as_row(columns: Mapping[str, object], **more: object) -> Row:
 
 
 def hide_from_visitor(run: dict[str, Any]) -> None:
-    """Take out of a shown run what needs a role: receivers of notices, names of secrets, inputs of approvals."""
-    run["notices"] = []
-    for task in run["tasks"]:
-        if task["approval"] is not None:
-            task["approval"] |= {"secrets": [], "inputs": {}}
+    """Take out of a shown run what needs a role. Call this before its ETag is made, which would confirm a guess."""
+    seen = visitors.RUN(run)
+    run.clear()
+    run |= seen
 
 
 async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, dict[str, Any]]:

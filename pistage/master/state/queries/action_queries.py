@@ -48,7 +48,8 @@ async def mentions(snapshot: Snapshot, project: str, action: str | None, word: s
 
 
 _NEWEST: Final = """
-SELECT name, MAX(version) AS version, sha256, owner, at FROM action WHERE project = ? GROUP BY name ORDER BY name
+SELECT name, MAX(version) AS version, sha256, owner, at, allows_untrusted FROM action WHERE project = ?
+GROUP BY name ORDER BY name
 """
 _VERSIONS: Final = """
 SELECT version, sha256, owner, at FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 500
@@ -81,6 +82,12 @@ def names(db: sqlite3.Connection, project: str, count: int) -> list[str]:
     """The first names of the registered actions."""
     sql = "SELECT DISTINCT name FROM action WHERE project = ? ORDER BY name LIMIT ?"
     return [name for (name,) in db.execute(sql, (project, count))]
+
+
+def open_names(db: sqlite3.Connection, project: str) -> list[str]:
+    """The names of the registered actions that strangers may use."""
+    sql = "SELECT DISTINCT name FROM action WHERE project = ? AND allows_untrusted ORDER BY name"
+    return [name for (name,) in db.execute(sql, (project,))]
 
 
 def newest(db: sqlite3.Connection, project: str, name: str) -> ActionText | None:

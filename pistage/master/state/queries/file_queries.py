@@ -279,10 +279,10 @@ async def cache_count(snapshot: Snapshot) -> int:
 async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, unused_since: int = 0) -> list[CacheKey]:
     """The caches that were not used for longest: `size` bytes of them, `count` of them, and all unused since a time.
 
-    Those of strangers make room first, so that they cannot push out any others.
+    Those of strangers make room first, so that they cannot push out any others; then those of the fullest project.
     """
     found: list[CacheKey] = []
-    for row in await snapshot.rows(_LEAST_USED, (unused_since, limits.STORED_REMOVALS_MAX)):
+    for row in await snapshot.rows(_LEAST_USED, (unused_since, size > 0, limits.STORED_REMOVALS_MAX)):
         if size <= 0 and len(found) >= count and row["used_at"] > unused_since:
             break
         size -= row["size"]
@@ -292,7 +292,9 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
 
 _LEAST_USED: Final = f"""
 SELECT {CACHE_KEY}, size, used_at FROM cache
-ORDER BY used_at > ?, is_untrusted DESC, used_at, {CACHE_KEY} LIMIT ?
+ORDER BY used_at > ?, is_untrusted DESC,
+  SUM(IIF(?, size, 1)) OVER (PARTITION BY project, is_untrusted ORDER BY used_at DESC) DESC,
+  used_at, {CACHE_KEY} LIMIT ?
 """
 
 

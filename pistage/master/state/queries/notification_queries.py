@@ -10,6 +10,7 @@ from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core import codec, limits
+from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.debugged import mark_in
 from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, NoticeContent
 from pistage.core.model import Trigger
@@ -38,6 +39,7 @@ class WaitingNotice:
     key: Key
     due_at: int
     target: str
+    project: str = DEFAULT_PROJECT
 
 
 async def waiting(snapshot: Snapshot) -> list[WaitingNotice]:
@@ -60,7 +62,9 @@ async def waiting_among(snapshot: Snapshot, keys: Iterable[Key]) -> list[Waiting
 
 def _waiting(row: Row) -> WaitingNotice:
     to = ["receiver", row["receiver"]] if row["receiver"] is not None else ["pipeline", row["pipeline"]]
-    return WaitingNotice((row["run_id"], row["position"]), row["due_at"], json.dumps([row["project"], *to]))
+    return WaitingNotice(
+        (row["run_id"], row["position"]), row["due_at"], json.dumps([row["project"], *to]), row["project"]
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

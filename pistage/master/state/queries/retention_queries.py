@@ -22,6 +22,8 @@ _IS_RESUMED: Final = """
     UNION SELECT retry.retry_of FROM tried JOIN run AS retry ON retry.id = tried.id WHERE retry.retry_of IS NOT NULL)
   SELECT id FROM tried))
 """
+# The `is_untrusted` of a query selects those runs, the others, or with None all.
+_IS_OF_TRUST: Final = "COALESCE(? = (run.is_untrusted IS NOT NULL), 1)"
 
 Pipeline = tuple[str, str]  # its project, and its name
 
@@ -76,10 +78,10 @@ FROM pipeline WHERE (pipeline.project, pipeline.name) > (?, ?) ORDER BY pipeline
 """
 
 
-async def usage(snapshot: Snapshot, pipeline: Pipeline) -> Kept:
+async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> Kept:
     """How much output a pipeline has; with the name "*", the whole project."""
     sql, parameters = (KEPT_OF_ALL, pipeline[:1]) if pipeline[1] == ALL_PIPELINES else (KEPT, pipeline)
-    [row] = await snapshot.rows(sql, parameters)
+    [row] = await snapshot.rows(f"{sql} AND {_IS_OF_TRUST}", (*parameters, is_untrusted))
     return Kept(runs=row["runs"], output_bytes=int(row["output_bytes"]))
 
 
@@ -89,7 +91,9 @@ KEPT: Final = f"{_COUNTED} WHERE run.project = ? AND run.name = ? AND {IS_BOUND}
 KEPT_OF_ALL: Final = f"{_COUNTED} WHERE run.project = ? AND {IS_BOUND}"
 
 
-async def oldest(snapshot: Snapshot, pipeline: Pipeline, after: EndedRun | None, limit: int) -> list[EndedRun]:
+async def oldest(
+    snapshot: Snapshot, pipeline: Pipeline, after: EndedRun | None, limit: int, *, is_untrusted: bool | None = None
+) -> list[EndedRun]:
     """The pipeline's oldest ended runs that have output and are not pinned, at most `limit`."""
     begin = (-1, "") if after is None else (after.finished_at, after.run_id)
     return [
@@ -99,13 +103,13 @@ async def oldest(snapshot: Snapshot, pipeline: Pipeline, after: EndedRun | None,
             output_bytes=row["output_bytes"],
             is_read=bool(row["is_read"]),
         )
-        for row in await snapshot.rows(OLDEST, (*pipeline, *begin, limit))
+        for row in await snapshot.rows(OLDEST, (*pipeline, *begin, is_untrusted, limit))
     ]
 
 
 OLDEST: Final = f"""
 SELECT run.id, run.finished_at, run.output_bytes, {IS_READ} OR {_IS_RESUMED} AS is_read
-FROM run WHERE run.project = ? AND run.name = ? AND {IS_BOUND} AND (run.finished_at, run.id) > (?, ?)
+FROM run WHERE run.project = ? AND run.name = ? AND {IS_BOUND} AND (run.finished_at, run.id) > (?, ?) AND {_IS_OF_TRUST}
 ORDER BY run.finished_at, run.id LIMIT ?
 """
 
@@ -115,18 +119,20 @@ async def every_pipeline(snapshot: Snapshot) -> list[Pipeline]:
     return [(row["project"], row["name"]) for row in await snapshot.rows("SELECT project, name FROM pipeline")]
 
 
-async def history(snapshot: Snapshot, pipeline: Pipeline) -> Kept:
+async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> Kept:
     """How many ended runs of the pipeline are not pinned, with or without output."""
     sql = "SELECT COUNT(*) FROM run WHERE project = ? AND name = ? AND finished_at IS NOT NULL AND is_pinned = 0"
-    count = await snapshot.value(sql, pipeline)
+    count = await snapshot.value(f"{sql} AND {_IS_OF_TRUST}", (*pipeline, is_untrusted))
     return Kept(runs=int(count), output_bytes=0)
 
 
-async def oldest_runs(snapshot: Snapshot, pipeline: Pipeline, after: str, limit: int, *, now: int) -> list[EndedRun]:
+async def oldest_runs(
+    snapshot: Snapshot, pipeline: Pipeline, after: str, limit: int, *, now: int, is_untrusted: bool | None = None
+) -> list[EndedRun]:
     """The pipeline's ended runs that were made after run `after`, the oldest first, at most `limit`."""
     return [
         EndedRun(run_id=row["id"], finished_at=row["finished_at"], output_bytes=0, is_read=bool(row["is_needed"]))
-        for row in await snapshot.rows(OLDEST_RUNS, (now, *pipeline, after, limit))
+        for row in await snapshot.rows(OLDEST_RUNS, (now, *pipeline, after, is_untrusted, limit))
     ]
 
 
@@ -135,5 +141,5 @@ SELECT run.id, run.finished_at,
   {IS_SHOWN} OR {IS_FOLLOWED} OR {_IS_TOLD} OR {IS_UNPOSTED} OR {_IS_RESUMED}
   OR COALESCE({KEPT_UNTIL} > ?, 0) AS is_needed
 FROM run WHERE run.project = ? AND run.name = ? AND run.id > ? AND run.finished_at IS NOT NULL AND run.is_pinned = 0
-ORDER BY run.id LIMIT ?
+AND {_IS_OF_TRUST} ORDER BY run.id LIMIT ?
 """

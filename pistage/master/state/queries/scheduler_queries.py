@@ -25,6 +25,7 @@ from pistage.core.machine.access.walls import HAS_WALLS
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
 from pistage.core.machine.runs.project_rooms import PROJECTS, project_in
 from pistage.core.machine.runs.queued_tasks import TRIED_ON, WAITING, waiting_task
+from pistage.core.machine.runs.strangers import BEGUN
 from pistage.core.model import State
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
@@ -43,7 +44,7 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     stored = await snapshot.rows("SELECT project, stored_bytes FROM project_stored ORDER BY project")
     yield [StoredChanged(*row) for row in stored]
     yield [agent for row in await snapshot.rows(f"{AGENTS} ORDER BY id") if (agent := _agent(row))]
-    running = await snapshot.rows("SELECT id, queue, concurrency, project FROM run WHERE state = 'running' ORDER BY id")
+    running = await snapshot.rows(f"{BEGUN} WHERE state = 'running' ORDER BY id")
     yield [RunBegun(*row) for row in running]
     yield [
         change
@@ -143,6 +144,12 @@ async def queues(
         (settings.get(name) or QueueSettings(name=name), name in settings, running, waiting)
         for name, (running, waiting) in sorted(counts.items())
     ]
+
+
+async def closed_queues(snapshot: Snapshot) -> set[str]:
+    """The queues that strangers may not name."""
+    sql = "SELECT name FROM queue WHERE NOT allows_untrusted AND name != 'default'"
+    return {name for (name,) in await snapshot.rows(sql)}
 
 
 _LIVE_IN_QUEUES = "SELECT queue, project, state, count FROM run_count WHERE state IN ('pending', 'queued', 'running')"

@@ -31,10 +31,10 @@ async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | N
 
 
 async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | None, count: int) -> list[Row]:
-    """The last runs of a pipeline, or those on a branch, the newest first."""
-    if branch is None:
-        return await snapshot.rows(_LAST_RUNS, (project, name, count))
-    return await snapshot.rows(_LAST_RUNS_OF_REF, (project, name, count, BRANCHES + branch))
+    """The last runs of a pipeline, or those on a branch, the newest first. Untrusted ones only if it has no others."""
+    sql, ref = (_LAST_RUNS, ()) if branch is None else (_LAST_RUNS_OF_REF, (BRANCHES + branch,))
+    trusted = await snapshot.rows(sql, (project, name, count, None, *ref))
+    return trusted or await snapshot.rows(sql, (project, name, count, 1, *ref))
 
 
 async def schedules_of(snapshot: Snapshot, project: str, names: Sequence[str]) -> list[Row]:
@@ -78,11 +78,13 @@ id, number, state, created_at, started_at, finished_at, retry_of, git_commit, de
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held
 """
 _LAST_RUNS: Final = f"""
-SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 ORDER BY id DESC LIMIT ?3
+SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
+ORDER BY id DESC LIMIT ?3
 """
 _LAST_RUNS_OF_REF: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name_and_ref
-WHERE project = ?1 AND name = ?2 AND git_ref = ?4 AND repository_id IS NOT NULL ORDER BY id DESC LIMIT ?3
+WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?5 AND repository_id IS NOT NULL
+ORDER BY id DESC LIMIT ?3
 """
 # Only a plan knows the name of what a schedule runs. So that is taken from its last run, or from that of its file.
 _SCHEDULES: Final = """

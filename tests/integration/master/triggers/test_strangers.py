@@ -11,6 +11,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core.model import Feature
 from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
+from tests.support.chaos.group import until
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, a_master, an_agent
 from tests.support.master.triggers.deliveries import put, send
 
@@ -140,3 +141,19 @@ async def test_nothing_but_a_registered_action_itself_changes_its_caches(api: Ap
             assert await swap_cache(api, agent, "own", names) == "own"
         await api.call("POST", "/api/v1/runs", json={"action": "Release", "mounts": [{"source": "/a", "target": "/b"}]})
         assert [step.cache for step in (await agent.receive(wire.Assign)).task.steps()] == [None]
+
+
+async def test_untrusted_runs_are_counted_apart_in_statistics_and_retention(api: Api) -> None:
+    async def numbers(path: str, key: str) -> list[int]:
+        return [run["number"] for run in (await api.call("GET", f"/api/v1/{path}"))[1][key]]
+
+    runs = [await of_fork(api, HELLO_YAML)]
+    assert await numbers("statistics/Hello", "runs") == [1]
+    runs += [await api.submit(HELLO_YAML), await of_fork(api, HELLO_YAML), await of_fork(api, HELLO_YAML)]
+    assert await numbers("statistics/Hello", "runs") == [2]
+    for run in runs:
+        await api.call("POST", f"/api/v1/runs/{run['id']}/cancel")
+    await api.call("PUT", "/api/v1/retention/Hello", json={"runs_max": 1, "history_runs_max": 2})
+    await until(lambda: numbers("runs", "items"), 60, is_there=lambda left: left == [4, 3, 2])
+    await until(lambda: api.run(runs[2]["id"]), 60, is_there=lambda run: run["output_dropped_at"])
+    assert (await api.run(runs[1]["id"]))["output_dropped_at"] is None

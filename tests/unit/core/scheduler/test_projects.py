@@ -318,3 +318,48 @@ def test_nothing_exceeds_a_quota_and_nothing_waits_that_could_be_placed(seed: in
             office.waiting.remove(name)
         assert not any(office.may_place(name, agent) for name in office.waiting for agent in office.agents), step
     assert len(office.desk.attempts) > 10
+
+
+# --- priority, and untrusted runs -------------------------------------------------------------------------------------
+
+
+def order_of(desk: Desk) -> list[str]:
+    order: list[str] = []
+    while placed := desk.places(most=1):
+        order += placed
+        desk.now += 1
+    return order
+
+
+@pytest.mark.parametrize(("has_walls", "order"), [(True, ["other", "high", "low"]), (False, ["high", "other", "low"])])
+def test_the_priority_of_a_run_counts_only_in_its_project(desk: Desk, has_walls: bool, order: list[str]) -> None:
+    desk.take(ch.QueuesCounted(is_by_project=has_walls))
+    for name, project, priority in (("other", "api", 0), ("low", "web", 0), ("high", "web", 1000)):
+        desk.now += 1
+        desk.task(name, project=project, priority=priority)
+    assert order_of(desk) == order
+
+
+def test_the_priority_of_a_queue_counts_among_projects(desk: Desk) -> None:
+    desk.take(ch.QueueChanged(ch.QueueSettings(name="urgent", priority=1)))
+    desk.task("first", project="api", priority=1000)
+    desk.now += 1
+    desk.task("second", project="web", queue="urgent")
+    assert desk.explain("first").turn.place == 2
+    assert order_of(desk) == ["second", "first"]
+
+
+@pytest.mark.parametrize("is_of_queue", [False, True])
+def test_an_untrusted_run_holds_up_only_its_like(desk: Desk, is_of_queue: bool) -> None:
+    if is_of_queue:
+        desk.take(ch.QueueChanged(ch.QueueSettings(name="default", limit=1)))
+    else:
+        limit(desk, runs=1)
+    desk.task("fork", project="web", is_untrusted=True)
+    assert desk.places().keys() == {"fork"}
+    desk.task("other fork", project="web", is_untrusted=True)
+    desk.task("main", project="web")
+    desk.task("more", project="web")
+    assert desk.places() == {}
+    desk.take(ch.RunBegun("fork", "default", None, "web", is_apart=True))
+    assert desk.places().keys() == {"main"}

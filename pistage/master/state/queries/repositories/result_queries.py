@@ -10,14 +10,15 @@ from pistage.core.definition.planner.skips import LastResult
 from pistage.core.plans.git import BRANCHES, GitFacts
 from pistage.master.state.database import Snapshot
 
-_LAST: Final = """
+_COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # for a run that ?4 says is untrusted
+_LAST: Final = f"""
 SELECT result.task, result.run_id, run.name || '#' || run.number AS title, result.commit_id, result.definitions,
-  run.debugged IS NULL AND COALESCE(task.state, run.state) = 'succeeded' AS has_passed,
-  run.debugged IS NULL AND task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure')
+  {_COUNTS} AND COALESCE(task.state, run.state) = 'succeeded' AS has_passed,
+  {_COUNTS} AND task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure')
     AS was_not_needed
 FROM task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
-WHERE result.repository_id = ? AND result.ref = ? AND result.file = ?
+WHERE result.repository_id = ?1 AND result.ref = ?2 AND result.file = ?3
 """
 
 
@@ -28,17 +29,17 @@ async def last_results(
 
     There is none if the task has not passed in a later run on one of the refs that this run `stands_for`.
     """
-    found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git.file)
-    found |= await _of_ref(snapshot, repository_id, git.ref, git.file)
+    found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
+    found |= await _of_ref(snapshot, repository_id, git.ref, git)
     for ref in stands_for:
-        for task, other in (await _of_ref(snapshot, repository_id, ref, git.file)).items():
+        for task, other in (await _of_ref(snapshot, repository_id, ref, git)).items():
             if task in found and other.run_id > found[task].run_id and not (other.has_passed or other.was_not_needed):
                 del found[task]
     return found
 
 
-async def _of_ref(snapshot: Snapshot, repository_id: str, ref: str, file: str) -> dict[str, LastResult]:
-    rows = await snapshot.rows(_LAST, (repository_id, ref, file))
+async def _of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: GitFacts) -> dict[str, LastResult]:
+    rows = await snapshot.rows(_LAST, (repository_id, ref, git.file, git.is_untrusted))
     return {
         row["task"]: LastResult(
             run_id=row["run_id"],

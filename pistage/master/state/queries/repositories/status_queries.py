@@ -15,7 +15,7 @@ from pistage.master.state.queries import run_queries
 
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
-  number, state, reason, started_at, finished_at, debugged,
+  number, state, reason, started_at, finished_at, debugged, is_untrusted,
   retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
     SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND task.reason GLOB 'no changed file *'
   ) AS repeats_blind_skip,
@@ -104,4 +104,5 @@ def _standing_of(row: Row) -> RunStanding:
         waits_for_approval=bool(row["is_asking"]),
         is_debugged=row["debugged"] is not None,
         repeats_blind_skip=bool(row["repeats_blind_skip"]),
+        is_untrusted=bool(row["is_untrusted"]),
     )

@@ -58,10 +58,10 @@ def new_master() -> TellingMaster:
 def test_receivers_are_listed(pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("notice", "ls") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "RECEIVER  URL                          ON           PIPELINES           SIGNED",
-        "chat      https://hooks.example.org/…  succeeded    a, b                -",
-        "ops       https://hooks.example.org/…  failed,lost  all                 yes",
-        "rare      https://hooks.example.org/…  failed,lost  those that name it  yes",
+        "RECEIVER  URL                          ON           PIPELINES           SIGNED  BY       UNTRUSTED",
+        "chat      https://hooks.example.org/…  succeeded    a, b                -       cluster  -",
+        "ops       https://hooks.example.org/…  failed,lost  all                 yes     cluster  -",
+        "rare      https://hooks.example.org/…  failed,lost  those that name it  yes     cluster  -",
     ]
     assert pistage("notice", "ls", "-o", "name") == 0
     assert capsys.readouterr().out == "chat\nops\nrare\n"

@@ -11,6 +11,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.model import State
+from pistage.master.api import visitors
 from pistage.master.api.routes import declared_routes
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.web.permissions import LEAST_ROLE
@@ -259,6 +260,29 @@ async def test_a_visitor_reads_an_approval_without_its_inputs(api: Api) -> None:
     for path in ("", "/events"):
         status, said = await InProject(anybody(api), "open").call("GET", f"{API}/runs/{run_id}{path}")
         assert (status, "hidden-7" in str(said)) == (200, False)
+
+
+async def test_no_route_or_stream_shows_a_visitor_a_parameter(api: Api) -> None:
+    text = "name: Hello\nwith: {db: hidden-7}\nimage: '{{ .db }}'\nrun: x {{ .db }}\nconcurrency: '{{ .db }}'\n"
+    await a_project(api, "open", is_public=True)
+    member, visitor = InProject(api, "open"), anybody(api)
+    async with visitor.get(f"{ENDLESS}?project=open") as feed, an_agent(api) as (agent, _):
+        run_id = (await member.submit(text))["id"]
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await member.call("POST", f"{API}/runs/{run_id}/cancel", params={"reason": "hidden-7"})
+        await agent.finish(assign, exit_code=1)
+        heard = await Listener(feed.content).until(lambda one: one.kind == "run" and one.data["finished_at"])
+    assert "hidden-7" not in str(heard.data)
+    async with visitor.get(f"{API}/runs/{run_id}/events?project=open", Accept="text/event-stream") as sent:
+        assert "run_finished" in (events := await sent.text()) and "hidden-7" not in events
+    answers = [await ask_everything(one, run_id, {"GET"}) for one in (member, InProject(visitor, "open"))]
+    of_member, of_visitor = ({route for route, said in one.items() if "hidden-7" in str(said)} for one in answers)
+    assert {f"GET {API}/runs{below}" for below in ("", "/{id}", "/{id}/events")} <= of_member and of_visitor == set()
+
+
+def test_a_new_field_is_hidden_from_visitors() -> None:
+    run = {"id": "r", "new": 1, "tasks": [{"name": "t", "new": 1, "attempts": [{"new": 1}]}], "git": {"new": 1}}
+    assert visitors.RUN(run) == {"id": "r", "tasks": [{"name": "t", "attempts": [{}]}], "git": {}}
 
 
 async def test_the_cluster_names_no_projects_of_others(api: Api) -> None:

@@ -21,7 +21,7 @@ async def test_queues_with_settings_or_runs_are_listed(tmp_path: Path) -> None:
             ("default", False, 0, 1),
             ("nightly", False, 0, 1),
         ]
-        body = {"priority": 5, "limit": 1, "placing": "pack"}
+        body = {"priority": 5, "limit": 1, "placing": "pack", "allows_untrusted": True}
         status, shown = await api.call("PUT", "/api/v1/queues/nightly", json=body)
         assert status == 200
         assert shown == {"name": "nightly", "is_set": True, "running": 0, "waiting": 1} | body

@@ -1,0 +1,72 @@
+"""The allow-list for definitions that strangers wrote: which fields of a plan they may set, and what they may name."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from dataclasses import MISSING, fields, replace
+from typing import Final
+
+from pistage.core.plans.plan import Context, Plan, Step, Task
+
+_DEFAULT_QUEUE: Final = "default"
+#: The fields that reach nothing outside their run. A field in neither table is closed: a run that sets it is refused.
+OWN: Final = {
+    Plan: "name dialect tasks start_node refusal git",
+    Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
+        cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
+        names_env hold_s""",
+    Context: "id language auth resources",
+    Step: """kind id name context script program entrypoint command env parameters shares_parameters workdir user
+        timeout_s when skip_reason is_async retries retried reentry failed action may_fail is_plugin""",
+}
+#: The fields that name something of the project or the cluster, and what guards each.
+GUARDED: Final = {
+    Plan: {
+        "queue": "`confined`",
+        "notify": "`confined`",
+        "pins": "the planner finds only actions that are open",
+        "priority": "a stranger's run begins with 0",
+        "concurrency": "each stranger has groups of their own",
+        "fingerprints": "no trusted run relies on a stranger's result",
+        "volumes": "external ones are read-only",
+        "networks": "`allow_untrusted` of agents",
+    },
+    Task: {"constraints": "`allow_untrusted` of agents", "checkout": "strangers have mirrors of their own"},
+    Context: {
+        "image": "the rule of the registry's login",
+        "mounts": "what outlasts the run is read-only",
+        "networks": "`allow_untrusted` of agents",
+    },
+    Step: {"secrets": "the rule of each secret", "cache": "each stranger stores caches of their own"},
+}
+_ALLOWED: Final = {kind: {*names.split(), *GUARDED[kind]} for kind, names in OWN.items()}
+
+
+def confined(plan: Plan, *, receivers: Container[str], is_queue_open: bool) -> tuple[Plan, tuple[str, ...]]:
+    """The plan with no more than is open to strangers, and notes on what was left out.
+
+    `receivers` are those that are open. The notes read the same whether or not a closed thing exists.
+    """
+    notify = tuple(one for one in plan.notify if one.to in receivers)
+    queue = plan.queue if is_queue_open else _DEFAULT_QUEUE
+    notes = []
+    if notify != plan.notify:
+        notes.append("an untrusted run notifies only receivers that were added with --untrusted, and no URL")
+    if queue != plan.queue:
+        notes.append(f"an untrusted run uses the queue {queue} until `pistage queue set {plan.queue} --untrusted`")
+    plan = replace(plan, notify=notify, queue=queue)
+    if closed := next(_closed_fields(plan), None):
+        plan = plan.refused(f"an untrusted run may not set {closed}")
+    return plan, tuple(notes)
+
+
+def _closed_fields(plan: Plan) -> Iterator[str]:
+    parts: list[Plan | Task | Context | Step] = [plan, *plan.tasks]
+    for task in plan.tasks:
+        parts += [*task.contexts, *task.steps()]
+    for part in parts:
+        for field in fields(part):
+            if field.name not in _ALLOWED[type(part)]:
+                default = field.default if field.default_factory is MISSING else field.default_factory()
+                if getattr(part, field.name) != default:
+                    yield field.name

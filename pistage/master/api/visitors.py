@@ -1,0 +1,124 @@
+"""The allow-list for visitors of a public project: the fields that they see in each route and stream.
+
+Free text is not listed, since templates put parameters into it: commands, images, reasons, messages and keys.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from aiohttp import web
+
+from pistage.master.api.callers import Callers
+from pistage.master.web.http import Handler
+
+#: Makes what a visitor sees of a value in JSON.
+Sight = Callable[[Any], Any]
+
+
+def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: Sight) -> Sight:
+    """The sight of an object, or a list of them. Fields that clients expect are `blank`; all others are left out."""
+    names, blanks = frozenset(shown.split()), blank or {}
+
+    def sight(value: Any) -> Any:
+        if not isinstance(value, dict):
+            return [sight(one) for one in value] if isinstance(value, list) else None
+        seen = {key: one for key, one in value.items() if key in names}
+        seen |= {key: inner(value[key]) for key, inner in nested.items() if key in value}
+        return seen | {key: empty for key, empty in blanks.items() if key in value}
+
+    return sight
+
+
+def _page_of(items: Sight) -> Sight:
+    return _only("next applied_index", items=items)
+
+
+def _steps(steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """A step without a name is called by its command, so visitors see its number."""
+    return [_STEP(step) | {"name": f"step {step['id']}"} for step in steps]
+
+
+_REASON: Final = {"reason": ""}
+_TIMES: Final = "created_at started_at finished_at"
+_STEP: Final = _only(
+    f"""id state failure exit_code {_TIMES} stdout_bytes stderr_bytes stdout_missing stderr_missing stdout_sha256
+    stderr_sha256""",
+    _REASON | {"image": "", "action": None, "container": "", "note": None},
+    usage=_only("cpu_s memory_bytes cpus_reserved memory_reserved_bytes hint"),
+)
+_HOLD: Final = _only("number step held_at until failure exit_code outcome by ended_at", _REASON | {"step_name": ""})
+_TASK: Final = _only(
+    f"""name state kept_from cleanup_until queue_timeout_s on_partition retry_limits hold_s is_placeable needs {_TIMES}
+    outputs has_more_outputs leg_of matrix may_fail tests""",
+    _REASON | {"cancel_reason": None, "waiting": "", "background_steps": []},
+    steps=_steps,
+    holds=_HOLD,
+    attempts=_only(
+        f"id number agent_id agent_name runtime state failure exit_code fence assigned_at {_TIMES}",
+        _REASON,
+        steps=_steps,
+        holds=_HOLD,
+    ),
+    approval=_only(
+        "task state by allows_self command asked_at until decided_at decided_by",
+        {"message": "", "comment": "", "secrets": [], "inputs": {}},
+    ),
+)
+RUN: Final = _only(
+    f"""id number name project owner is_untrusted debugged state is_cancelling awaits_approval held priority queue
+    retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index""",
+    _REASON | {"concurrency": None, "notes": [], "output_dropped_reason": "", "notices": []},
+    started_by=_only("kind name nominal run"),
+    git=_only(
+        "repository event ref branch tag commit subject message author sender file url commit_url",
+        pull_request=_only("number title author branch base is_fork url"),
+    ),
+    tasks=_TASK,
+)
+RUN_EVENT: Final = _only(
+    """id kind at task attempt step name number state failure exit_code owner by agent runtime retry_of old priority
+    is_final ready_at memory_bytes count files size hold_s outcome command""",
+    _REASON | {"notes": [], "message": "", "comment": ""},
+)
+_FIGURES: Final = "name success_rate usual_s change"
+_PIPELINE: Final = _only(
+    f"{_FIGURES} branch usual_wait_s more_tasks applied_index",
+    {"next_at": None},
+    runs=_only(f"id number state is_debugged {_TIMES}"),
+    tasks=_only(_FIGURES, runs=_only("id state took_s")),
+    slowest_steps=_only("task usual_s cpu_s memory_bytes", {"name": "a step"}),
+    flaky_tests=_only("name runs last_run"),
+)
+#: Each route for visitors, with its sight of answers in JSON; None if it has only what steps printed or stored.
+_ROUTES: Final[dict[str, Sight | None]] = {
+    "runs": _page_of(RUN),
+    "runs/{id}": RUN,
+    "runs/{id}/events": _page_of(RUN_EVENT),
+    "events": RUN,
+    "pipelines": _page_of(_PIPELINE),
+    "statistics": _page_of(_PIPELINE),
+    "statistics/{name}": _PIPELINE,
+    "runs/{id}/tests": _page_of(_only("task attempt summary")),
+    "runs/{id}/artifacts": _page_of(_only("task name files size stored_at kept_until sha256")),
+    "runs/{id}/artifacts/{task}/{artifact}": None,
+    "runs/{id}/artifacts/{task}/{artifact}/{path}": None,
+    "runs/{id}/logs": None,
+    "logs": None,
+}
+
+
+def with_allow_list(template: str, handler: Handler, callers: Callers) -> Handler:
+    """Wrap the handler of a route for visitors; KeyError if it is not listed. A stream must apply its sight itself."""
+    if (sight := _ROUTES[template.removeprefix("/api/v1/")]) is None:
+        return handler
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        response = await handler(request)
+        if callers.is_visitor(request) and isinstance(response, web.Response) and response.status == 200:
+            response.text = json.dumps(sight(json.loads(response.text or "null")), ensure_ascii=False)
+        return response
+
+    return answer

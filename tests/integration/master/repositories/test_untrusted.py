@@ -1,0 +1,86 @@
+"""Untrusted runs of repositories: marked branches, and what the files of forks can find out."""
+
+from pathlib import Path
+from typing import Any
+
+from pistage.core import commands as c
+from pistage.core.changes import QueueSettings
+from pistage.core.repositories.settings import ForgeKind, ForkRule, Repository
+from tests.support.git.checked import Checked, a_checked
+from tests.support.git.watched import FILE, a_file
+from tests.support.master.people import propose
+
+ACTION = "name: Migrate Billing\nimage: alpine\ninputs: {host: {enum: [db7], default: db7}}\nrun: x\n"
+
+
+async def configure(ci: Checked, **given: Any) -> None:
+    settings = Repository(url=ci.watched.forge.remote.url, forge="git", path="shop/prices", **given)
+    put = c.PutRepository(id="", project="default", owner="cluster", name="shop/prices", repository=settings)
+    await propose(ci.watched.api, put)
+
+
+async def from_fork(ci: Checked, text: str) -> list[str]:
+    ci.watched.tree.git("switch", "--detach", "main")
+    commit = ci.watched.tree.commit({FILE: f"on: pull_request\n{text}\n"})
+    ci.watched.tree.git("update-ref", "refs/pull/1/head", commit)
+    ci.watched.forge.open(1, "idea", commit, is_fork=True)
+    return await ci.work()
+
+
+async def test_a_fork_finds_only_open_actions_and_its_status_names_nothing(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file()) as ci:
+        api, path = ci.watched.api, "/api/v1/actions/Migrate Billing"
+        await configure(ci, forks=ForkRule.RUN)
+        await api.call("PUT", path, data=ACTION)
+        assert await from_fork(ci, "dep: Migrate Biling") == await from_fork(ci, "dep: Migrate Billing") == []
+        assert await ci.status() == "failure #2 failed: .pistage/ci.yaml:2: `pistage lint` checks this file"
+        (misspelt,), (closed,) = await ci.watched.rows("SELECT reason FROM run ORDER BY number")
+        assert "Billing" not in misspelt and "registered with --untrusted" in closed
+        await api.call("PUT", f"{path}?untrusted=1", data=ACTION)
+        await api.call("PUT", path, data=f"{ACTION}retry: 0\n")
+        assert await from_fork(ci, "dep: Migrate Billing\nname: Open") == ["main"]
+        await from_fork(ci, "uses: {a: {dep: Migrate Billing, with: {host: x}}}")
+        assert (status := await ci.status()).startswith("failure") and "db7" not in status
+        await api.call("PUT", f"{path}?untrusted=0", data=ACTION)
+        assert await from_fork(ci, "dep: Migrate Billing\nname: Closed") == []
+
+
+async def test_the_retry_of_a_fork_loses_a_queue_that_was_closed(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file()) as ci:
+        await configure(ci, forks=ForkRule.RUN)
+        await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys"), allows_untrusted=True))
+        await from_fork(ci, "image: alpine\nrun: x\nqueue: deploys")
+        await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys")))
+        await ci.on_run("POST", 1, "/retry")
+        assert await ci.watched.rows("SELECT queue FROM run ORDER BY number") == [("deploys",), ("default",)]
+
+
+async def test_a_marked_branch_runs_at_once_and_no_trusted_run_relies_on_it(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, "on: push\nimage: alpine\nuses: {test: {paths: [src], run: x}}\n") as ci:
+        await configure(ci, untrusted_branches=("try/*",))
+        ci.watched.tree.git("switch", "-c", "try/a")
+        assert await ci.push({"src": "1"}) == ["test"]
+        assert (await ci.status()).startswith("success")
+        assert await ci.push({"README": "1"}) == []
+        await configure(ci)
+        assert await ci.push({"README": "2"}) == ["test"]
+        strangers = await ci.watched.rows("SELECT stranger FROM run ORDER BY number")
+        assert strangers == [("branch try/a of repository shop/prices",)] * 2 + [(None,)]
+
+
+async def test_in_a_strict_project_a_bot_is_untrusted_and_so_is_what_is_queued_behind_it(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, a_file("{pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
+        tree, branches = ci.watched.tree, {1: "first", 2: "dependabot/pip/flask", 3: "third"}
+        await propose(ci.watched.api, c.PutProject(name="default", owner="cluster", is_strict=True))
+        for number, branch in branches.items():
+            tree.git("switch", "-c", branch, "main")
+            ci.watched.forge.open(number, branch, tree.commit({f"change-{number}": "1"}))
+        await ci.work()
+        tree.git("switch", "--detach", "main")
+        for number in branches:
+            onto = tree.git("rev-parse", "HEAD")
+            tree.commit({f"change-{number}": "1"}, "A squash")
+            tree.git("branch", f"gh-readonly-queue/main/pr-{number}-{onto}")
+        await ci.work()
+        rows = await ci.watched.rows("SELECT pull_request, is_untrusted FROM run ORDER BY git_ref")
+        assert rows == [(1, None), (2, 1), (3, 1), (1, None), (2, 1), (3, None)]

@@ -1,0 +1,116 @@
+"""A stranger's definition names only what is open, and untrusted runs take no place of others."""
+
+from collections.abc import Iterator
+from dataclasses import fields, replace
+from typing import Any
+
+import pytest
+
+from pistage.core import commands as c
+from pistage.core.changes import QueueSettings, RunBegun
+from pistage.core.commands import versions
+from pistage.core.notices import End, Notify, Receiver
+from pistage.core.plans import untrusted
+from pistage.core.plans.plan import Plan
+from pistage.core.quotas import Quota
+from pistage.core.trigger_settings import Webhook
+from tests.support.core.machine.cluster import Cluster
+from tests.support.core.plans import a_plan
+
+URL = "https://example.org/x"
+ABOUT = {"project": "default", "owner": "o"}
+NOTIFY = tuple(Notify(**to, on=tuple(End), body="x") for to in ({"to": "closed"}, {"to": "open"}, {"url": URL}))
+
+
+@pytest.fixture
+def older() -> Iterator[Cluster]:
+    """One of whose masters has no allow-list."""
+    cluster = Cluster()
+    cluster.apply(c.RaiseVersion(command_version=versions.ALLOW_LISTS_SINCE - 1))
+    yield cluster
+    cluster.db.close()
+
+
+@pytest.fixture
+def cluster(older: Cluster) -> Cluster:
+    older.apply(c.RaiseVersion(command_version=versions.ALLOW_LISTS_SINCE))
+    return older
+
+
+def column(cluster: Cluster, sql: str) -> list[Any]:
+    return [row[0] for row in cluster.db.execute(sql)]
+
+
+def furnish(cluster: Cluster) -> Plan:
+    for name in ("closed", "open"):
+        receiver = Receiver(url=URL, pipelines=(), allows_untrusted=name == "open")
+        cluster.apply(c.PutReceiver(**ABOUT, name=name, receiver=receiver))
+        cluster.apply(c.PutQueue(queue=QueueSettings(name=name), allows_untrusted=name == "open"))
+    return replace(a_plan(), notify=NOTIFY, queue="closed")
+
+
+def notified(cluster: Cluster) -> list[str | None]:
+    cluster.apply(c.CancelRun(run_id="r1", owner="o", reason=""))
+    return column(cluster, "SELECT receiver FROM delivery ORDER BY position")
+
+
+def test_every_field_of_a_plan_is_classified() -> None:
+    for kind, own in untrusted.OWN.items():
+        assert sorted([*own.split(), *untrusted.GUARDED[kind]]) == sorted(one.name for one in fields(kind))
+
+
+def test_a_field_that_nobody_classified_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(untrusted._ALLOWED, Plan, untrusted._ALLOWED[Plan] - {"start_node"})
+    plans = (a_plan(), replace(a_plan(), start_node="x"))
+    refusals = [untrusted.confined(plan, receivers=(), is_queue_open=True)[0].refusal for plan in plans]
+    assert refusals == ["", "an untrusted run may not set start_node"]
+
+
+def test_a_stranger_names_only_open_receivers_and_queues(cluster: Cluster) -> None:
+    plan = furnish(cluster)
+    cluster.submit(plan, is_untrusted=True)
+    cluster.submit(replace(plan, queue="open"), "r2", is_untrusted=True)
+    cluster.submit(plan, "r3")
+    assert column(cluster, "SELECT queue FROM run ORDER BY id") == ["default", "open", "closed"]
+    assert column(cluster, "SELECT json_array_length(notes) FROM run ORDER BY id") == [2, 1, 0]
+    assert notified(cluster) == ["open"]
+
+
+def test_the_definition_of_an_untrusted_webhook_is_the_projects_own(cluster: Cluster) -> None:
+    plan = furnish(cluster)
+    put = cluster.apply(c.PutWebhook(**ABOUT, id="w", name="w", secret_if_new="s", webhook=Webhook(), source="x"))
+    cluster.apply(c.DeliverWebhook(webhook_id="w", fence=put.index, keys=(), run_id="r1", plan=plan, is_untrusted=True))
+    assert (column(cluster, "SELECT queue FROM run"), notified(cluster)) == (["closed"], ["closed", "open", None])
+
+
+def test_nothing_changes_until_all_masters_are_upgraded_and_what_they_had_stays_open(older: Cluster) -> None:
+    older.submit(furnish(older), is_untrusted=True)
+    assert notified(older) == ["closed", "open", None]
+    older.apply(c.PutAction(**ABOUT, name="Earlier", text="1", sha256="1"))
+    older.apply(c.RaiseVersion(command_version=versions.ALLOW_LISTS_SINCE))
+    for name in ("Earlier", "Later"):
+        older.apply(c.PutAction(**ABOUT, name=name, text="2", sha256="2"))
+    assert column(older, "SELECT name FROM action WHERE allows_untrusted") == ["Earlier", "Earlier"]
+    older.submit(replace(a_plan(), queue="closed"), "r2", is_untrusted=True)
+    assert column(older, "SELECT queue FROM run") == ["closed", "closed"]
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        c.PutQueue(queue=QueueSettings(name="default", limit=1)),
+        c.PutProject(name="default", quota=Quota(runs=1), owner="o"),
+    ],
+)
+@pytest.mark.parametrize(("version", "begun"), [(4, [("r1", False)]), (5, [("r1", True), ("r3", False)])])
+def test_an_untrusted_run_takes_no_place_of_a_trusted_one(
+    older: Cluster, limit: c.Command, version: int, begun: list[tuple[str, bool]]
+) -> None:
+    older.apply(c.RaiseVersion(command_version=version))
+    older.apply(limit)
+    older.register()
+    changes = []
+    for run_id in ("r1", "r2", "r3", "r4"):
+        older.submit(run_id=run_id, is_untrusted=run_id < "r3")
+        changes += older.assign(attempt_id=run_id, run_id=run_id).changes
+    assert [(one.run_id, one.is_apart) for one in changes if isinstance(one, RunBegun)] == begun

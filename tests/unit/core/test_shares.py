@@ -1,0 +1,78 @@
+"""No project uses up a limit of the cluster."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.commands import versions
+from pistage.core.notices import End, Notify
+from pistage.core.shares import SharedPlaces
+from pistage.core.trigger_settings import Webhook
+from pistage.errors import PistageError
+from tests.support.core.machine.cluster import Cluster
+from tests.support.core.plans import a_plan
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    monkeypatch.setattr(limits, "WEBHOOKS_MAX", 16)
+    cluster = Cluster()
+    yield cluster
+    cluster.db.close()
+
+
+def add(cluster: Cluster, project: str, name: str) -> PistageError | None:
+    about = {"id": f"{project}/{name}", "project": project, "owner": "o", "name": name}
+    return cluster.apply(c.PutWebhook(**about, secret_if_new="s", webhook=Webhook(), source="x")).error
+
+
+def fill(cluster: Cluster, project: str) -> int:
+    return next(number for number in count() if add(cluster, project, f"w{number}"))
+
+
+def test_each_project_leaves_a_quarter_of_what_it_finds(cluster: Cluster) -> None:
+    cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
+    assert [fill(cluster, project) for project in ("web", "api", "default")] == [12, 3, 1]
+    assert add(cluster, "web", "w0") is None, "what it has can be changed"
+
+
+def test_the_refusal_names_the_share(cluster: Cluster) -> None:
+    cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
+    cluster.apply(c.PutProject(name="web", owner="o"))
+    fill(cluster, "default")
+    assert "project default has 12 webhooks; its share of the cluster's 16 is 12" in str(add(cluster, "default", "x"))
+
+
+@pytest.mark.parametrize(("version", "project"), [(versions.NEWEST, "default"), (4, "web")])
+def test_the_only_project_may_have_all_and_so_may_any_beside_older_masters(
+    cluster: Cluster, version: int, project: str
+) -> None:
+    cluster.apply(c.RaiseVersion(command_version=version))
+    assert fill(cluster, project) == 16
+
+
+def test_the_fullest_project_gives_up_its_notices(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "NOTICES_WAITING_MAX", 3)
+    cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
+    plan = replace(a_plan(), notify=(Notify(url="https://example.org/", on=tuple(End)),))
+    for at, project in enumerate(("api", "web", "web", "web", "web")):
+        cluster.apply(c.SubmitRun(at=at, run_id=f"r{at}", project=project, owner="o", plan=plan, source=""))
+        cluster.apply(c.CancelRun(at=at, run_id=f"r{at}", owner="o", reason=""))
+    waiting = cluster.db.execute("SELECT run_id FROM delivery WHERE state = 'waiting' ORDER BY run_id")
+    assert [run_id for (run_id,) in waiting] == ["r0", "r3", "r4"]
+
+
+def test_places_are_shared_and_come_back() -> None:
+    places = SharedPlaces("listeners")
+    for _ in range(2):
+        with ExitStack() as held:
+            for _ in range(3):
+                held.enter_context(places.taken("web", 4))
+            with pytest.raises(PistageError, match="its share of listeners"):
+                held.enter_context(places.taken("web", 4))
+            held.enter_context(places.taken("api", 4))

@@ -103,7 +103,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "files": _MASTER_GROUP | {"output"},
         "triggers": _MASTER_GROUP | {"planning"},
         "repositories": _MASTER_SECRETS | {"planning"},
-        "agents": _MASTER_GROUP | {"files", "output"},
+        "agents": _MASTER_GROUP | {"audit", "files", "output"},
         "api": _MASTER_ALL | {"sso"},
         "recovery": _MASTER_GROUP | {"output"},
         "backup": {"state", "output", "files"},

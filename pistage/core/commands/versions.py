@@ -110,6 +110,8 @@ ALLOW_LISTS_SINCE: Final = 5
 PERSONS_SINCE: Final = 5
 #: From this version on, all that depends on a user's role stops with it.
 DEPARTURES_SINCE: Final = 5
+#: From this version on, rows of the audit trail have settings before and after, and each agent that joins has one.
+DECISIONS_SINCE: Final = 5
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = (
     dict.fromkeys(

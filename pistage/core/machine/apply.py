@@ -42,10 +42,11 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
     db.execute("SAVEPOINT command")
     try:
         projects.refuse_if_removed(tx, command)
+        before = None if audited is None else audit.settings_before(tx, command)
         value = departures.around(tx, command, _carry_out)
         tx.write_events()
         if audited is not None:
-            audit.record_change(tx, command, value, audited)
+            audit.record_change(tx, command, value, audited, before)
     except (PistageError, OverflowError) as error:
         # OverflowError: a number too large for SQLite must not stop every master, now and at each start.
         refusal = error if isinstance(error, PistageError) else PistageError(Code.INVALID, "a number is too large")

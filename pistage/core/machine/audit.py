@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from typing import Final
+from dataclasses import replace
+from typing import Any, Final, cast
 
 from pistage.core import codec
 from pistage.core import commands as c
+from pistage.core.commands import versions
+from pistage.core.machine import audited_settings
+from pistage.core.machine.audited_settings import Settings
+from pistage.core.machine.departures import LOST
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 
 _ROW_BITS: Final = 20  # an id is the index in the log and a counter, as that of an event
@@ -30,10 +37,29 @@ def carry_out(tx: Transaction, command: c.AuditCommand) -> dict[str, object]:
     return {}
 
 
-def record_change(tx: Transaction, command: c.Command, value: Mapping[str, object], entry: c.AuditEntry) -> None:
+def settings_before(tx: Transaction, command: c.Command) -> Settings | None:
+    """Call this before a command with a row is carried out. None if the row is to show no settings."""
+    is_shown = type(command) in audited_settings.ROWS_OF and command_version(tx.db) >= versions.DECISIONS_SINCE
+    return audited_settings.settings_of(tx.db, command) if is_shown else None
+
+
+def record_change(
+    tx: Transaction,
+    command: c.Command,
+    value: Mapping[str, object],
+    entry: c.AuditEntry,
+    before: Settings | None = None,
+) -> None:
     """Write the row of a command that was carried out and answered `value`. A repeated request has its row."""
     if isinstance(command, _DONE_ONCE) and not value["is_new"]:
         return
+    if before is not None:
+        changes = dict(audited_settings.changes_between(before, audited_settings.settings_of(tx.db, command)))
+        if isinstance(command, c.RegisterAgent) and not changes:
+            return  # it has only connected again
+        if lost := cast("list[list[Any]]", value.get(LOST)):
+            changes["dependents"] = audited_settings.detail_of([" ".join(filter(None, one[:3])) for one in lost])
+        entry = replace(entry, details={**entry.details, **changes})
     _put(tx, entry, entry.user or str(value.get("owner", "")), 0)  # only the state knows whose link logs in
 
 
@@ -41,4 +67,7 @@ def _put(tx: Transaction, entry: c.AuditEntry, user: str, number: int) -> None:
     row_id = entry.replaces << _ROW_BITS if entry.replaces else tx.index << _ROW_BITS | number
     counted = (row_id, tx.at, entry.first_at, entry.count, entry.outcome.value)
     named = (user, entry.project, entry.action, entry.credential, entry.address, entry.target)
-    tx.db.execute(_PUT, (*counted, *named, codec.canonical_json(dict(entry.details))))
+    details = dict(entry.details)
+    if entry.replaces and (earlier := tx.db.execute("SELECT details FROM audit WHERE id = ?", (row_id,)).fetchone()):
+        details = audited_settings.merged(json.loads(earlier[0]), details)  # only the state knows its earlier changes
+    tx.db.execute(_PUT, (*counted, *named, codec.canonical_json(details)))

@@ -13,7 +13,7 @@ from pistage.core import commands as c
 from pistage.core.access import Account
 from pistage.core.commands import versions
 from pistage.core.machine import notices
-from pistage.core.machine.access import accounts, owners, rows
+from pistage.core.machine.access import accounts, group_lapse, owners, rows
 from pistage.core.machine.access.owners import Dependent, DependentKind
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
@@ -22,7 +22,7 @@ from pistage.core.machine.subjects import Subject
 from pistage.core.machine.triggers import schedules
 from pistage.errors import Code, PistageError
 
-#: The key in the answer of a command that has an heir: a list with the fields of each `Dependent` that was lost.
+#: The key in an answer for the fields of each `Dependent` that was stopped or handed over.
 LOST: Final = "lost"
 
 
@@ -36,19 +36,20 @@ def around(
     found = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
     value = carry_out(tx, command)
     heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""
+    every: list[Dependent] = []
     for account in before:
         after = rows.account_of(tx.db, account.name)
         lost = owners.lost_among(found[account.name], account, after)
         if heir:
             _refuse_unfit(tx, heir, account.name, lost)
-            value |= {LOST: [list(astuple(one)) for one in lost]}
+        every += lost
         reason = f"{account.name} was removed" if after is None else f"{account.name} has lost their role"
         for one in lost:
             if heir and one.is_transferable:
                 _hand_over(tx, one, heir, reason)
             else:
                 _end(tx, one, reason)
-    return value
+    return value | ({LOST: [list(astuple(one)) for one in every]} if every or heir else {})
 
 
 def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
@@ -56,6 +57,10 @@ def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
     match command:
         case c.RemoveUser(name=name) | c.SetOperator(name=name) | c.PutMember(user=name) | c.RemoveMember(user=name):
             names = [name]
+        case c.LinkAccount() | c.UnlinkAccount():
+            names = [command.user]
+        case c.LapseGroups():
+            names = [name for (name,) in tx.db.execute(group_lapse.DUE, (None, tx.at))]
         case c.SyncSsoUser():
             names = [name for (name,) in tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,))]
         case _:

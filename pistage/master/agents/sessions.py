@@ -23,6 +23,7 @@ from pistage.master.agents.grants import note_on
 from pistage.master.agents.heartbeats import Heartbeats
 from pistage.master.agents.own_files import OwnFiles
 from pistage.master.agents.traffic import AgentSession, SessionTraffic
+from pistage.master.audit.requests import row_of_agent
 from pistage.master.group.replica import Replica
 from pistage.master.output.replication import OutputReplication
 from pistage.master.state.queries import assignment_queries, attempt_queries, cluster_queries, hold_queries
@@ -204,7 +205,9 @@ class Sessions:
             info = replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
         await self._refuse_twin(info)
         self._last_heard[info.id] = time.monotonic()  # even if it cannot be registered now, because the disk is full
-        outcome = await self._replica.propose(RegisterAgent(info=info))
+        is_audited = self._replica.command_version >= versions.DECISIONS_SINCE
+        with self._replica.witnessed_by(row_of_agent(request, info)) if is_audited else contextlib.nullcontext():
+            outcome = await self._replica.propose(RegisterAgent(info=info))
         epoch = int(str(outcome.value["epoch"]))
         session = AgentSession(info.id, info.name, epoch, info.incarnation, socket, asyncio.Queue(_OUTGOING_MAX))
         session.is_leaving, session.refusal = message.is_leaving, shortened(message.refusal, _REFUSAL_CHARS)

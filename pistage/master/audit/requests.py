@@ -13,9 +13,10 @@ from aiohttp.typedefs import Middleware
 from pistage.core import commands as c
 from pistage.core.access import ANONYMOUS
 from pistage.core.commands import AuditEntry, AuditOutcome
+from pistage.core.model import AgentInfo
 from pistage.errors import PistageError
 from pistage.master.access.directory import Directory
-from pistage.master.audit.texts import SHORT_ID_CHARS, Details, details_of, printable, target_in
+from pistage.master.audit.texts import AGENT_JOIN_ACTION, SHORT_ID_CHARS, Details, details_of, printable, target_in
 from pistage.master.audit.trail import AuditTrail, ChangeRow
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.caller import CALLER, CONFIRM, NOBODY, TOKEN_PREFIX, project_named
@@ -27,6 +28,8 @@ from pistage.master.web.permissions import IN_PROJECT, INTERNAL, OPEN, Permissio
 CLAIMED_USER: Final = web.RequestKey("claimed_user", str)
 #: The row of a refusal, if the handler knows more than the request says.
 REFUSED_AS: Final = web.RequestKey("refused_as", AuditEntry)
+#: A row for each secret that is refused to an attempt.
+REFUSED_SECRETS: Final[web.RequestKey[list[AuditEntry]]] = web.RequestKey("refused_secrets")
 
 _REFUSING: Final = frozenset({401, 403, 429})
 _TOKEN_ID: Final = re.compile(rf"bearer +{TOKEN_PREFIX}([0-9a-f]{{12}})_", re.IGNORECASE)
@@ -82,6 +85,20 @@ def entry_of(request: web.Request, action: str) -> AuditEntry:
     return AuditEntry(user=user, credential=credential, address=address_of(request), action=action)
 
 
+def row_of_agent(request: web.Request, info: AgentInfo) -> ChangeRow:
+    """The row of an agent that connects. It is written only if the agent is new, or describes itself differently."""
+    is_invited = AGENT in request  # it has joined by a request of its own
+    entry = entry_of_agent(request, "agents.register" if is_invited else AGENT_JOIN_ACTION, info.name)
+    return ChangeRow(lambda _: replace(entry, target=printable(info.id)))
+
+
+def entry_of_agent(request: web.Request, action: str, name: str) -> AuditEntry:
+    """As `entry_of`, for a request of the agent with this name."""
+    entry = entry_of(request, action)
+    credential = entry.credential or ("cluster token" if request.headers.get(hdrs.AUTHORIZATION) else "none")
+    return replace(entry, user=printable(f"agent:{name}"), credential=credential)
+
+
 def _sender_of(request: web.Request) -> tuple[str, str]:
     """Name and credential."""
     caller = request.get(CALLER, NOBODY)
@@ -109,6 +126,8 @@ class _AuditedRequest:
             if status >= 400:
                 await self.trail.correct(row.written, AuditOutcome.REFUSED if is_refused else AuditOutcome.FAILED)
         elif is_refused:
+            if await self.trail.write_refused(request.get(REFUSED_SECRETS, ())):
+                return
             entry = request.get(REFUSED_AS) or self._entry({})
             details = {**entry.details, "status": status}
             self.trail.count_refusal(replace(entry, details=details, outcome=AuditOutcome.REFUSED))

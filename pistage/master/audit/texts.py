@@ -21,6 +21,7 @@ SHORT_ID_CHARS: Final = 12
 #: The action of a secret that is handed to an attempt.
 SECRET_GIVEN_ACTION: Final = "secrets.give"
 DELIVERY_ACTION: Final = "webhooks.deliver"
+AGENT_JOIN_ACTION: Final = "agents.join"
 BACKUP_ACTION: Final = "backup"
 #: The actions of the routes whose paths say it badly.
 NAMED_ACTIONS: Final = {
@@ -32,7 +33,7 @@ NAMED_ACTIONS: Final = {
     "GET /api/v1/cluster/snapshot": BACKUP_ACTION,
     "POST /hooks/{name}": DELIVERY_ACTION,
     "POST /hooks/repositories/{name}": "repositories.deliver",
-    "POST /agent/v1/join": "agents.join",
+    "POST /agent/v1/join": AGENT_JOIN_ACTION,
     "POST /raft/v1/join": "masters.join",
     "POST /agent/v1/secrets": SECRET_GIVEN_ACTION,
     "POST /agent/v1/registries": SECRET_GIVEN_ACTION,
@@ -72,6 +73,7 @@ _SHOWN: Final = {
     "is_forced": "force",
     "project": "project",
     "user": "user",
+    "heir": "transfer_to",
     "role": "role",
     "is_operator": "operator",
     "user_kind": "kind",
@@ -153,6 +155,8 @@ def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one arm 
             return {"hold_s": task.hold_s}
         case c.CreateToken():
             return {"token": command.id}
+        case c.RevokeClusterToken():
+            return {"joins_ended": bool(command.agents_digest)}
         case c.InviteAgents():
             return {"invitation": command.digest[:SHORT_ID_CHARS]}
         case c.RegisterMaster():

@@ -6,14 +6,15 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
 import aiohttp
 
-from pistage.core import codec
+from pistage.core import codec, limits
 from pistage.core.commands import AuditEntry, AuditOutcome, Command, KeepGiven, RecordAudit, versions
+from pistage.core.recent import Recent
 from pistage.errors import Code, PistageError
 from pistage.master.audit.refusals import Refusals
 from pistage.master.group.peers import Peers
@@ -30,6 +31,7 @@ _ANSWER_S: Final = 10.0
 _PATIENCE_S: Final = 5.0  # of an answer that waits for its row; an election takes about one second
 _SHORT_WAIT_S: Final = 1.0  # of an error, and of a master that stops
 _LATE_MAX: Final = 1_000  # rows that wait for a leader; beyond that the oldest are dropped
+_REFUSED_BYTES_MAX: Final = 32 * limits.MIB  # room to remember 16,000 refused secrets
 
 
 class ChangeRow:
@@ -64,6 +66,7 @@ class AuditTrail:
         self._replica, self._peers = replica, peers
         self._refusals = Refusals()
         self._late: deque[AuditEntry] = deque(maxlen=_LATE_MAX)
+        self._refused: Recent[bool] = Recent(_REFUSED_BYTES_MAX)  # by attempt and secret
         self._has_news = asyncio.Event()
         self._writing = asyncio.Lock()
         self.is_trial = False  # a trial restore records nothing
@@ -116,6 +119,25 @@ class AuditTrail:
         if self.is_on:
             self._late.append(replace(entry, first_at=now_ms))
             self._has_news.set()
+
+    async def write_refused(self, secrets: Sequence[AuditEntry]) -> bool:
+        """As `write`, for secrets that are refused. False if each has its row for that attempt: then count it.
+
+        So asking again adds nothing, and there are at most as many rows as the attempts could have for given secrets.
+        """
+        new = {key: one for one in secrets if not self._refused.get(key := (one.details["attempt"], one.target))}
+        is_written = False
+        try:
+            self._mark_refused(new, is_written=True)
+            await self.write(list(new.values()))
+            is_written = True
+        finally:
+            self._mark_refused(new, is_written=is_written)
+        return bool(new)
+
+    def _mark_refused(self, keys: Iterable[Hashable], *, is_written: bool) -> None:
+        for key in keys:
+            self._refused.keep(key, is_written, 0)
 
     def count_refusal(self, entry: AuditEntry) -> None:
         """Count a refusal, in memory alone. `serve` writes its row."""

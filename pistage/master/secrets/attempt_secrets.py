@@ -47,9 +47,15 @@ class GrantedSecrets:
 
 
 async def secrets_for(
-    store: SecretStore, signer: IdTokenSigner, snapshot: Snapshot, request: SecretsRequest, agent_id: str | None
+    store: SecretStore,
+    signer: IdTokenSigner,
+    snapshot: Snapshot,
+    request: SecretsRequest,
+    agent_id: str | None,
+    *,
+    only: str | None = None,
 ) -> GrantedSecrets:
-    """The secrets of a running attempt, and the passwords that are kept for its images.
+    """The secrets of a running attempt, and the passwords that are kept for its images; or `only` one secret.
 
     PistageError `stale_fence` unless the agent has that attempt (None may ask for any), `not_found` for a secret that
     there is none of, `forbidden` for one that is not for this run, step or agent.
@@ -58,7 +64,7 @@ async def secrets_for(
     values: dict[str, str] = {}
     places: dict[str, str] = {}
     task = json.loads(row["spec"])
-    every = secret_uses_of(task, row["late"])
+    every = [one for one in secret_uses_of(task, row["late"]) if only in {None, one.name}]
     await shell_rule.refuse_if_debugged(snapshot, row, every)
     for use in (one for one in every if one.name.startswith(ID_TOKEN)):
         claims = await _claims(snapshot, row, use)

@@ -67,6 +67,7 @@ async def login_for(
         raise PistageError(Code.NOT_FOUND, f"no login is kept for {registry}")
     if row["is_untrusted"] and not found.rule.allows_untrusted:
         reason = f"the login for {registry} is not for runs that are marked untrusted"
-        raise PistageError(Code.FORBIDDEN, reason, hint=f"`pistage registry login {registry} --untrusted` changes that")
+        hint = f"`pistage registry login {registry} --untrusted` changes that"
+        raise PistageError(Code.FORBIDDEN, reason, hint=hint, details={"secret": SECRET_OF_REGISTRY + registry})
     log.debug("attempt=%s was given the login for registry=%s", request.attempt_id, registry)
     return codec.from_json(RegistryLogin, found.value)  # type: ignore[no-any-return]

@@ -15,7 +15,7 @@ from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
 from pistage.core.repositories.submodule_urls import is_same_repository, is_same_server
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, Route, summary
-from pistage.master.audit.handouts import handout_entries
+from pistage.master.audit.handouts import handout_entries, note_refused
 from pistage.master.audit.trail import AuditTrail
 from pistage.master.group.replica import Replica
 from pistage.master.repositories.agent_remotes import AgentRemotes
@@ -56,7 +56,11 @@ class CheckoutHandlers:
         if wanted is None:
             remote = await self._anonymous(own, asked.submodule)
         else:
-            remote = await self._for_agents.remote_of(wanted, is_strict=attempt["is_strict"])
+            try:
+                remote = await self._for_agents.remote_of(wanted, is_strict=attempt["is_strict"])
+            except PistageError as refusal:
+                note_refused(request, attempt, {SECRET_OF_REPOSITORY + wanted.name: refusal.message})
+                raise
         if wanted is not None and remote.password:
             await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REPOSITORY + wanted.name]))
         access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger)

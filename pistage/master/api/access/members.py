@@ -15,7 +15,7 @@ from pistage.core.commands import PutMember, RemoveMember
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.token_rules import refuse_foreign_service
-from pistage.master.api.access.transfers import Handover, answer_dependents
+from pistage.master.api.access.transfers import DependentTransfer, answer_dependents
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.pagination import answer_page
@@ -103,7 +103,7 @@ class MemberHandlers:
             )
         command = RemoveMember(project=project, user=name)
         if "transfer_to" in request.query:
-            return await Handover(self.replica, self.credentials, request).answer(command)
+            return await DependentTransfer(self.replica, self.credentials, request).answer(command)
         await self.replica.propose(command)
         async with self.replica.reader.single() as snapshot:
             left = await account_queries.member(snapshot, project, name)

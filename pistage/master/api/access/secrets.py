@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from sqlite3 import Row
@@ -21,7 +22,7 @@ from pistage.core.commands import AuditEntry
 from pistage.core.definition.document.units import constraint_of
 from pistage.core.demand import constraint_text
 from pistage.core.plans.plan import Constraint
-from pistage.core.plans.secrets import SECRET_NAME, SecretRule
+from pistage.core.plans.secrets import SECRET_NAME, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
@@ -82,8 +83,10 @@ class AgentSecretHandlers:
         asked = unpack_fields(SecretsRequest, await http.read_body(request, bytes_max=limits.MIB))
         # No transaction, which would take two more changes of thread: a secret that changes meanwhile is no harm.
         agent_id = request.get(AGENT)
-        async with self._room, self.replica.reader.single() as snapshot, refusal_noted(request, snapshot, asked):
-            granted = await secrets_for(self.secrets, self.id_tokens, snapshot, asked, agent_id)
+        async with self._room, self.replica.reader.single() as snapshot:
+            decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
+            async with refusal_noted(request, snapshot, asked, partial(_refusals, decide)):
+                granted = await decide()
         read = await self._sources.read_all(granted.places)
         given = GivenSecrets(values=granted.values | read)
         await self.audit.write(handout_entries(request, granted.attempt, given.values))
@@ -313,3 +316,15 @@ def _view(row: Row) -> dict[str, Any]:
         "branches": list(rule.branches),
         "tags": list(rule.tags),
     }
+
+
+async def _refusals(decide: Callable[..., Awaitable[object]], attempt: Row) -> dict[str, str]:
+    """Why secrets are refused to an attempt, by name. Each is decided alone: the first refusal hides the others."""
+    reasons = {}
+    for name in dict.fromkeys(use.name for use in secret_uses_of(json.loads(attempt["spec"]), attempt["late"])):
+        try:
+            await decide(only=name)
+        except PistageError as refusal:
+            if refusal.code is Code.FORBIDDEN:
+                reasons[name] = refusal.message
+    return reasons

@@ -54,7 +54,7 @@ async def answer_dependents(replica: Replica, before: Account, after: Account | 
 
 
 @dataclass(frozen=True, slots=True)
-class Handover:
+class DependentTransfer:
     """A request that removes a user or a role, and names an heir."""
 
     replica: Replica

@@ -25,7 +25,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
 from pistage.master.access.passwords import Passwords
-from pistage.master.api.access.transfers import Handover, answer_dependents
+from pistage.master.api.access.transfers import DependentTransfer, answer_dependents
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.request_keys import digest_of_request
@@ -120,7 +120,7 @@ class UserHandlers:
         self._refuse_lockout(request)
         command = RemoveUser(name=request.match_info["name"])
         if "transfer_to" in request.query:
-            return await Handover(self.replica, self.credentials, request).answer(command)
+            return await DependentTransfer(self.replica, self.credentials, request).answer(command)
         await self.replica.propose(command)
         return web.Response(status=204)
 

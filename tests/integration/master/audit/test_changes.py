@@ -46,6 +46,11 @@ def key(tmp_path: Path) -> dict[str, Any]:
     return {"cluster_key_file": tmp_path / "key"}
 
 
+def of_request(row: dict[str, Any]) -> dict[str, Any]:
+    """The details of a row, without the settings before and after."""
+    return {name: value for name, value in row["details"].items() if "." not in name}
+
+
 def test_each_route_has_an_action_of_its_own() -> None:
     routes = declared_routes()
     assert NAMED_ACTIONS.keys() <= {f"{route.method} {route.template}" for route in routes}
@@ -89,7 +94,7 @@ async def test_a_request_of_several_commands_is_one_row_and_no_row_has_a_value(
         await api.call("PUT", "/api/v1/notices/ops", json={"url": "https://example.org/horse", "secret": VALUE})
         await deliveries.put(api, secret=VALUE)
         rows = await rows_of(api)
-    assert [said(row, "action", "target", "details") for row in rows] == [
+    assert [(*said(row, "action", "target"), of_request(row)) for row in rows] == [
         ("runs.create", "", {"pipeline": "Hello"}),
         ("runs.create", "", {"pipeline": "Hello", "run": run["id"]}),
         ("runs.cancel", run["id"], {"run": run["id"]}),
@@ -107,7 +112,7 @@ async def test_rows_say_what_was_given_to_whom(api: Api) -> None:
     await api.call("PUT", "/api/v1/members/ci?project=shop", json={"role": "runner"})
     _, token = await api.call("POST", "/api/v1/tokens", json={"user": "ci", "project": "shop", "role": "viewer"})
     rows = await rows_of(api)
-    assert [said(row, "project", "action", "target", "details") for row in rows] == [
+    assert [(*said(row, "project", "action", "target"), of_request(row)) for row in rows] == [
         ("shop", "projects.set", "shop", {"runs": 3}),
         ("", "users.set", "ci", {"kind": "service", "operator": True}),
         ("shop", "members.set", "ci", {"user": "ci", "role": "runner"}),
@@ -118,7 +123,7 @@ async def test_rows_say_what_was_given_to_whom(api: Api) -> None:
 async def test_a_change_that_ends_with_an_error_says_so(api: Api) -> None:
     async with an_agent(api) as (agent, _):
         assert (await api.call("POST", f"/api/v1/agents/{agent.id}/revoke"))[0] == 409
-    assert [said(row) for row in await rows_of(api)] == [("cluster", "", "agents.revoke", agent.id, "failed")]
+    assert [said(row) for row in await rows_of(api)][1:] == [("cluster", "", "agents.revoke", agent.id, "failed")]
 
 
 async def test_logins_logouts_agents_and_backups_say_who_it_was(api: Api) -> None:
@@ -210,6 +215,7 @@ async def test_whichever_master_is_asked_there_is_one_row(tmp_path: Path, key: d
         rows = await rows_of(follower)
         assert [said(row, "user", "action", "address") for row in rows] == [
             ("cluster", "secrets.set", "127.0.0.1"),
+            ("agent:fake", "agents.join", "127.0.0.1"),
             ("cluster", "runs.create", "127.0.0.1"),
             ("agent:fake", SECRET_GIVEN_ACTION, "127.0.0.1"),
             ("cluster", "webhooks.set", "127.0.0.1"),

@@ -95,7 +95,8 @@ async def test_a_login_is_one_row_of_the_audit_with_what_groups_gave(
     await log_in_as(provider, browser, groups=[])
     rows = (await api.call("GET", "/api/v1/audit?user=ada"))[1]["items"]
     assert [(row["action"], row["outcome"]) for row in rows] == [("login", "refused"), ("login", "done")]
-    assert rows[1]["details"] == {"groups": "shop", "roles": "default:viewer", "operator": False}
+    assert rows[1]["details"].items() >= {"groups": "shop", "roles": "default:viewer", "operator": False}.items()
+    assert rows[1]["details"]["after.default by group.role"] == "viewer"
 
 
 async def test_a_name_that_is_or_was_taken_is_refused_with_the_way_out(

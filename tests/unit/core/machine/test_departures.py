@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from pistage.core import codec
+from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.access import Role, UserKind
 from pistage.core.machine.access import owners
@@ -106,6 +106,14 @@ def test_a_login_that_loses_a_group_stops_the_same(cluster: Cluster) -> None:
         cluster, a_run("of-eve", "eve"), c.SyncSsoUser(subject="s", name="eve", groups=(), roles={}, is_operator=False)
     )
     assert cluster.run("of-eve") == ("cancelled", "eve has lost their role")
+
+
+def test_a_role_that_lapses_stops_the_same(cluster: Cluster) -> None:
+    set_up(cluster)
+    login = c.SyncSsoUser(subject="s", name="eve", groups=("dev",), roles={"default": Role.EDITOR}, is_operator=False)
+    done(cluster, c.PutProject(name="default", is_strict=True, owner="cluster"), login, a_run("of-eve", "eve"))
+    done(cluster, c.LapseGroups(at=limits.GROUPS_AGE_MS))
+    assert cluster.run("of-eve")[0] == "cancelled"
 
 
 def test_the_address_in_the_definition_of_a_removed_user_gets_no_notice(cluster: Cluster) -> None:

@@ -118,7 +118,7 @@ async def test_rm_names_what_is_left_and_a_purge_leaves_nothing_to_inherit(tmp_p
         assert left == {"removed_project", "audit"}
         await put(api, "doomed", quota={"gpus": 0})
         rows = (await api.call("GET", "/api/v1/audit", params={"action": "projects.set"}))[1]["items"]
-        assert rows[0]["details"] == {"gpus": 0}
+        assert rows[0]["details"] == {"gpus": 0, "after.gpus": 0, "after.uses_shared_agents": True}
         heir = await a_user(api, "bob", doomed="admin")
         rows = (await heir.call("GET", "/api/v1/audit", params=there))[1]["items"]
         assert "secrets.set" not in {row["action"] for row in rows}

@@ -140,7 +140,7 @@ async def test_an_admin_of_one_project_neither_sees_nor_changes_the_things_of_an
 
 def is_telling(route: str, status: int, said: Any, run_id: str) -> bool:
     """Whether the answer in an empty project shows that another has something."""
-    if "{" in route and not route.endswith("/dependents"):
+    if "{" in route and not route.endswith("/actions/{name}/dependents"):
         return status != 404
     if route.endswith("/pipelines"):  # it repeats the name
         said = said["items"][0]["runs"]

@@ -92,7 +92,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
         await look_at_a_repository(api, plain)
         await log_in_as_a_user(api, plain)
         await forget(api)
-        await assert_changes_have_rows(api, values=(TOKEN, "hunter2", "a secret", "print(1)", receiver.url))
+        await assert_changes_have_rows(api, values=(TOKEN, "hunter2", "a secret", "print(1)", f"{receiver.url}/a"))
         await log_in_by_provider(api.exchanges, tmp_path / "sso")
         known = {
             f"{method.upper()} {path}"

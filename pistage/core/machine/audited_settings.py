@@ -1,0 +1,142 @@
+"""The settings that decide who gets what. The audit trail has each that a request changes, before and after.
+
+They are read from the tables, so a row says what was decided rather than what was asked. Only what is listed here gets
+into a row, so no secret value does. A test fails for a command, a column or a field that nobody has classified.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sqlite3
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from operator import attrgetter
+from typing import Any, Final
+
+from pistage.core import commands as c
+from pistage.core.notices import redacted_url
+
+#: The value of each setting, by its name in a row.
+Settings = dict[str, Any]
+BEFORE, AFTER = "before.", "after."
+
+#: The settings of each table: columns, and as `column.field` the fields of their JSON.
+SHOWN: Final = {
+    "user": "name kind is_operator is_operator_by_group subject groups",
+    "linked_account": "account_id login",
+    "member": "role",
+    "token": "id user project role ends_at owner known_by",
+    "project": "is_public is_strict uses_shared_agents runs cpus_milli memory_bytes gpus stored_bytes",
+    "secret": """version rule.actions rule.agents rule.allows_untrusted rule.source rule.approved_by rule.repositories
+        rule.repository_ids rule.branches rule.tags""",
+    "action": "version sha256 owner allows_untrusted",
+    "queue": "priority run_limit placing allows_untrusted",
+    "retention": "age_ms bytes_max runs_max history_age_ms history_runs_max",
+    "schedule": "owner is_enabled action start_node sha256 spec.cron spec.timezone",
+    "webhook": "owner known_by action spec.untrusted spec.when spec.events spec.changes spec.inputs spec.window_ms",
+    "after_rule": "owner spec.afters",
+    "receiver": "owner spec.url spec.on spec.on_approval spec.pipelines spec.allows_untrusted",
+    "forge": "spec.kind spec.url spec.app_id spec.has_clone_token",
+    "repository": """id owner spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches
+        spec.untrusted_authors""",
+    "agent": "name is_draining info.labels info.runtimes info.refuses_untrusted info.refuses",
+    "agent_projects": "projects",
+    "agent_invitation": "agents_max ends_at name labels projects",
+    "agent_credential": "granted_name labels revoked_at",
+}
+#: For tables of which one command changes several rows: the SQL that tells these apart.
+_LABELS: Final = {
+    "linked_account": "provider || ' ' || IIF(login = '', account_id, login)",
+    "member": "project || IIF(is_by_group, ' by group', '')",
+    "schedule": "name",
+}
+_NAMED: Final = "WHERE project = {project} AND name = {name}"
+_OF_SUBJECT: Final = "WHERE user = (SELECT name FROM user WHERE subject = {subject})"
+_ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
+    (c.AddUser, c.SetOperator, c.RemoveUser): (
+        "user WHERE name = {name}",
+        "member WHERE user = {name}",
+        "linked_account WHERE user = {name}",
+    ),
+    (c.SyncSsoUser,): ("user WHERE subject = {subject}", f"member {_OF_SUBJECT}", f"linked_account {_OF_SUBJECT}"),
+    (c.LinkAccount, c.UnlinkAccount): ("user WHERE name = {user}", "linked_account WHERE user = {user}"),
+    (c.PutMember, c.RemoveMember): ("member WHERE user = {user} AND project = {project}",),
+    (c.CreateToken, c.RevokeToken): ("token WHERE id = {id}",),
+    (c.PutProject, c.RemoveProject): ("project WHERE name = {name}",),
+    (c.PutSecret,): ("secret WHERE project = {secret.project} AND name = {secret.name}",),
+    (c.DeleteSecret,): (f"secret {_NAMED}",),
+    (c.PutAction, c.DeleteAction): (f"action {_NAMED} ORDER BY version DESC LIMIT 1",),
+    (c.PutQueue,): ("queue WHERE name = {queue.name}",),
+    (c.DeleteQueue,): ("queue WHERE name = {name}",),
+    (c.PutRetention, c.DeleteRetention): (f"retention {_NAMED}",),
+    (c.PutSchedules,): ("schedule WHERE project = {project} AND definition = {definition}",),
+    (c.DeleteSchedule, c.EnableSchedule): (f"schedule {_NAMED}",),
+    (c.PutWebhook, c.DeleteWebhook): (f"webhook {_NAMED}",),
+    (c.PutAfter, c.DeleteAfter): ("after_rule WHERE project = {project} AND definition = {definition}",),
+    (c.PutReceiver, c.DeleteReceiver): (f"receiver {_NAMED}",),
+    (c.PutForge, c.DeleteForge): (f"forge {_NAMED}",),
+    (c.PutRepository, c.DeleteRepository): (f"repository {_NAMED}",),
+    (c.RegisterAgent,): ("agent WHERE id = {info.id}",),
+    (c.SetAgentDrain, c.RemoveAgent): ("agent WHERE id = {agent_id}",),
+    (c.AssignAgent,): ("agent_projects WHERE agent_id = {agent_id}",),
+    (c.InviteAgents, c.RevokeInvitation): ("agent_invitation WHERE digest = {digest}",),
+    (c.AdmitAgent, c.RevokeAgent): ("agent_credential WHERE agent_id = {agent_id} ORDER BY at DESC, digest LIMIT 1",),
+}
+#: The rows that each kind of command may change: a table and a condition, with fields of the command in braces.
+ROWS_OF: Final = {kind: rows for kinds, rows in _ROWS.items() for kind in kinds}
+_FIELD: Final = re.compile(r"\{([\w.]+)\}")
+_FLAGS: Final = ("is_", "uses_", "has_", "allows_")
+_CHARS_MAX: Final = 2_000
+
+
+def settings_of(db: sqlite3.Connection, command: c.Command) -> Settings:
+    """The settings that a command may change, as they are now."""
+    found: Settings = {}
+    for rows in ROWS_OF.get(type(command), ()):
+        table = rows.partition(" ")[0]
+        paths = [path.partition(".")[::2] for path in SHOWN[table].split()]
+        columns = ", ".join((_LABELS.get(table, "''"), *(column for column, _ in paths)))
+        given = [attrgetter(name)(command) for name in _FIELD.findall(rows)]
+        for label, *values in db.execute(f"SELECT {columns} FROM {_FIELD.sub('?', rows)}", given).fetchall():
+            for (column, field), value in zip(paths, values, strict=True):
+                found[f"{label and label + '.'}{field or column}"] = _read(table, column, field, value)
+    return found
+
+
+def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, str | int | bool]]:
+    """The details of a row. Of something that is added or removed, empty settings are left out."""
+    for name in sorted(before.keys() | after.keys()):
+        sides = [(side, one[name]) for side, one in ((BEFORE, before), (AFTER, after)) if name in one]
+        if before.get(name) != after.get(name) and (len(sides) > 1 or not _is_empty(sides[0][1])):
+            yield from ((side + str(detail_of(name)), detail_of(value)) for side, value in sides)
+
+
+def merged(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
+    """The changes of two commands of one request: from the first value of each setting to its last."""
+    kept = {name: value for name, value in earlier.items() if name.startswith((BEFORE, AFTER))}
+    known = {BEFORE + name.partition(".")[2] for name in kept}
+    return kept | {name: value for name, value in later.items() if name not in known}
+
+
+def detail_of(value: Any) -> str | int | bool:
+    """A value as a row has it: a number, or a printable text of bounded length."""
+    if isinstance(value, int):
+        return value
+    if isinstance(value, list) and value and all(isinstance(one, str) for one in value):
+        value = ",".join(value)
+    text = value if isinstance(value, str) and value.isprintable() else json.dumps(value, separators=(",", ":"))
+    return text if len(text) <= _CHARS_MAX else text[: _CHARS_MAX - 1] + "…"
+
+
+def _read(table: str, column: str, field: str, value: Any) -> Any:
+    if not field:
+        return bool(value) if column.startswith(_FLAGS) else value
+    with suppress(ValueError, AttributeError):  # a damaged row must not stop every master
+        value = json.loads(value).get(field)
+        return redacted_url(value) if (table, field) == ("receiver", "url") else value
+    return None
+
+
+def _is_empty(value: Any) -> bool:
+    return value is False or value in (None, "", [], {}, "[]", "{}")

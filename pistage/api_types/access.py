@@ -24,6 +24,7 @@ class User(TypedDict, total=False):
     has_password: bool
     roles: dict[str, str]  # by project
     groups: list[str]  # of single sign-on, at the last login
+    former_names: list[str]  # to which they still answer in approvals
     accounts: list[LinkedAccount]
     owner: str  # who added them
     at: str

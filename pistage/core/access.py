@@ -56,6 +56,7 @@ class Account:
     roles: Mapping[str, Role] = field(default_factory=dict)  # by project
     groups: tuple[str, ...] = ()
     groups_until: int | None = None  # when they lapse in strict projects, milliseconds UTC
+    former_names: tuple[str, ...] = ()
 
     def role_in(self, project: str) -> Role | None:
         """The role in a project. An operator is an admin of all."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
@@ -48,6 +48,11 @@ class Approver:
     kind: UserKind | None = None
     role: Role | None = None  # in the project of the run
     groups: tuple[str, ...] = ()
+    former_names: tuple[str, ...] = ()
+
+    def is_named_in(self, names: Iterable[str]) -> bool:
+        """Whether one of these is their name, or was before a rename."""
+        return not {self.name, *self.former_names}.isdisjoint(names)
 
     @property
     def is_person(self) -> bool:
@@ -59,7 +64,7 @@ class Approver:
 
     def is_among(self, by: Sequence[str]) -> bool:
         """Whether one item of `by` names them, a role that they have, or a group of theirs."""
-        names = {self.name, *(_GROUP + group for group in self.groups)}
+        names = {self.name, *self.former_names, *(_GROUP + group for group in self.groups)}
         return not names.union(word for word, role in _ROLES.items() if self.has(role)).isdisjoint(by)
 
 
@@ -69,7 +74,9 @@ def approver_of(name: str, account: Account | None, project: str, role_max: Role
         return Approver(name=name)
     role = account.role_in(project)
     role = role_max if role is not None and role.includes(role_max) else role
-    return Approver(name=name, kind=account.kind, role=role, groups=tuple(sorted(account.groups)))
+    return Approver(
+        name=name, kind=account.kind, role=role, groups=tuple(sorted(account.groups)), former_names=account.former_names
+    )
 
 
 def refusal_of(
@@ -96,9 +103,9 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
         message, hint = f"{who.name} is no runner of the project", "an admin changes that: pistage member add"
     elif terms.by and not who.is_among(terms.by):
         message, hint = f"the approval is for {_one_of(terms.by)} to decide", "ask one of them"
-    elif who.name in terms.starters and terms.is_of_fork:
+    elif who.is_named_in(terms.starters) and terms.is_of_fork:
         message, hint = f"{who.name} opened this pull request, so somebody else must decide", "ask another member"
-    elif who.name in terms.starters and not terms.allows_self:
+    elif who.is_named_in(terms.starters) and not terms.allows_self:
         message = (
             f"{who.name} started this run or one that led to it, or had a shell there, so somebody else must decide"
         )
@@ -110,7 +117,7 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
 
 def meets_demand(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]) -> bool:
     """Whether their approval is one that a secret demands. The definition's `by` and `self` have no say in that."""
-    return who.is_person and who.name not in terms.starters and who.is_among(approved_by)
+    return who.is_person and not who.is_named_in(terms.starters) and who.is_among(approved_by)
 
 
 def demand_text(secret: str, approved_by: Sequence[str]) -> str:

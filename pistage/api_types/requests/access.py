@@ -30,6 +30,12 @@ class LinkBody(Body):
     subject: OneLine = Field("", max_length=limits.SSO_SUBJECT_CHARS_MAX)
 
 
+class RenameBody(Body):
+    """The new name of a user."""
+
+    name: str = Field(max_length=limits.NAME_CHARS_MAX)
+
+
 class TokenBody(Body):
     """Whose a new token is, what it is for, and for how many seconds. By default it is the caller's, for 90 days."""
 

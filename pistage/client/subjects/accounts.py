@@ -58,6 +58,10 @@ class AccountCalls(Calls):
         request = Request(method="PUT" if is_operator else "DELETE", path=f"{API}/users/{quoted(name)}/operator")
         return cast("User", await self._transport.fetch_json(request))
 
+    async def rename_user(self, name: str, new_name: str) -> User:
+        """Give a user another name. PistageError `conflict` if it is taken."""
+        return cast("User", await self._post(f"/users/{quoted(name)}/rename", {"name": new_name}))
+
     async def link_account(
         self, name: str, *, forge: str = "", account_id: str = "", login: str = "", subject: str = ""
     ) -> User:

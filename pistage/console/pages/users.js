@@ -1,5 +1,5 @@
 // @ts-check
-// The users of the cluster, for operators: add and invite them, make them operators, remove them.
+// The users of the cluster, for operators: add, invite and rename them, make them operators, remove them.
 
 import { me } from '../access.js'
 import { askToRemove } from '../departure.js'
@@ -57,6 +57,11 @@ export function open(place, frame) {
   const promote = ({ name }) => confirm(inText`Make ${name} an operator`, 'An operator may do everything, in every project.', 'Make them one',
     () => users.change(inText`${name} is an operator`, 'PUT', `${pathOf(name)}/operator`))
   /** @param {User} user */
+  const rename = ({ name }) => ask(inText`Rename ${name}`, () => [
+    h('label', {}, 'New name', h('input', { name: 'user', required: true, spellcheck: 'false', autocapitalize: 'off' })),
+    h('p', { class: 'hint' }, 'Their roles, tokens, triggers and approvals follow. The old name is given to nobody else.'),
+  ], 'Rename', ({ user }) => users.change(inText`${name} is renamed to ${user}`, 'POST', `${pathOf(name)}/rename`, { name: user }))
+  /** @param {User} user */
   const demote = ({ name }) => users.change(inText`${name} is no operator`, 'DELETE', `${pathOf(name)}/operator`)
   /** @param {User} user */
   const remove = ({ name }) => askToRemove(frame,
@@ -77,6 +82,7 @@ export function open(place, frame) {
       h('td', {}, user.name !== me()?.owner && h('div', { class: 'actions' },
         user.kind === 'local' && button('New link', () => invite(user.name)),
         !user.is_operator_by_group && (user.is_operator ? button('End as operator', () => demote(user)) : button('Make operator', () => promote(user))),
+        button('Rename', () => rename(user)),
         button('Remove', () => remove(user)))))
   }
 

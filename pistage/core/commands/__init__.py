@@ -87,7 +87,7 @@ from pistage.core.commands.masters import (
     TurnBack,
 )
 from pistage.core.commands.notices import DeleteReceiver, NoticeCommand, PutReceiver, RecordTry
-from pistage.core.commands.people import LapseGroups, LinkAccount, PersonCommand, UnlinkAccount
+from pistage.core.commands.people import LapseGroups, LinkAccount, PersonCommand, RenameUser, UnlinkAccount
 from pistage.core.commands.projects import ProjectCommand, PutProject, RemoveProject
 from pistage.core.commands.queues import DeleteQueue, PutQueue, QueueCommand
 from pistage.core.commands.repositories import (
@@ -311,6 +311,7 @@ __all__ = [
     "RemoveProject",
     "RemoveRuns",
     "RemoveUser",
+    "RenameUser",
     "ReplaceTexts",
     "RepositoryCommand",
     "Resolution",

@@ -39,4 +39,14 @@ class LapseGroups:
     at: int = 0
 
 
-PersonCommand = LinkAccount | UnlinkAccount | LapseGroups
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RenameUser:
+    """Give a user another name. All that they hold follows, and the old name is given to nobody else."""
+
+    kind: Literal["rename_user"] = "rename_user"
+    at: int = 0
+    name: str
+    new_name: str
+
+
+PersonCommand = LinkAccount | UnlinkAccount | LapseGroups | RenameUser

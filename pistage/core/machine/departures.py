@@ -63,6 +63,10 @@ def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
             names = [name for (name,) in tx.db.execute(group_lapse.DUE, (None, tx.at))]
         case c.SyncSsoUser():
             names = [name for (name,) in tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,))]
+        case c.UnlinkAccount(user=name):
+            names = [name]
+        case c.LapseGroups():
+            names = group_lapse.due(tx)
         case _:
             return []
     return [account for name in names if (account := rows.account_of(tx.db, name)) is not None]

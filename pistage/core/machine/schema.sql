@@ -35,7 +35,7 @@ CREATE UNIQUE INDEX user_by_subject ON user (subject) WHERE subject IS NOT NULL;
 -- Names that users had. Triggers and secrets may still name them, so single sign-on gives them to nobody.
 CREATE TABLE former_user (
   name TEXT PRIMARY KEY,
-  user TEXT -- who was renamed from it, and still answers to it; NULL once that user is removed
+  user TEXT -- who was renamed from it, and still answers to it; '' once they are removed; NULL without a rename
 ) WITHOUT ROWID;
 CREATE INDEX former_user_of ON former_user (user) WHERE user IS NOT NULL;
 

@@ -82,6 +82,7 @@ _SHOWN: Final = {
     "account_id": "account",
     "login": "login",
     "is_sso": "sso",
+    "new_name": "new_name",
     "roles": "roles",
     "is_public": "public",
     "is_strict": "strict",

@@ -1,4 +1,4 @@
-"""The verbs `user add|invite|ls|set|link|unlink|rm`."""
+"""The verbs `user add|invite|ls|set|rename|link|unlink|rm`."""
 
 from __future__ import annotations
 
@@ -107,6 +107,23 @@ def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig
         raise PistageError(Code.USAGE, "nothing to set", hint="give --operator or --no-operator")
     user = ask(config, lambda client: client.set_operator(name, is_operator=is_operator))
     stdio.say(f"{name}: {_roles(user)}")
+
+
+@user_verb.command(
+    "rename",
+    help="""Give a user another name.
+
+    Their roles, tokens, sessions, triggers and approvals follow. Finished runs and the audit log keep the old name. It
+    still means this user in `approve`, and is given to nobody else.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_user)
+@click.argument("new_name")
+@options.client_options
+def rename_user(*, name: str, new_name: str, config: Config[ClientConfig]) -> None:
+    refuse_bad_user_name(new_name)
+    ask(config, lambda client: client.rename_user(name, new_name))
+    stdio.say(f"{name}: renamed to {new_name}")
 
 
 @user_verb.command(

@@ -90,16 +90,13 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
     PistageError `invalid` for a bad name, `conflict` for one that is taken or for too many users.
     """
     refuse_bad_user_name(command.name)
-    if taken := tx.db.execute("SELECT request_key FROM user WHERE name = ?", (command.name,)).fetchone():
-        if taken[0] == command.request_key:
-            return False  # the first answer was lost
-        hint = "choose another name; `pistage user invite` and `pistage user set` are for a user who exists"
-        raise PistageError(Code.CONFLICT, f"there is a user {command.name!r} already; nothing was changed", hint=hint)
+    if tx.db.execute(
+        "SELECT 1 FROM user WHERE (name, request_key) = (?, ?)", (command.name, command.request_key)
+    ).fetchone():
+        return False  # the first answer was lost
+    claim_name(tx, command.name)
     if tx.db.execute("SELECT COUNT(*) FROM user").fetchone()[0] >= limits.USERS_MAX:
         raise PistageError(Code.CONFLICT, f"there are {limits.USERS_MAX:,} users already", hint="remove some")
-    _remove_logins(tx, command.name)  # one may have been made while an earlier user of this name was removed
-    if command_version(tx.db) >= versions.DEPARTURES_SINCE:
-        owners.disown(tx, command.name)
     about = (command.name, command.user_kind, command.is_operator, command.owner, tx.at)
     tx.db.execute(_ADD_USER, (*about, command.password, command.request_key))
     if command.subject is not None:
@@ -107,6 +104,19 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
     walls.raise_walls(tx)
     rows.announce_account(tx, command.name)
     return True
+
+
+def claim_name(tx: Transaction, name: str) -> None:
+    """Clear a name for a user who gets it. PistageError `conflict` if another has it, or was renamed from it."""
+    if rows.account_of(tx.db, name) is not None:
+        hint = "choose another name; `pistage user invite` and `pistage user set` are for a user who exists"
+        raise PistageError(Code.CONFLICT, f"there is a user {name!r} already; nothing was changed", hint=hint)
+    if row := tx.db.execute("SELECT user FROM former_user WHERE name = ? AND user IS NOT NULL", (name,)).fetchone():
+        message = f"{name!r} was the name of {row[0] or 'a removed user'} before a rename, and is given to nobody else"
+        raise PistageError(Code.CONFLICT, message, hint="choose another name: definitions may still name this one")
+    _remove_logins(tx, name)  # one may have been made while an earlier user of this name was removed
+    if command_version(tx.db) >= versions.DEPARTURES_SINCE:
+        owners.disown(tx, name)
 
 
 def end_invitations_unless_operator(tx: Transaction, name: str) -> None:
@@ -142,6 +152,7 @@ def _remove_user(tx: Transaction, name: str) -> None:
     _remove_logins(tx, name)
     tx.db.execute("DELETE FROM member WHERE user = ?", (name,))
     tx.db.execute("DELETE FROM linked_account WHERE user = ?", (name,))
+    tx.db.execute("UPDATE former_user SET user = '' WHERE user = ?", (name,))
     tx.db.execute("DELETE FROM user WHERE name = ?", (name,))
     tx.db.execute("INSERT OR IGNORE INTO former_user (name) VALUES (?)", (name,))
     end_invitations_unless_operator(tx, name)

@@ -35,9 +35,14 @@ AND NOT (SELECT is_operator FROM user WHERE name = ?1)
 """
 
 
+def due(tx: Transaction) -> list[str]:
+    """The users whose roles `lapse` ends."""
+    return [name for (name,) in tx.db.execute(DUE, (None, tx.at))]
+
+
 def lapse(tx: Transaction) -> list[str]:
     """End the roles that are due, and the tokens for strict projects that have no role left. Returns their users."""
-    names = [name for (name,) in tx.db.execute(DUE, (None, tx.at))]
+    names = due(tx)
     for name in names:
         tx.db.execute(_END_ROLES, (None, name))
         tx.db.execute("UPDATE user SET is_operator_by_group = 0 WHERE name = ?", (name,))

@@ -17,10 +17,13 @@ SELECT user FROM linked_account
 WHERE (:id != '' AND account_id = :id AND provider IN ('https://' || :place, 'http://' || :place))
   OR (:login != '' AND (login = :login OR instr(login, :login || '@') = 1))
 UNION SELECT name FROM user
-WHERE (:id != '' AND lower(replace(subject, '/ ', ' ')) IN ('https://' || :subject, 'http://' || :subject))
-  OR (:login != '' AND (name = :login OR instr(name, :login || '@') = 1))
-  OR (:login != '' AND kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-')
-UNION SELECT user FROM former_user WHERE user IS NOT NULL AND (name = :login OR instr(name, :login || '@') = 1)
+WHERE :id != '' AND lower(replace(subject, '/ ', ' ')) IN ('https://' || :subject, 'http://' || :subject)
+UNION SELECT user FROM (
+  SELECT name AS user, name, kind FROM user
+  UNION ALL SELECT user.name, former.name, kind FROM former_user AS former JOIN user ON user.name = former.user
+)
+WHERE :login != '' AND (name = :login OR instr(name, :login || '@') = 1
+  OR (kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-'))
 """
 _LINK: Final = "INSERT OR IGNORE INTO linked_account (user, provider, account_id, login, at) VALUES (?, ?, ?, ?, ?)"
 _UNLINK: Final = """

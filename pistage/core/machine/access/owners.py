@@ -143,14 +143,19 @@ def disown(tx: Transaction, name: str) -> None:
     former = f"{name} (former)"
     tx.db.execute("INSERT OR IGNORE INTO former_user (name) VALUES (?)", (former,))
     rows.remove_tokens(tx, HAS_SEEN.format("token"), (name,))  # older masters did not revoke these
-    for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING)):
-        tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (former, name))
+    move(tx, name, former)
+
+
+def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None:
+    """Replace a name in all that its user made or has seen, in `approved_by` of secrets, and in the columns `also`."""
+    for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
+        tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))
     for table, column in (one.split(".") for one in OF_CREDENTIAL):
         sql = f"UPDATE {table} SET {column} = REPLACE({column}, ?1, ?2) WHERE INSTR({column}, ?1)"
-        tx.db.execute(sql, (json.dumps(name), json.dumps(former)))
+        tx.db.execute(sql, (json.dumps(name), json.dumps(new)))
     for project, secret, text in tx.db.execute(_DEMANDING, (json.dumps(name),)).fetchall():
         if (rule := codec.from_json_or_none(SecretRule, text)) is not None and name in rule.approved_by:
-            rule = replace(rule, approved_by=tuple(former if one == name else one for one in rule.approved_by))
+            rule = replace(rule, approved_by=tuple(new if one == name else one for one in rule.approved_by))
             changed = (codec.to_json(SecretRule, rule), project, secret)
             tx.db.execute("UPDATE secret SET rule = ? WHERE project = ? AND name = ?", changed)
 

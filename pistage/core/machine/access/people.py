@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from pistage.core import commands as c
-from pistage.core.machine.access import accounts, group_lapse, linked_accounts, sso_users
+from pistage.core.machine.access import accounts, group_lapse, linked_accounts, renames, sso_users
 from pistage.core.machine.outcome import Transaction
 
 
@@ -21,6 +21,8 @@ def carry_out(tx: Transaction, command: c.PersonCommand | c.SyncSsoUser) -> dict
         case c.LapseGroups():
             for name in group_lapse.lapse(tx):
                 accounts.end_invitations_unless_operator(tx, name)
+        case c.RenameUser():
+            renames.rename(tx, command)
         case _:
             assert_never(command)
     return {}

@@ -52,6 +52,11 @@ def is_name_of_user(db: sqlite3.Connection, name: str) -> bool:
     return db.execute(IS_NAME_OF_USER, (name,)).fetchone() is not None
 
 
+def former_names(db: sqlite3.Connection, name: str) -> tuple[str, ...]:
+    """The names from which a user was renamed."""
+    return tuple(one for (one,) in db.execute("SELECT name FROM former_user WHERE user = ? ORDER BY name", (name,)))
+
+
 def makers_of(owner: str, known_by: str | None) -> list[str]:
     """Everybody on whose role a row with these two columns depends."""
     return [owner, *json.loads(known_by or "[]")]
@@ -109,6 +114,7 @@ def _account(db: sqlite3.Connection, row: Sequence[Any]) -> Account:
         roles=roles,
         groups=tuple(json.loads(groups)),
         groups_until=until,
+        former_names=former_names(db, name),
     )
 
 

@@ -62,7 +62,7 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     if (asked.state, asked.decided_by, asked.inputs) == (verdict, command.owner, inputs):
         return {"is_new": False}
     _refuse_unless_open(asked, command.task, tx.at)
-    who = codec.to_json(Approver, _approver(tx, command, asked))
+    who = _stored(_approver(tx, command, asked))
     for key in _decided_together(tx, TaskKey(command.run_id, asked.position, command.task), asked):
         tx.db.execute(_DECIDE, (verdict, tx.at, command.owner, who, command.comment, inputs, *key.id))
         tx.record(key.run_id, f"approval_{verdict}", task=key.name, owner=command.owner, comment=command.comment)
@@ -98,6 +98,12 @@ def _approver(tx: Transaction, command: c.DecideApproval, asked: _Asked) -> Appr
     if (refusal := refusal_of(who, terms, demands, has_people=approval_requests.has_people(tx.db))) is not None:
         raise refusal
     return who
+
+
+def _stored(who: Approver) -> str:
+    """Without former names it is the JSON that masters of version 4 store."""
+    fields = codec.to_jsonable(Approver, who)
+    return codec.canonical_json({key: value for key, value in fields.items() if value or key != "former_names"})
 
 
 def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:

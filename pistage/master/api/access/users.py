@@ -1,4 +1,4 @@
-"""Routes of users: add, list and remove them, make operators, link accounts, and invite people."""
+"""Routes of users: add, list, rename and remove them, make operators, link accounts, and invite people."""
 
 from __future__ import annotations
 
@@ -12,12 +12,20 @@ from aiohttp import web
 
 from pistage.api_types.access import LinkedAccount, User, UserDependents
 from pistage.api_types.cluster import LoginLink
-from pistage.api_types.requests.access import LinkBody, UserBody
+from pistage.api_types.requests.access import LinkBody, RenameBody, UserBody
 from pistage.api_types.requests.common import Body
 from pistage.config import SingleSignOn
 from pistage.core import limits
 from pistage.core.access import Role, UserKind, refuse_bad_user_name
-from pistage.core.commands import AddUser, LinkAccount, MakeLoginLink, RemoveUser, SetOperator, UnlinkAccount
+from pistage.core.commands import (
+    AddUser,
+    LinkAccount,
+    MakeLoginLink,
+    RemoveUser,
+    RenameUser,
+    SetOperator,
+    UnlinkAccount,
+)
 from pistage.core.machine.access.accounts import no_user
 from pistage.core.machine.access.linked_accounts import provider_of
 from pistage.core.repositories.addresses import checked_url
@@ -147,6 +155,14 @@ class UserHandlers:
         await self.replica.propose(SetOperator(name=name, is_operator=False))
         return http.answer(_shown(await self._load(name)))
 
+    @Route("POST", "/api/v1/users/{name}/rename", Permission.OPERATOR, By.LEADER, body=RenameBody, answers={200: User})
+    @summary("""Give a user another {"name"}. Their roles, credentials, triggers and approvals follow. 409 if it is
+    taken, or if another user was renamed from it.""")
+    async def rename(self, request: web.Request) -> web.Response:
+        sent = await bodies.read(request, RenameBody, expected='{"name": text}')
+        await self.replica.propose(RenameUser(name=request.match_info["name"], new_name=sent.name))
+        return http.answer(_shown(await self._load(sent.name)))
+
     # Links hold in every project, and decide who may not approve there: so they are not for the admin of one.
     @Route("POST", "/api/v1/users/{name}/link", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
     @summary("""Link an account to a user: one of the {"forge"} with that URL, by its {"account_id"}, its {"login"} or
@@ -252,6 +268,7 @@ def _shown(row: Row) -> User:
         "has_password": bool(row["has_password"]),
         "roles": dict(given),  # of two in one project the higher stays
         "groups": json.loads(row["groups"]),
+        "former_names": sorted(json.loads(row["former_names"])),
         "accounts": _accounts_in(row),
         "owner": row["owner"],
         "at": rfc3339(row["at"]) or "",

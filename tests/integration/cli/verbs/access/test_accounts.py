@@ -14,7 +14,7 @@ from pistage.client.network import BrokenError
 from tests.support.cli.fake_master import FakeMaster, Pistage
 from tests.support.cli.served_master import Served, Verb
 from tests.support.master.fakes import HELLO_YAML, TOKEN
-from tests.support.master.people import a_project, a_token, a_user
+from tests.support.master.people import a_cookie, a_project, a_token, a_user
 from tests.support.master.triggers import deliveries
 
 
@@ -45,6 +45,19 @@ def test_an_operator_links_and_unlinks_accounts_and_an_admin_cannot(served: Serv
     assert [verb(f"user {one} ada {forge} --id 7", admin).code for one in ("link", "unlink")] == [4, 4]
     assert "ada: no linked account" in verb(f"user unlink ada {forge}").err
     assert verb(f"user unlink ada {forge}").code == 5
+
+
+def test_a_renamed_user_keeps_their_token_and_session(served: Served, verb: Verb) -> None:
+    token = served.do(a_user(served.api, "ada-2", default="admin")).token
+    cookie = served.do(a_cookie(served.api, "ada-2"))
+    assert verb("user rename ada-2 ada", token).code == 4
+    assert "renamed to ada" in verb("user rename ada-2 ada").err
+    assert verb("whoami", token).out.splitlines()[:2] == ["ada", "  roles    admin of default"]
+    assert served.do(served.api.call("GET", "/api/v1/session", headers=cookie))[1]["owner"] == "ada"
+    assert [(one["name"], one["former_names"]) for one in json.loads(verb("user ls -o json").out)] == [
+        ("ada", ["ada-2"])
+    ]
+    assert [verb(f"user {wrong}").code for wrong in ("add ada-2", "rename ada Ada", "rename bob eve")] == [2, 2, 5]
 
 
 def test_an_admin_cannot_make_a_member_of_the_service_account_of_others(served: Served, verb: Verb) -> None:

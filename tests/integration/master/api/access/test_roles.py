@@ -78,7 +78,7 @@ ROUTES = {
         PUT queues/{name}, DELETE queues/{name}, POST secrets/rotate, GET /metrics
         GET users, PUT users/{name}, DELETE users/{name}, POST users/{name}/invitation, GET users/{name}/dependents
         PUT users/{name}/operator, DELETE users/{name}/operator
-        POST users/{name}/link, POST users/{name}/unlink
+        POST users/{name}/link, POST users/{name}/unlink, POST users/{name}/rename
         PUT projects/{name}, DELETE projects/{name}, PUT agents/{id}/projects
         PUT forges/{name}, DELETE forges/{name}
     """,

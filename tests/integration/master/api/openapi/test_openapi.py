@@ -199,6 +199,8 @@ async def add_and_remove_a_user(api: CheckedApi) -> None:
     await ask(api, "POST", f"{user}/invitation")
     await ask(api, "PUT", f"{user}/operator")
     await ask(api, "POST", f"{user}/link", json={"forge": "https://git.example.org", "account_id": "7", "login": "g"})
+    await ask(api, "POST", f"{user}/rename", json={"name": "hopper"})
+    await ask(api, "POST", "/api/v1/users/hopper/rename", json={"name": "grace"})
     await ask(api, "POST", f"{user}/unlink", json={"forge": "https://git.example.org"})
     await ask(api, "PUT", "/api/v1/members/grace", json={"role": "editor"})
     token = await ask(api, "POST", "/api/v1/tokens", json={"user": "grace", "role": "viewer", "age_s": 3600})

@@ -11,6 +11,7 @@ from pistage.core.limits import GROUPS_AGE_MS
 from pistage.core.machine.access.group_lapse import as_approver
 from pistage.core.machine.access.rows import account_of
 from tests.support.core.machine.cluster import Cluster
+from tests.support.core.plans import a_plan
 
 LOGIN_AT = 1_000
 END = LOGIN_AT + GROUPS_AGE_MS
@@ -73,6 +74,14 @@ def test_an_older_token_goes_with_the_last_role_in_its_project(cluster: Cluster,
     assert ada_at(cluster, END).role_in("shop") is (Role.VIEWER if has_role_by_hand else None)
     left = {project for (project,) in cluster.db.execute("SELECT project FROM token")}
     assert left == ({"shop", "lab"} if has_role_by_hand else {"lab"})
+
+
+def test_what_acts_for_the_user_stops_with_the_role(cluster: Cluster) -> None:
+    make_strict(cluster)
+    for project in ("shop", "lab"):
+        cluster.apply(c.SubmitRun(run_id=project, project=project, owner="ada", plan=a_plan(), source=""))
+    ada_at(cluster, END)
+    assert (cluster.run("shop")[0], cluster.run("lab")[0]) == ("cancelled", "queued")
 
 
 def test_an_operator_by_a_group_lapses_once_any_project_is_strict(cluster: Cluster) -> None:

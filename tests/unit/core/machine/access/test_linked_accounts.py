@@ -39,6 +39,16 @@ def test_an_equal_name_counts_in_any_case_and_as_part_of_an_address(cluster: Clu
     assert behind(cluster) == behind(cluster, "7", "ad_") == set()
 
 
+def test_a_rename_frees_nobody_from_an_account(cluster: Cluster) -> None:
+    add(cluster, "dev-2", kind=UserKind.SSO)
+    cluster.apply(c.LinkAccount(user="dev-2", provider=FORGE, account_id="7"))
+    cluster.apply(c.RenameUser(name="dev-2", new_name="grace"))
+    assert behind(cluster, "7") == behind(cluster, login="dev") == behind(cluster, login="dev-2") == {"grace"}
+    cluster.apply(c.RemoveUser(name="grace"))
+    add(cluster, "grace")
+    assert behind(cluster, "7", "dev-2") == set()
+
+
 def test_a_link_by_id_holds_for_any_login_but_only_at_its_forge(cluster: Cluster) -> None:
     add(cluster, "ada", "bob")
     cluster.apply(c.LinkAccount(user="ada", provider="https://Git.example.org/", account_id="7"))

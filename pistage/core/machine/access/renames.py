@@ -1,0 +1,46 @@
+"""Renames users. What a user holds moves to the new name; history and definitions keep the old one.
+
+So the old name stays theirs for good: they answer to it in approvals, and nobody else can get it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from pistage.core import codec
+from pistage.core import commands as c
+from pistage.core.access import refuse_bad_user_name
+from pistage.core.approvals import Approver
+from pistage.core.machine.access import accounts, owners, rows
+from pistage.core.machine.outcome import Transaction
+
+_APPROVERS: Final = "SELECT run_id, position, approver FROM approval WHERE decided_by = ? ORDER BY run_id, position"
+_TOKENS: Final = f"SELECT digest FROM token WHERE user = ?1 OR {owners.HAS_SEEN.format('token')} ORDER BY digest"
+#: Approvals still decide who gets a secret, so they are no mere history.
+_OF_APPROVAL: Final = tuple(one for one in owners.OF_HISTORY if one.startswith("approval."))
+
+
+def rename(tx: Transaction, command: c.RenameUser) -> None:
+    """Rename a user. PistageError `not_found`, `invalid` for a bad name, or `conflict` for one that is taken."""
+    old, new = command.name, command.new_name
+    refuse_bad_user_name(new)
+    if old in rows.former_names(tx.db, new):
+        return  # the first answer was lost
+    account = accounts.known_account(tx, old)
+    tx.db.execute("DELETE FROM former_user WHERE name = ? AND user = ?", (new, old))
+    accounts.claim_name(tx, new)
+    for run_id, position, text in tx.db.execute(_APPROVERS, (old,)).fetchall():
+        if (who := codec.from_json_or_none(Approver, text or "")) is not None:
+            changed = codec.to_json(Approver, replace(who, name=new, former_names=(*account.former_names, old)))
+            sql = "UPDATE approval SET approver = ? WHERE run_id = ? AND position = ?"
+            tx.db.execute(sql, (changed, run_id, position))
+    owners.move(tx, old, new, also=(*owners.OF_ACCOUNT, *_OF_APPROVAL))
+    tx.db.execute("UPDATE run SET owner = ? WHERE state IN ('pending', 'queued', 'running') AND owner = ?", (new, old))
+    tx.db.execute("INSERT OR REPLACE INTO former_user (name, user) VALUES (?, ?)", (old, new))
+    for name in (old, new):
+        rows.announce_account(tx, name)
+    for (digest,) in tx.db.execute(_TOKENS, (new,)).fetchall():
+        rows.announce_token(tx, digest)
+    for (digest,) in tx.db.execute("SELECT digest FROM login WHERE owner = ? ORDER BY digest", (new,)).fetchall():
+        rows.announce_session(tx, digest)

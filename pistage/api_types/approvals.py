@@ -23,6 +23,8 @@ class Approval(TypedDict, total=False):
     decided_by: str | None
     comment: str
     inputs: dict[str, str]  # that were given
+    unknown_starter: str  # why not all who started the run are known; "" if they are, or if that does not matter
+    first_approver: str | None  # where that makes it take two
 
 
 class WaitingApproval(Approval, total=False):
@@ -36,6 +38,7 @@ class WaitingApproval(Approval, total=False):
     opened_by: str | None  # the login at the forge of who opened the run's pull request; "" if that is not known
     pushed_by: str | None  # the same of who pushed, if a push made the run
     reason: str  # for whom it waits, in words
+    demands: dict[str, list[str]]  # whose approval its secrets demand, by their names
     may_approve: bool  # and reject
     refusal: str  # why not
     schema: dict[str, Any] | None  # JSON Schema of its inputs, for a caller who may approve

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NotRequired, TypedDict
 
 from pistage.api_types.runs import RunHead, ShownPullRequest
+from pistage.api_types.secrets import SuspendedBinding
 
 
 class BranchBadge(TypedDict, total=False):
@@ -56,6 +57,8 @@ class RepositoryState(TypedDict, total=False):
     default_branch: str
     was_read: bool  # ever
     problem: str  # why it could not be read at the last try
+    forge_id: str  # by which its forge knows it; "" until that has told
+    suspended: list[SuspendedBinding]
     unposted: list[UnpostedStatus]  # the newest five
     head: RepositoryHead | None
 

@@ -5,6 +5,15 @@ from __future__ import annotations
 from typing import TypedDict
 
 
+class SuspendedBinding(TypedDict, total=False):
+    """The binding of a secret to a repository or a branch, which counts for nothing until an admin renews it."""
+
+    secret: str
+    repository: str
+    branch: str  # "" for all of the repository
+    reason: str
+
+
 class ShownSecret(TypedDict, total=False):
     """A secret without its value, and who may use it."""
 
@@ -20,6 +29,7 @@ class ShownSecret(TypedDict, total=False):
     repositories: list[str]
     branches: list[str]  # this and the next are patterns
     tags: list[str]
+    suspended: list[SuspendedBinding]
 
 
 class SealedAnew(TypedDict, total=False):

@@ -120,6 +120,11 @@ def meets_demand(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]
     return who.is_person and not who.is_named_in(terms.starters) and who.is_among(approved_by)
 
 
+def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> bool:
+    """Whether it matters who started the run."""
+    return bool(demands) or not terms.allows_self
+
+
 def demand_text(secret: str, approved_by: Sequence[str]) -> str:
     """What a secret demands, in words."""
     return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"

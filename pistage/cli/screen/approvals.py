@@ -25,6 +25,10 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
         return
     if approval["message"]:
         yield f"asked: {terminal.one_line(approval['message'])}"
+    if unknown := approval.get("unknown_starter"):
+        yield f"starter: {terminal.one_line(unknown)}"
+    if first := approval.get("first_approver"):
+        yield terminal.one_line(f"first approved by {first}")
     if approval["state"] == "waiting":
         left_s = -(stdio.elapsed_s({"started_at": approval["until"]}) or 0.0)
         yield terminal.one_line(f"to go on, within {stdio.duration(max(0.0, left_s))}: {approval['command']}")

@@ -60,7 +60,8 @@ def _users(secret: Any) -> str:
         runs = f"{runs + ' in' if secret['actions'] else 'runs of'} {' or '.join(repositories)}{refs and f' ({refs})'}"
     agents = f" on {', '.join(secret['agents'])}" if secret["agents"] else ""
     approved = f", if approved by {' or '.join(secret['approved_by'])}" if secret.get("approved_by") else ""
-    return f"{runs}{agents}{approved}{', untrusted ones too' if secret['untrusted'] else ''}"
+    suspended = "".join(f"; suspended for {one['repository']}: {one['reason']}" for one in secret.get("suspended", ()))
+    return f"{runs}{agents}{approved}{', untrusted ones too' if secret['untrusted'] else ''}{suspended}"
 
 
 @secret_verb.command(
@@ -68,7 +69,8 @@ def _users(secret: Any) -> str:
     help="""Set a secret, and who may use it; what is not given stays as it is.
 
     The value comes from --file, from standard input, or from a prompt that does not show it. To change only who may use
-    a secret, give one of the other options and no value; that takes an admin.
+    a secret, give one of the other options and no value; that takes an admin. To give --repo or --branch again
+    renews a binding that is suspended.
     """,
 )
 @click.argument("name")

@@ -76,6 +76,7 @@ export function open({ path: [, name] }, frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), link(address('runs', { repository: name }), 'Its runs', { class: 'button' })),
         problemOf(repository), stopped(repository),
+        repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
         repository.unposted.map(unposted),
         headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),
         repository.forge && headPart('Open pull requests', 'pull_request', 'Pull request'),

@@ -48,11 +48,15 @@ async function allSecrets(signal) {
 
 const row = (secret, change, remove) => h('tr', { key: secret.name },
   h('td', { class: 'name' }, h('code', {}, secret.name)),
-  h('td', { 'data-name': 'for' }, users(secret)),
+  h('td', { 'data-name': 'for' }, users(secret), secret.suspended?.map(({ repository, reason }) => h('p', { class: 'is-failed' }, inText`Suspended for ${repository}: ${reason}`))),
   h('td', { 'data-name': 'set' }, since(secret.at), h('span', { class: 'reason' }, inText`by ${personOf(secret.owner)}`)),
   h('td', {}, may('editor') && h('div', { class: 'actions' },
+    may('admin') && secret.suspended?.length > 0 && h('button', { 'aria-label': `Renew ${secret.name}`, on: { click: () => renew(secret, change) } }, 'Renew'),
     (may('admin') || !secret.source) && h('button', { 'aria-label': `Change ${secret.name}`, on: { click: () => edit(secret, change) } }, 'Change'),
     (may('admin') || !hasRule(secret)) && h('button', { 'aria-label': `Remove ${secret.name}`, on: { click: () => remove(secret) } }, 'Remove'))))
+
+const renew = ({ name, repositories }, change) => confirm(inText`Renew ${name}`, 'It goes to the repositories and branches that have these names today. See that they are protected.',
+  'Renew it', () => change('PUT', name, { repositories }, inText`${name} is renewed`))
 
 const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions, secret.agents, secret.approved_by, secret.repositories].some((part) => part?.length)
 

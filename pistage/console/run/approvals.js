@@ -27,6 +27,8 @@ import { sentence } from './words.js'
  * @property {string | null} decided_at
  * @property {string} comment
  * @property {Record<string, string>} inputs
+ * @property {string} [unknown_starter]
+ * @property {string | null} [first_approver]
  * @typedef {object} Waiting An item of `GET /approvals`.
  * @property {string} run_id
  * @property {string} name
@@ -38,6 +40,8 @@ import { sentence } from './words.js'
  * @property {string} task
  * @property {string} message
  * @property {string} reason
+ * @property {string | null} [first_approver]
+ * @property {Record<string, string>} inputs
  * @property {string} until
  * @property {string[]} secrets
  * @property {boolean} may_approve
@@ -89,6 +93,7 @@ export function approvalCard(one, frame, changed) {
     facts([
       askerOf(one),
       ['Debugged', one.debugged && h('bdi', { class: 'is-waiting' }, debuggedText(one.debugged))],
+      ['First approved by', one.first_approver && h('bdi', {}, [one.first_approver, ...Object.entries(one.inputs).map((pair) => pair.join(' = '))].join(', '))],
       ['Gets secrets', labels(one.secrets)],
       ['Asks for', labels(Object.keys(one.schema?.properties ?? {}))],
       ['Gives up', [time(one.until), ` (${ago(one.until)})`]],
@@ -138,6 +143,8 @@ export function decisionOf(approval) {
   return facts([
     ['Asked', approval.message && h('bdi', {}, approval.message)],
     [approval.state === 'approved' ? 'Approved by' : 'Rejected by', [h('bdi', {}, personOf(approval.decided_by)), ' at ', time(approval.decided_at)]],
+    ['First approved by', approval.first_approver && h('bdi', {}, approval.first_approver)],
+    ['Starter', approval.unknown_starter && h('bdi', {}, sentence(approval.unknown_starter))],
     ['Comment', approval.comment && h('bdi', {}, approval.comment)],
     ...Object.entries(approval.inputs).map(([name, value]) => [`With ${name}`, value && h('code', { class: 'value' }, h('bdi', {}, value))]),
   ])

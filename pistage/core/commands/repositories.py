@@ -9,6 +9,7 @@ from pistage.core.cron.schedules import Schedule
 from pistage.core.plans.secrets import DataKey, SealedSecret
 from pistage.core.repositories.commits import StoredCommit
 from pistage.core.repositories.moves import HeadMove
+from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge, Repository
 
 
@@ -40,7 +41,7 @@ class DeleteForge:
 class PutRepository:
     """Create or change a repository, as `PutForge` does; `id` is for a new one. The answer has the `id`, too.
 
-    Its address changes only if the command `is_move`.
+    Its address changes only if the command `is_move`. `forge_id` is what its forge calls the one at that address.
     """
 
     kind: Literal["put_repository"] = "put_repository"
@@ -53,6 +54,7 @@ class PutRepository:
     sealed: SealedSecret | None = None
     new_key: DataKey | None = None
     is_move: bool = False
+    forge_id: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +162,31 @@ class RecordStatus:
     is_final: bool = False
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IdentifyRepository:
+    """Note the forge's id of the repository at the address; "" if heads move although the forge does not tell it.
+
+    The first id is kept. Refused as `MoveHeads` is; the answer has the `standing`.
+    """
+
+    kind: Literal["identify_repository"] = "identify_repository"
+    at: int = 0
+    repository_id: str
+    fence: int
+    forge_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NotePushes:
+    """Note who moved refs, before or after the runs of these moves are made."""
+
+    kind: Literal["note_pushes"] = "note_pushes"
+    at: int = 0
+    repository_id: str
+    pushes: tuple[Push, ...]
+
+
+IdentityCommand = IdentifyRepository | NotePushes
 SetupCommand = PutForge | DeleteForge | PutRepository | DeleteRepository
 HeadCommand = MoveHeads | BeginHeads | NoteRepository
-RepositoryCommand = SetupCommand | HeadCommand | FollowSchedules | RecordStatus
+RepositoryCommand = SetupCommand | HeadCommand | IdentityCommand | FollowSchedules | RecordStatus

@@ -26,6 +26,7 @@ class SubmitRun:
     request_key: str | None = None
     request_sha256: str = ""
     is_untrusted: bool = False
+    schedule: str = ""  # that is run by hand
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

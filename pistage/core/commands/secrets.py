@@ -11,7 +11,10 @@ from pistage.core.plans.secrets import DataKey, SealedSecret, SecretRule
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PutSecret:
-    """Set a secret. Refused unless its version is the next one, and `new_key` or a known key seals it."""
+    """Set a secret. Refused unless its version is the next one, and `new_key` or a known key seals it.
+
+    One that `is_renewal` ends the suspensions of its bindings.
+    """
 
     kind: Literal["put_secret"] = "put_secret"
     at: int = 0
@@ -19,6 +22,7 @@ class PutSecret:
     secret: SealedSecret
     rule: SecretRule
     new_key: DataKey | None = None
+    is_renewal: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -36,6 +36,7 @@ from pistage.core.commands import (
     ForgetGiven,
     ForgetLog,
     HoldEnded,
+    IdentityCommand,
     InviteAgents,
     KeepGiven,
     LogIn,
@@ -102,6 +103,8 @@ BOUND_TICKETS_SINCE: Final = 4
 OFFERS_SINCE: Final = 4
 #: From this version on, runs can be of commits.
 REPOSITORIES_SINCE: Final = 4
+#: From this version on, repositories have the ids of their forges, and runs the pushes that caused them.
+PUSHES_SINCE: Final = 5
 #: From this version on, the last result of tasks is kept, and each ref has its own claim on a commit's status.
 RESULTS_SINCE: Final = 5
 #: From this version on, untrusted runs have an allow-list and are counted apart, and projects have shares of limits.
@@ -144,6 +147,7 @@ SINCE: Final[dict[type, int]] = (
     | dict.fromkeys(get_args(PersonCommand), PERSONS_SINCE)
     | dict.fromkeys(get_args(AccountCommand | ProjectCommand | SyncSsoUser), 4)
     | dict.fromkeys(get_args(RepositoryCommand), REPOSITORIES_SINCE)
+    | dict.fromkeys(get_args(IdentityCommand), PUSHES_SINCE)
 )
 
 
@@ -173,8 +177,12 @@ def _uses_fields_of_version_5(command: Command) -> bool:  # noqa: PLR0911 - one 
             return bool(given)
         case NoteRepository():
             return command.is_lost is not None or command.has_caught_up
+        case PutRepository(is_move=True) | PutSecret(is_renewal=True):
+            return True
+        case SubmitRun(schedule=schedule) if schedule:
+            return True
         case PutRepository():
-            return command.is_move
+            return bool(command.forge_id)
         case PutProject():
             return command.is_strict
         case RevokeClusterToken():

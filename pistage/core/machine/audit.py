@@ -60,6 +60,8 @@ def record_change(
         if lost := cast("list[list[Any]]", value.get(LOST)):
             changes["dependents"] = audited_settings.detail_of([" ".join(filter(None, one[:3])) for one in lost])
         entry = replace(entry, details={**entry.details, **changes})
+    if isinstance(found := value.get("audited"), dict):  # what only the state knows
+        entry = replace(entry, details={**entry.details, **found})
     _put(tx, entry, entry.user or str(value.get("owner", "")), 0)  # only the state knows whose link logs in
 
 

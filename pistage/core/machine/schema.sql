@@ -207,6 +207,7 @@ CREATE TABLE run (
   concurrency_limit INTEGER NOT NULL, -- how many of the group may run; 0 without a group
   retry_of TEXT, -- the run that this one tries again
   earlier_owners TEXT, -- JSON list: who started the runs that it tries again, or comes after
+  causes TEXT, -- JSON of the Causes of it and of those runs; NULL if only users have started it
   notes TEXT NOT NULL, -- JSON list of what people must know of this run
   cancel_reason TEXT, -- not NULL once somebody asked for its end
   is_pinned INTEGER NOT NULL, -- 1: its output stays, whatever retention says
@@ -362,6 +363,8 @@ CREATE TABLE approval (
   comment TEXT NOT NULL,
   message TEXT NOT NULL,
   terms TEXT NOT NULL, -- JSON of the ApprovalTerms
+  unknown_starter TEXT NOT NULL DEFAULT '', -- why not all who started the run are known; '' if they are
+  first_approver TEXT, -- the name of who approved first, where it takes two
   inputs TEXT NOT NULL, -- JSON: the texts that were given, by name
   PRIMARY KEY (run_id, position)
 );
@@ -538,6 +541,7 @@ CREATE TABLE schedule (
   start_node TEXT,
   repository_id TEXT, -- whose `file` has it; NULL if somebody set it
   file TEXT,
+  causes TEXT, -- JSON of the Causes of the commit in which that file last changed it
   sha256 TEXT NOT NULL, -- of the source, unless that is a `file`
   source TEXT NOT NULL
 );
@@ -619,6 +623,8 @@ CREATE TABLE repository (
   is_lost INTEGER NOT NULL DEFAULT 0, -- 1: its server says that it has moved, does not know it, or refuses it
   is_restored INTEGER NOT NULL DEFAULT 0, -- 1: its heads are those of a backup, and may have run since
   status_scope TEXT NOT NULL DEFAULT '', -- part of the names of its statuses, if another had its address first
+  forge_id TEXT NOT NULL DEFAULT '', -- by which its forge knows it; '' until that has told
+  standing TEXT NOT NULL DEFAULT 'same', -- whether its address has that one: same, unconfirmed or replaced
   spec TEXT NOT NULL -- JSON of the Repository
 );
 CREATE UNIQUE INDEX repository_by_name ON repository (project, name);
@@ -632,7 +638,30 @@ CREATE TABLE head (
   pull_request TEXT, -- JSON of the PullRequest
   files TEXT, -- JSON list of the files of the commit that events may start; NULL if they were not read
   skips TEXT, -- JSON: those that need no run, each with the run that it relies on or ''; NULL if that is not known
+  causes TEXT, -- JSON of the Causes of its commit; NULL if no move has brought that
   PRIMARY KEY (repository_id, ref)
+) WITHOUT ROWID;
+
+-- Who moved the refs of repositories lately, as their forges have told; and bindings of secrets that were suspended.
+CREATE TABLE push (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  commit_id TEXT NOT NULL, -- '' for the last deletion of the ref
+  former_id TEXT NOT NULL, -- '' if the ref was new, '?' if that is not told
+  account TEXT NOT NULL, -- JSON of the ForgeAccount
+  is_author INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  PRIMARY KEY (repository_id, ref, commit_id, former_id, account, is_author)
+) WITHOUT ROWID;
+CREATE INDEX push_by_time ON push (repository_id, at);
+CREATE TABLE suspension (
+  project TEXT NOT NULL,
+  secret TEXT NOT NULL,
+  repository_id TEXT NOT NULL,
+  branch TEXT NOT NULL, -- '' for all of the repository
+  reason TEXT NOT NULL,
+  renewed_at INTEGER,
+  PRIMARY KEY (project, secret, repository_id, branch)
 ) WITHOUT ROWID;
 
 -- The latest moves of its heads, and deliveries that moved none.

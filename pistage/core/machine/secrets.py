@@ -8,7 +8,7 @@ from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine import meta
+from pistage.core.machine import meta, suspensions
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule
@@ -38,6 +38,8 @@ def carry_out(
     match command:
         case c.PutSecret():
             put(tx, command.secret, command.rule, command.owner, command.new_key)
+            if command.is_renewal:
+                suspensions.renew(tx, command.secret.project, command.secret.name)
         case c.DeleteSecret():
             if not delete(tx, command.project, command.name):
                 raise PistageError(Code.NOT_FOUND, f"no secret {command.name!r}", hint="see pistage secret ls")
@@ -86,6 +88,7 @@ def _keep_given(tx: Transaction, secret: SealedSecret, owner: str) -> None:
 def delete(tx: Transaction, project: str, name: str) -> bool:
     """Delete a secret; returns whether there was one."""
     removed = tx.db.execute("DELETE FROM secret WHERE project = ? AND name = ?", (project, name)).rowcount
+    tx.db.execute("DELETE FROM suspension WHERE project = ? AND secret = ?", (project, name))
     tx.db.execute(_FORGET_KEYS)
     return removed > 0
 

@@ -24,7 +24,8 @@ class CommitReader:
     at_forge: ForgeRepository | None
     seen: Mapping[str, SeenHead]
     default_branch: str
-    sender: str
+    sender: str  # of the refs that have none in `senders`
+    senders: Mapping[str, str | None] = field(default_factory=dict)
     were_open: tuple[SeenHead, ...] = ()  # pull requests, at the look before: one may be merged during this look
     distrust: Distrust = field(default_factory=Distrust)
 
@@ -39,7 +40,7 @@ class CommitReader:
             tag=move.ref.removeprefix(TAGS) if kind is GitEvent.TAG else "",
             pull_request=move.pull_request or self._pull_request_of(event, move.ref),
             default_branch=self.default_branch,
-            sender=self.sender,
+            sender=self.senders.get(move.ref) or self.senders.get(event.git_ref) or self.sender,
             url="" if forge is None else forge.url,
             commit_url="" if forge is None else forge.commit_url(move.after),
         )

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.commands import BeginHeads, HeadMove, MoveHeads, NoteRepository, versions
-from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
 from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, events_between, heads_of, move_to
 from pistage.core.repositories.distrust import Distrust
+from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import ForkRule
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.group.replica import Replica
@@ -29,6 +30,7 @@ from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.skipper import Skipper
+from pistage.master.repositories.witness import ForgeWitness
 from pistage.master.state.queries.access import project_queries
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.wire.git import GitRemote
@@ -63,27 +65,69 @@ class Looker:
         self._remote: tuple[int, GitRemote] | None = None  # with the fence at which it was read
         #: Whether its server has refused to list it, the last time that it answered; None before that.
         self.is_lost: bool | None = None
+        self._witness = ForgeWitness(parts.replica)
+        #: Whether the next look is to read the forge's history again, which lags behind its heads.
+        self.is_behind = False
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "") -> bool:
         """Make the runs that are due; returns whether a head has moved.
 
-        PistageError says what could not be read. All that does not depend on it is done all the same.
+        PistageError says what could not be read. All that does not depend on it is done all the same. The `sender`
+        counts only during an upgrade, while the state cannot keep who pushed what.
         """
         sight = await self._sight_of(repository)
-        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), hash(sight.pull_requests))
-        has_moved = False
-        if saw != self._compared:
+        asked = sight.at_forge if self._parts.replica.command_version >= versions.PUSHES_SINCE else None
+        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), hash(sight.pull_requests), asked is None)
+        has_moved, doubt = False, None
+        if saw != self._compared or repository.standing is not RepositoryStanding.SAME:
             self._compared = None
+            doubt = None if asked is None else await self._identify(repository, asked)
             reader = await self._reader_of(repository, sight, sender)
+            if asked is not None:
+                reader = await self._with_pushers(repository, reader, sight, is_confirmed=doubt is None)
             has_moved = await self._compare(repository, reader, cause)
-            self._compared = saw
-        if sight.problem is not None:
-            raise sight.problem
+            self._compared, self.is_behind = saw if doubt is None else None, has_moved and asked is not None
+        elif self.is_behind and asked is not None:
+            self.is_behind = False
+            await self._witness.hear(repository.id, asked)
+        if (problem := sight.problem or doubt) is not None:
+            raise problem
         return has_moved
 
     async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
         """Its newest commit; None if the repository is empty."""
         return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
+
+    async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
+        """It follows the listing, so that it speaks of the repository whose heads were listed."""
+        try:
+            return await self._witness.identify(repository, at_forge)
+        finally:
+            self.is_lost = self._witness.is_replaced
+
+    async def _with_pushers(
+        self, repository: StoredRepository, reader: CommitReader, sight: _Sight, *, is_confirmed: bool
+    ) -> CommitReader:
+        """Find out who moved the heads. Runs do not wait for the API: without it, their secrets do."""
+        assert sight.at_forge is not None
+        async with self._parts.replica.reader.single() as snapshot:
+            known = await repository_queries.commits_of_heads(snapshot, repository.id)
+        moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
+        moved = moved if repository.has_heads else {}
+        is_delivered = None not in (await self._pushers_of(repository, moved)).values()
+        if is_confirmed and not (is_delivered and repository.has_heads):
+            authors = [replace(one, after=moved[one.ref].commit) for one in sight.authors if one.ref in moved]
+            await self._witness.hear(repository.id, sight.at_forge, beside=authors)
+        elif not is_delivered and repository.forge_id:
+            await self._witness.doubt(repository)
+        return replace(reader, sender="", senders=await self._pushers_of(repository, moved))
+
+    async def _pushers_of(self, repository: StoredRepository, heads: Mapping[str, SeenHead]) -> dict[str, str | None]:
+        async with self._parts.replica.reader.snapshot() as snapshot:
+            return {
+                ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)
+                for ref, head in heads.items()
+            }
 
     async def _sight_of(self, repository: StoredRepository) -> _Sight:
         try:
@@ -106,7 +150,10 @@ class Looker:
                 known = await repository_queries.pull_requests(snapshot, repository.id)
             return replace(sight, pull_requests=known, problem=problem)
         heads = (SeenHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
-        return replace(sight, pull_requests=tuple(heads))
+        authors = (
+            Push(ref=one.about.ref, after="", account=one.author, is_author=True) for one in listed if one.author
+        )
+        return replace(sight, pull_requests=tuple(heads), authors=tuple(authors))
 
     async def _remote_of(self, repository: StoredRepository) -> GitRemote:
         """Without a forge it changes only with the repository, and a poll need not read the state."""
@@ -249,4 +296,5 @@ class _Sight:
     at_forge: ForgeRepository | None
     listing: bytes
     pull_requests: tuple[SeenHead, ...] = ()
+    authors: tuple[Push, ...] = ()  # of these, without their commits
     problem: PistageError | None = None

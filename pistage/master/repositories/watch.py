@@ -121,7 +121,7 @@ class Watch:
             period_s = self._repository.settings.poll_s
             cause = "catching up" if period_s is None else "a poll"
             wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # so that polls drift apart
-            if failures or is_delivered:
+            if failures or is_delivered or self._looker.is_behind:
                 wait_s = min(wait_s, _retry_s(failures, problem) if failures else _AFTER_DELIVERY_S)
             await _until(self._must_look, wait_s)
 

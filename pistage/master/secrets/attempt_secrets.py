@@ -14,6 +14,7 @@ from pistage import wire
 from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, Approver, demand_text, meets_demand
 from pistage.core.demand import constraint_text, is_met
+from pistage.core.machine.repositories.rows import RepositoryStanding
 from pistage.core.model import AgentInfo
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import StepSecret
@@ -26,6 +27,7 @@ from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries
+from pistage.master.state.queries.repositories import suspension_queries
 from pistage.wire.secrets import SecretsRequest
 
 log = logging.getLogger(__name__)
@@ -65,6 +67,8 @@ async def secrets_for(
     places: dict[str, str] = {}
     task = json.loads(row["spec"])
     every = [one for one in secret_uses_of(task, row["late"]) if only in {None, one.name}]
+    if every:
+        _refuse_unless_same_repository(row)
     await shell_rule.refuse_if_debugged(snapshot, row, every)
     for use in (one for one in every if one.name.startswith(ID_TOKEN)):
         claims = await _claims(snapshot, row, use)
@@ -138,6 +142,7 @@ def auths_in(task: Mapping[str, Any]) -> list[dict[str, Any]]:
 async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, rule: SecretRule) -> None:
     if rule.repositories:
         _refuse_unless_of_repository(use.name, rule, row)
+        await _refuse_if_suspended(snapshot, use.name, rule, row)
     elif row["is_strict"] and row["repository_id"] is not None and not use.name.startswith(SECRET_GIVEN):
         reason = f"project {row['project']} is strict, and the secret {use.name!r} does not name {row['repository']}"
         hint = f"an admin allows it: pistage secret set {use.name} --repo {shlex.quote(row['repository'])} --branch …"
@@ -171,8 +176,7 @@ def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
         why = f"this run is of {row['repository']}"
     elif row["repository_id"] not in rule.repository_ids:
         why = f"{row['repository']} was removed and added again since that was set"
-        repositories = shlex.join(word for one in rule.repositories for word in ("--repo", one))
-        hint = f"if it is the same one: pistage secret set {name} {repositories}"
+        hint = f"if it is the same one: {_renewal(name, rule)}"
     elif (rule.branches or rule.tags) and not is_among(row["ref"], rule.branches, rule.tags):
         why, hint = f"this run is of {ref_text(row['ref'])}", "skip the task there, as by when: .git.branch == 'main'"
     else:
@@ -194,6 +198,34 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
             f" and {row['agent_name']} asks with the cluster's token"
         )
         raise PistageError(Code.FORBIDDEN, reason, hint="let the agent join with `pistage agent token --label …`")
+
+
+def _refuse_unless_same_repository(row: Row) -> None:
+    if row["standing"] == RepositoryStanding.REPLACED:
+        reason = f"another repository has the address of {row['repository']}, so its runs get no secrets or tokens"
+        raise PistageError(Code.FORBIDDEN, reason, hint="see pistage repo show")
+    if row["standing"] == RepositoryStanding.UNCONFIRMED:
+        reason = f"the forge has not confirmed that {row['repository']} is still the same repository"
+        raise PistageError(Code.UNAVAILABLE, reason, hint="retry once its API answers; see pistage repo show")
+
+
+async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, row: Row) -> None:
+    for branch, why, renewed_at in await suspension_queries.barring(snapshot, row["run_id"], name):
+        others = [one for one in rule.branches if one != branch]
+        if branch and (branch not in rule.branches or is_among(row["ref"], others, ())):
+            continue  # the run does not get it by that name
+        reason = f"the binding of the secret {name!r} to {row['repository']}"
+        if renewed_at is not None:
+            reason += f" was suspended, since {why}, and this commit is older than its renewal"
+            raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
+        hint = f"an admin sees that it is protected, and renews it: {_renewal(name, rule)}"
+        raise PistageError(Code.FORBIDDEN, f"{reason} is suspended, since {why}", hint=hint)
+
+
+def _renewal(name: str, rule: SecretRule) -> str:
+    return shlex.join(
+        ["pistage", "secret", "set", name, *(word for one in rule.repositories for word in ("--repo", one))]
+    )
 
 
 def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -> None:

@@ -85,7 +85,14 @@ class SecretStore:
                         self._open_key(row)
 
     async def put(
-        self, project: str, name: str, value: bytes | None, rule: Callable[[SecretRule], SecretRule], owner: str
+        self,
+        project: str,
+        name: str,
+        value: bytes | None,
+        rule: Callable[[SecretRule], SecretRule],
+        owner: str,
+        *,
+        is_renewal: bool = False,
     ) -> None:
         """Set a secret, on the leader. Without a `value` it keeps its own; `rule` changes its present rule.
 
@@ -103,7 +110,10 @@ class SecretStore:
                     value = await self._value(snapshot, known, project, name)
             new_rule = rule(SecretRule() if known is None else codec.from_json(SecretRule, known["rule"]))
             sealed, new_key = self._next(known, floor, newest, project, name)(value)
-            await self._replica.propose(PutSecret(owner=owner, secret=sealed, rule=new_rule, new_key=new_key))
+            is_renewal = is_renewal and self._replica.command_version >= versions.PUSHES_SINCE
+            await self._replica.propose(
+                PutSecret(owner=owner, secret=sealed, rule=new_rule, new_key=new_key, is_renewal=is_renewal)
+            )
 
     async def delete(self, project: str, name: str, check: Callable[[SecretRule | None], None]) -> None:
         """Delete a secret, on the leader, unless `check` raises for its rule; None is one that cannot be read.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
+from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.errors import Code, PistageError
@@ -110,6 +111,17 @@ class SimForge:
         if self.is_api_down:
             raise PistageError(Code.UNAVAILABLE, "the API is down")
         return self.listed_pulls() if self.stale_pulls is None else self.stale_pulls
+
+    async def fetch_id(self) -> str:
+        if self.is_api_down:
+            raise PistageError(Code.UNAVAILABLE, "the API is down")
+        return "1"
+
+    async def fetch_pushes(self, pages: int) -> list[Push]:
+        return []
+
+    async def fetch_merges(self) -> list[Push]:
+        return []
 
     async def post_status(self, status: CommitStatus) -> None:
         failure = "before" if self.is_api_down else self.post_fails()

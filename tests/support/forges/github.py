@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from pistage.core.repositories.settings import ForgeKind
-from tests.support.forges.site import TOKEN, FakeForge, Kept, Pull, page_of
+from tests.support.forges.site import TOKEN, FakeForge, Kept, Moved, Pull, page_of
 
 APP_ID = "4711"
 _GRANTED = {"contents": "read", "pull_requests": "read", "statuses": "write", "repository_hooks": "write"}
@@ -39,8 +39,9 @@ class FakeGitHub(FakeForge):
     def may_clone(self, path: str, password: str) -> bool:
         return self._is_for(password, path, "contents") or super().may_clone(path, password)
 
-    async def tell(self, kept: Kept, event: str) -> list[int]:
+    async def tell(self, kept: Kept, event: str, moved: Moved | None = None) -> list[int]:
         payload = {"sender": {"login": "ada"}} | ({"action": "opened"} if event == "pull_request" else {})
+        payload |= {} if moved is None else _pushed(moved, "sender") | {"repository": {"id": kept.id}}
         configs = [hook["config"] for hook in kept.hooks.values() if event in {"ping", *hook["events"]}]
         return [await self.deliver(one["url"], payload, {"X-GitHub-Event": event}, one["secret"]) for one in configs]
 
@@ -53,7 +54,12 @@ class FakeGitHub(FakeForge):
             case ["user"] if token == TOKEN:
                 return web.json_response({"login": "bot", "id": 1})
             case ["repos", owner, name, *below] if kept := self.repositories.get(f"{owner}/{name}"):
-                needed = {"pulls": "pull_requests", "hooks": "repository_hooks", "statuses": "statuses"}
+                needed = {
+                    "pulls": "pull_requests",
+                    "hooks": "repository_hooks",
+                    "statuses": "statuses",
+                    "activity": "contents",
+                }
                 if token != TOKEN and not self._is_for(token, kept.path, needed[below[0]] if below else "contents"):
                     return refusal(403, "Resource not accessible by integration")
                 return await self._answer_repository(request, kept, below, is_user=token == TOKEN)
@@ -78,8 +84,12 @@ class FakeGitHub(FakeForge):
             case "GET", []:
                 rights = dict.fromkeys(("admin", "push"), self.may_write and is_user) | {"pull": is_user}
                 return web.json_response({"id": kept.id, "full_name": kept.path, "permissions": rights})
+            case "GET", ["activity"]:
+                return page_of(
+                    request, [_pushed(one, "actor") | {"timestamp": one.time} for one in kept.history[::-1]], 30
+                )
             case "GET", ["pulls"]:
-                pulls = [_shown(kept, one) for one in kept.pulls]
+                pulls = [_shown(kept, one) for one in kept.pulls if request.query["state"] == "open"]
                 return page_of(request, pulls if request.query.get("direction") == "asc" else pulls[::-1], 30)
             case "POST", ["statuses", commit] if self.may_write:
                 return _set_status(kept, commit, await request.json())
@@ -134,6 +144,11 @@ def _is_app(token: str) -> bool:
     except jwt.InvalidTokenError:
         return False
     return bool(claims["exp"] <= time.time() + 600)
+
+
+def _pushed(moved: Moved, who: str) -> dict[str, Any]:
+    account = {"login": moved.login, "id": moved.account_id}
+    return {"ref": f"refs/heads/{moved.branch}", "before": moved.before, "after": moved.after, who: account}
 
 
 def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:

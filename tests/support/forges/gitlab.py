@@ -7,7 +7,7 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from pistage.core.repositories.settings import ForgeKind
-from tests.support.forges.site import TOKEN, FakeForge, Kept, Pull, page_of
+from tests.support.forges.site import TOKEN, ZEROS, FakeForge, Kept, Moved, Pull, page_of
 
 _EVENTS = {"push": ("push_events", "Push Hook"), "pull_request": ("merge_requests_events", "Merge Request Hook")}
 
@@ -24,9 +24,12 @@ class FakeGitLab(FakeForge):
     has_merge_requests = True
     level = 40  # of a token that may write: Maintainer
 
-    async def tell(self, kept: Kept, event: str) -> list[int]:
+    async def tell(self, kept: Kept, event: str, moved: Moved | None = None) -> list[int]:
         flag, name = _EVENTS[event]
         payload = {"user_username": "ada"} if event == "push" else {"user": {"username": "bob"}}
+        if moved is not None:
+            payload = {"ref": f"refs/heads/{moved.branch}", "before": moved.before, "after": moved.after}
+            payload |= {"user_username": moved.login, "user_id": moved.account_id, "project": {"id": kept.id}}
         hooks = [hook for hook in kept.hooks.values() if hook.get(flag)]
         return [
             await self.deliver(hook["url"], payload, {"X-Gitlab-Event": name, "X-Gitlab-Token": hook["token"]})
@@ -43,7 +46,7 @@ class FakeGitLab(FakeForge):
                 return await self._answer_project(request, kept, below)
         return refusal(404, "404 Project Not Found")
 
-    async def _answer_project(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:
+    async def _answer_project(self, request: web.Request, kept: Kept, below: list[str]) -> web.Response:  # noqa: PLR0911 - one arm a route
         match request.method, below:
             case "GET", []:
                 rights = {
@@ -53,8 +56,10 @@ class FakeGitLab(FakeForge):
                 merges = {"merge_requests_access_level": "enabled" if self.has_merge_requests else "disabled"}
                 return web.json_response({"id": kept.id, "empty_repo": kept.is_empty, "permissions": rights} | merges)
             case "GET", ["merge_requests"] if self.has_merge_requests:
-                merges = [_shown(kept, one) for one in kept.pulls]
+                merges = [_shown(kept, one) for one in kept.pulls if request.query["state"] == "opened"]
                 return page_of(request, merges if request.query.get("sort") == "asc" else merges[::-1], 20)
+            case "GET", ["events"]:
+                return page_of(request, [_event(one) for one in kept.history[::-1]], 20)
             case "GET", ["merge_requests", iid]:
                 return web.json_response(_shown(kept, kept.pulls[int(iid) - 1]))
             case "POST", ["statuses", commit] if self.may_write:
@@ -76,6 +81,12 @@ class FakeGitLab(FakeForge):
             case "DELETE", [hook_id] if kept.hooks.pop(int(hook_id), None):
                 return web.Response(status=204)
         return refusal(404, "404 Not found")
+
+
+def _event(moved: Moved) -> dict[str, Any]:
+    before, after = (None if one == ZEROS else one for one in (moved.before, moved.after))
+    pushed = {"ref_type": "branch", "ref": moved.branch, "commit_from": before, "commit_to": after}
+    return {"author": {"id": moved.account_id, "username": moved.login}, "created_at": moved.time, "push_data": pushed}
 
 
 def _shown(kept: Kept, pull: Pull) -> dict[str, Any]:

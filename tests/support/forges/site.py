@@ -4,9 +4,11 @@ import asyncio
 import hashlib
 import hmac
 import json
+import zlib
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
@@ -19,6 +21,7 @@ from tests.support.git.server import GitServer, WorkingTree
 
 TOKEN = "a-token-of-the-forge"
 READER = "a-token-that-only-reads"
+ZEROS = "0" * 40
 
 
 class Site(Protocol):
@@ -52,6 +55,21 @@ class Pull:
 
 
 @dataclass
+class Moved:
+    """A push in the history of a repository. A commit of zeros is a ref that is not there."""
+
+    branch: str
+    before: str
+    after: str
+    login: str
+    time: str = field(default_factory=lambda: datetime.now(UTC).isoformat())
+
+    @property
+    def account_id(self) -> int:
+        return zlib.crc32(self.login.encode())
+
+
+@dataclass
 class Kept:
     """A repository of a fake forge."""
 
@@ -60,6 +78,7 @@ class Kept:
     tree: WorkingTree
     is_empty: bool = True
     pulls: list[Pull] = field(default_factory=list)
+    history: list[Moved] = field(default_factory=list)  # the newest last
     hooks: dict[int, dict[str, Any]] = field(default_factory=dict)
     statuses: dict[str, list[dict[str, Any]]] = field(default_factory=dict)  # by commit, the newest last
 
@@ -86,17 +105,27 @@ class FakeForge:
         tree = await asyncio.to_thread(self.git.repository, path)
         self.repositories[path] = Kept(next(self.ids), path, tree)
 
-    async def push(self, path: str, files: Mapping[str, str], branch: str = "main") -> str:
+    async def push(self, path: str, files: Mapping[str, str], branch: str = "main", by: str = "ada") -> str:
         kept = self.repositories[path]
+        before = next((one.after for one in kept.history[::-1] if one.branch == branch), ZEROS)
         commit = await asyncio.to_thread(_commit, kept, files, f"refs/heads/{branch}")
-        await self.tell(kept, "push")
+        kept.history.append(Moved(branch, before, commit, by))
+        await self.tell(kept, "push", kept.history[-1])
         return commit
+
+    async def delete_branch(self, path: str, branch: str) -> None:
+        kept = self.repositories[path]
+        before = await asyncio.to_thread(kept.tree.git, "rev-parse", branch)
+        await asyncio.to_thread(kept.tree.git, "update-ref", "-d", f"refs/heads/{branch}")
+        kept.history.append(Moved(branch, before, ZEROS, "ada"))
+        await self.tell(kept, "push", kept.history[-1])
 
     async def open_pull_request(self, path: str, branch: str, *, is_fork: bool = False) -> tuple[int, str]:
         kept = self.repositories[path]
         number = len(kept.pulls) + 1
         refs = [self.PULL_REF.format(number), *([] if is_fork else [f"refs/heads/{branch}"])]
         commit = await asyncio.to_thread(_commit, kept, {f"{branch}.txt": branch}, *refs)
+        kept.history += [] if is_fork else [Moved(branch, ZEROS, commit, "bob")]
         kept.pulls.append(Pull(number, branch, commit, kept.id + 500 if is_fork else kept.id))
         await self.tell(kept, "pull_request")
         return number, commit
@@ -109,7 +138,7 @@ class FakeForge:
     async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
         return {one["context"]: one for one in self.repositories[path].statuses.get(commit, [])}
 
-    async def tell(self, kept: Kept, event: str) -> list[int]:
+    async def tell(self, kept: Kept, event: str, moved: Moved | None = None) -> list[int]:
         """Deliver an event to the hooks that ask for it, and return what they answered; 0 if nothing."""
         raise NotImplementedError
 

@@ -12,6 +12,7 @@ from pistage.core import commands as c
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.plans.git import PullRequest
 from pistage.core.plans.plan import Plan
+from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import PistageError
@@ -38,6 +39,9 @@ class FakeForge:
     statuses: list[CommitStatus] = field(default_factory=list)
     error: PistageError | None = None
     refused: int = 0
+    id: str = "1"
+    pushes: list[Push] = field(default_factory=list)
+    merges: list[Push] = field(default_factory=list)
 
     def open(self, number: int, branch: str, commit: str, *, is_fork: bool = False, base: str = "main") -> None:
         about = PullRequest(number=number, branch=branch, base=base, is_fork=is_fork)
@@ -49,6 +53,18 @@ class FakeForge:
     async def fetch_pull_requests(self) -> list[OpenPullRequest]:
         self._fail()
         return list(self.pull_requests.values())
+
+    async def fetch_id(self) -> str:
+        self._fail()
+        return self.id
+
+    async def fetch_pushes(self, pages: int) -> list[Push]:
+        self._fail()
+        return self.pushes
+
+    async def fetch_merges(self) -> list[Push]:
+        self._fail()
+        return self.merges
 
     async def post_status(self, status: CommitStatus) -> None:
         self._fail()

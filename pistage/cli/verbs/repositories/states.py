@@ -86,6 +86,8 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
     for status in repository["unposted"]:
         yield terminal.styled(f"  status   {line(_unposted(status))}", fg="red" if status["is_given_up"] else "yellow")
+    for one in repository.get("suspended", ()):
+        yield terminal.styled(line(f"  secret   {one['secret']} is suspended: {one['reason']}"), fg="red")
     if head:
         state = terminal.styled(_state_of(head), fg=stdio.STATE_COLOURS.get(head["state"]))
         yield f"  branch   {line(head['name'])}  {state}  {line(_runs_of(head))}".rstrip()

@@ -60,12 +60,24 @@ def _print_waiting(items: list[Any], fmt: str) -> None:
         "TASK": lambda one: f"{one['name']}#{one['number']}/{one['task']}",
         "ASKED": stdio.age_of("asked_at"),
         "OWNER": lambda one: str(one["owner"]),
-        "BY": lambda one: ", ".join(one["by"]) or "any runner",
+        "BY": _approvers_of,
         "YOU": lambda one: "may" if one["may_approve"] else "may not",
         "INPUTS": lambda one: ", ".join((one["schema"] or {}).get("properties", ())) or "-",
-        "MESSAGE": lambda one: f"{'(debugged) ' if one.get('debugged') else ''}{one['message']}",
+        "MESSAGE": _message_of,
     }
     stdio.print_items(items, columns, fmt=fmt)
+
+
+def _approvers_of(waiting: Any) -> str:
+    """Who decides must be among those of the definition, and among those of each secret."""
+    lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
+    return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "any runner"
+
+
+def _message_of(waiting: Any) -> str:
+    first = waiting.get("first_approver")
+    remarks = (waiting.get("debugged") and "debugged", waiting.get("unknown_starter"), first and f"approved by {first}")
+    return "".join(f"({one}) " for one in remarks if one) + str(waiting["message"])
 
 
 async def _decide(
@@ -80,7 +92,9 @@ async def _decide(
         else:
             with _naming_the_option():
                 run = await client.approve_task(run["id"], task, inputs=inputs, comment=comment)
-        stdio.say(terminal.one_line(f"{title}/{task} is {'rejected' if is_rejected else 'approved'}"))
+        said = "is rejected" if is_rejected else "is approved"
+        said = "has your approval, and waits for a second" if task in (run.get("awaits_approval") or ()) else said
+        stdio.say(terminal.one_line(f"{title}/{task} {said}"))
         if connection.is_embedded and not run.get("finished_at"):
             stdio.say(terminal.one_line(f"no agent runs here now; to go on: pistage watch {shlex.quote(title)}"))
         return run

@@ -30,7 +30,10 @@ OF_CREDENTIAL: Final = ("token.known_by", "webhook.known_by")
 #: The columns that name who made something that belongs to a project or to the cluster, and stays.
 OF_SETTING: Final = ("user.owner", "member.owner", "project.owner", "secret.owner", "action.owner", "forge.owner")
 #: The columns that say who did something. `run.earlier_owners` is a JSON list.
-OF_HISTORY: Final = ("run.owner", "run.earlier_owners", "approval.decided_by", "hold.decided_by", "audit.user")
+OF_HISTORY: Final = (
+    *("run.owner", "run.earlier_owners", "approval.decided_by", "approval.first_approver"),
+    *("hold.decided_by", "audit.user"),
+)
 
 #: The role of an operator, above those of projects.
 OPERATOR: Final = "operator"

@@ -16,6 +16,33 @@ CREATE TABLE linked_account (
 ALTER TABLE head ADD COLUMN skips TEXT;
 ALTER TABLE token ADD COLUMN known_by TEXT;
 ALTER TABLE webhook ADD COLUMN known_by TEXT;
+ALTER TABLE repository ADD COLUMN forge_id TEXT NOT NULL DEFAULT '';
+ALTER TABLE repository ADD COLUMN standing TEXT NOT NULL DEFAULT 'same';
+ALTER TABLE head ADD COLUMN causes TEXT;
+ALTER TABLE run ADD COLUMN causes TEXT;
+ALTER TABLE schedule ADD COLUMN causes TEXT;
+ALTER TABLE approval ADD COLUMN unknown_starter TEXT NOT NULL DEFAULT '';
+ALTER TABLE approval ADD COLUMN first_approver TEXT;
+CREATE TABLE push (
+  repository_id TEXT NOT NULL,
+  ref TEXT NOT NULL,
+  commit_id TEXT NOT NULL,
+  former_id TEXT NOT NULL,
+  account TEXT NOT NULL,
+  is_author INTEGER NOT NULL,
+  at INTEGER NOT NULL,
+  PRIMARY KEY (repository_id, ref, commit_id, former_id, account, is_author)
+) WITHOUT ROWID;
+CREATE INDEX push_by_time ON push (repository_id, at);
+CREATE TABLE suspension (
+  project TEXT NOT NULL,
+  secret TEXT NOT NULL,
+  repository_id TEXT NOT NULL,
+  branch TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  renewed_at INTEGER,
+  PRIMARY KEY (project, secret, repository_id, branch)
+) WITHOUT ROWID;
 ALTER TABLE project ADD COLUMN is_strict INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE action ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;
 ALTER TABLE queue ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;

@@ -5,13 +5,15 @@ from __future__ import annotations
 from pistage.core import commands as c
 from pistage.core.machine import commit_statuses
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.repositories import file_schedules, heads, setup
+from pistage.core.machine.repositories import file_schedules, heads, identities, setup
 
 
 def carry_out(tx: Transaction, command: c.RepositoryCommand) -> dict[str, object]:
     """Apply any of these commands."""
     if isinstance(command, c.SetupCommand):
         return setup.carry_out(tx, command)
+    if isinstance(command, c.IdentityCommand):
+        return identities.carry_out(tx, command)
     if isinstance(command, c.FollowSchedules):
         return file_schedules.follow(tx, command)
     if isinstance(command, c.RecordStatus):

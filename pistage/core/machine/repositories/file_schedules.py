@@ -11,17 +11,20 @@ from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.cron.schedules import Schedule
+from pistage.core.machine import causes
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories import heads
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
 from pistage.core.machine.triggers import schedules
 from pistage.core.repositories.commits import ENDINGS, StoredCommit
+from pistage.core.repositories.pushes import Causes
 from pistage.errors import Code, PistageError
 
 _OWN: Final = "SELECT definition, id, name, file, spec FROM schedule WHERE repository_id = ? ORDER BY id"
 _IS_TAKEN: Final = "SELECT 1 FROM schedule WHERE project = ? AND name = ?"
 _MARK: Final = "UPDATE schedule SET repository_id = ?, file = ? WHERE project = ? AND name = ?"
+_CAUSES: Final = "SELECT id, name, causes FROM schedule WHERE repository_id = ? ORDER BY id"
 _RENAME: Final = "UPDATE schedule SET definition = ?, file = ? WHERE id = ?"
 _SET_SOURCE: Final = "UPDATE schedule SET source = ? WHERE repository_id = ? AND file = ?"
 _PUT_COMMIT: Final = "INSERT OR REPLACE INTO scheduled_commit (repository_id, spec) VALUES (?, ?)"
@@ -40,7 +43,7 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
             known[definition] = (name, spec)
         else:
             schedules.drop(tx, schedule_id)
-    problems = []
+    problems, former = [], set(known.values())
     for one in wanted.values():
         try:
             _put(tx, repository, one, known, command.since)
@@ -49,6 +52,8 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
     if problems:
         heads.carry_out(tx, c.NoteRepository(repository_id=repository.id, cause="its schedules", reason=problems[0]))
     _keep(tx, repository, command.commit)
+    if command.commit is not None and command_version(tx.db) >= versions.PUSHES_SINCE:
+        _note_causes(tx, repository, command.commit, {name for name, _ in set(known.values()) - former})
     return {}
 
 
@@ -93,6 +98,16 @@ def _put(
     )
     tx.db.execute(_MARK, (repository.id, one.file, repository.project, name))
     known[definition] = (name, codec.to_json(Schedule, one.schedule))
+
+
+def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:
+    """Who pushed the commit has set up the schedules that it has `changed`, unless they were there at first."""
+    own = causes.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
+    for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():
+        if name in changed or text is not None:
+            found = own if name in changed else causes.traced(tx.db, codec.from_json(Causes, text))
+            kept = codec.to_json(Causes, found) if found.at else None
+            tx.db.execute("UPDATE schedule SET causes = ? WHERE id = ?", (kept, schedule_id))
 
 
 def _free_name(tx: Transaction, repository: StoredRepository, name: str) -> str:

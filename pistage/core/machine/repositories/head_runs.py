@@ -9,12 +9,13 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
-from pistage.core.machine.runs import cancellation, kept_files, late_tasks, strangers
+from pistage.core.machine.runs import cancellation, kept_files, late_tasks, starters, strangers
 from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.forks import awaiting_approval
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, GitFacts
+from pistage.core.repositories.pushes import Causes
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.repositories.settings import ForkRule
 from pistage.errors import PistageError
@@ -29,14 +30,16 @@ ORDER BY +id
 _RESTORED: Final = "it is newer than the backup that was restored, and may have run already; a retry runs it"
 
 
-def make_runs_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> list[str]:
+def make_runs_of(
+    tx: Transaction, repository: StoredRepository, move: c.HeadMove, causes: Causes | None = None
+) -> list[str]:
     """Make the runs of a move, and return their ids. One that is refused is made as a run that has failed."""
     if move.before not in {"", move.after}:
         _cancel_older(tx, repository, move)
     if not move.after:
         kept_files.remove_caches_of(tx, repository.project, repository.id, move.ref)
     for run in move.runs:
-        _make(tx, repository, run)
+        _make(tx, repository, run, causes)
     return [run.run_id for run in move.runs]
 
 
@@ -56,7 +59,7 @@ def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMov
             cancellation.cancel_now(tx, run_id, f"pull request {number} has a newer commit, {move.after[:10]}")
 
 
-def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun) -> None:
+def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes: Causes | None) -> None:
     origin, plan = _origin_of(repository, run), run.plan
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
@@ -67,6 +70,7 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun) -> None
     except PistageError as refusal:  # its concurrency group is full
         draft = makers.refused(tx, draft, refusal.message)
         make_runs(tx, origin, [(run.run_id, draft)])
+    starters.note_causes(tx, run.run_id, causes)
     if repository.is_restored:
         cancellation.cancel(tx, c.CancelRun(run_id=run.run_id, owner="restore", reason=_RESTORED, is_final=True))
     elif (

@@ -7,13 +7,17 @@ from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
-from pistage.core.machine import commit_statuses, task_results
+from pistage.core.commands import versions
+from pistage.core.machine import causes, commit_statuses, task_results
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repositories import identities
 from pistage.core.machine.repositories.head_runs import make_runs_of
 from pistage.core.machine.repositories.rows import StoredRepository, repository_with_id
 from pistage.core.machine.subjects import Subject
 from pistage.core.plans.git import BRANCHES, GitFacts, PullRequest
 from pistage.core.repositories.comparison import kind_of
+from pistage.core.repositories.pushes import Causes
 from pistage.errors import Code, PistageError
 
 _PLACE: Final = "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
@@ -21,6 +25,7 @@ _PUT: Final = """
 INSERT OR REPLACE INTO head (repository_id, ref, commit_id, at, pull_request, files, skips)
 VALUES (?, ?, ?, ?, ?, ?, ?)
 """
+_SET_CAUSES: Final = "UPDATE head SET causes = ? WHERE repository_id = ? AND ref = ?"
 _NOTE: Final = """
 UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem),
   is_lost = COALESCE(?, is_lost), is_restored = is_restored AND NOT ?
@@ -47,6 +52,8 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
         case c.BeginHeads():
             _begin(tx, repository, command)
         case c.NoteRepository():
+            if command.default_branch and command_version(tx.db) >= versions.PUSHES_SINCE:
+                identities.note_default_branch(tx, repository, command.default_branch)
             noted = (command.default_branch, command.problem, command.is_lost, command.has_caught_up)
             tx.db.execute(_NOTE, (*noted, repository.id))
             if command.has_caught_up and repository.is_restored:
@@ -78,18 +85,31 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
         )
         if commit != move.before or is_repeat:
             raise _changed()
+        found = _causes_of(tx, repository, move)
         _put(tx, repository, move)
+        if found is not None:
+            tx.db.execute(_SET_CAUSES, (codec.to_json(Causes, found), repository.id, move.ref))
         if commit not in {"", move.after}:
             commit_statuses.note_departure(tx, repository.id, move.ref, commit)
-        made = make_runs_of(tx, repository, move)
+        made = make_runs_of(tx, repository, move, found)
         if made or move.reason:
             _record(tx, repository, command.cause, move, made)
+
+
+def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:
+    if not move.after or command_version(tx.db) < versions.PUSHES_SINCE:
+        return None
+    if move.pull_request is None:
+        return causes.of_commit(tx.db, repository.id, move.ref, move.after, tx.at)
+    return causes.of_pull_request(tx.db, repository.id, move.pull_request, move.after, tx.at)
 
 
 def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
     if not move.after:
         tx.db.execute("DELETE FROM head WHERE repository_id = ? AND ref = ?", (repository.id, move.ref))
         task_results.forget_ref(tx, repository.id, move.ref)
+        if command_version(tx.db) >= versions.PUSHES_SINCE:
+            identities.note_deletion(tx, repository.id, move.ref)
         return
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     files = None if move.files is None else codec.canonical_json(move.files)

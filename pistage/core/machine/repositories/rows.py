@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Final
 
 from pistage.core import codec
@@ -12,8 +13,17 @@ from pistage.errors import Code, PistageError
 
 #: The columns for `StoredRepository.of`.
 COLUMNS: Final = (
-    "id, project, name, owner, fence, default_branch, has_heads, problem, is_lost, is_restored, status_scope, spec"
+    "id, project, name, owner, fence, default_branch, has_heads, problem, is_lost, is_restored, status_scope, "
+    "forge_id, standing, spec"
 )
+
+
+class RepositoryStanding(StrEnum):
+    """Whether the repository at the address is the one that was added."""
+
+    SAME = "same"
+    UNCONFIRMED = "unconfirmed"  # heads have moved while the forge did not tell
+    REPLACED = "replaced"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +42,8 @@ class StoredRepository:
     is_lost: bool = False
     is_restored: bool = False
     status_scope: str = ""
+    forge_id: str = ""
+    standing: RepositoryStanding = RepositoryStanding.SAME
 
     @staticmethod
     def of(row: tuple[object, ...]) -> StoredRepository:

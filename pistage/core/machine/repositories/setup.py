@@ -30,7 +30,10 @@ INSERT INTO repository (id, project, name, forge, owner, fence, created_at, at, 
 VALUES (:id, :project, :name, :forge, :owner, :fence, :at, :at, '', 0, '', :spec)
 ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence = :fence, at = :at, spec = :spec
 """
+_IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = 'same' WHERE id = ?"
 _ROWS_OF_REPOSITORY: Final = (
+    "DELETE FROM push WHERE repository_id = ?",
+    "DELETE FROM suspension WHERE repository_id = ?",
     "DELETE FROM commit_status WHERE repository_id = ?",
     "DELETE FROM task_result WHERE repository_id = ?",
     "DELETE FROM head WHERE repository_id = ?",
@@ -107,6 +110,8 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     spec = codec.to_json(Repository, repository)
     tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at, "spec": spec})
     repository_id = command.id if known is None else known[0]
+    if command.forge_id or command.is_move:
+        tx.db.execute(_IDENTIFY, (command.forge_id, repository_id))
     if known is not None:
         schedules.hand_over(tx, repository_id, command.owner)
         commit_statuses.try_again(tx, repository_id)

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core.access import UserKind
-from pistage.core.approvals import ApprovalState, ApprovalTerms, approve_command, waiting_text
+from pistage.core.approvals import ApprovalState, ApprovalTerms, approve_command, needs_second_person, waiting_text
 from pistage.core.commands import versions
 from pistage.core.machine import notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs.debug_marks import load_mark
-from pistage.core.model import Starter
+from pistage.core.machine.runs.starters import Starters, causes_of, note_causes, starters_of
+from pistage.core.machine.strictness import is_strict
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Task
 from pistage.core.plans.secrets import SecretRule
@@ -34,11 +35,6 @@ _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
 _SPEC: Final = """SELECT spec FROM task WHERE run_id = ? AND position = ? AND instr(spec, '"approval":{')"""
 _MAY_FAIL: Final = "SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ? AND position = ? AND may_fail"
 _RUN: Final = "SELECT project, name, number FROM run WHERE id = ?"
-_STARTED: Final = """
-SELECT owner, earlier_owners, IIF(json_valid(started_by), json_extract(started_by, '$.kind'), NULL),
-  IIF(repository_id IS NOT NULL AND json_valid(plan), json_extract(plan, '$.git'), NULL)
-FROM run WHERE id = ?
-"""
 #: The approvals in a state of all runs of a fork's commit, by one of these runs; write the columns before it.
 OF_SAME_COMMIT: Final = f"""
 FROM run AS one JOIN run ON run.project = one.project AND run.git_commit = one.git_commit
@@ -58,9 +54,26 @@ _ASK: Final = """
 INSERT INTO approval (run_id, position, project, task, state, asked_at, until, comment, message, terms, inputs)
 VALUES (?, ?, ?, ?, 'waiting', ?, ?, '', ?, ?, '{}')
 """
+_ASKED: Final = "SELECT project, state, terms, first_approver FROM approval WHERE run_id = ? AND position = ?"
+_REVIEW: Final = "UPDATE approval SET terms = ?, unknown_starter = ? WHERE run_id = ? AND position = ?"
+_IN_FORCE: Final = """
+SELECT run.id, position, task, causes FROM run JOIN approval ON approval.run_id = run.id
+WHERE run.project = ?1 AND run.state IN ('pending', 'queued', 'running') AND approval.state IN ('waiting', 'approved')
+  AND (+repository_id = ?2 OR instr(causes, ?2))
+ORDER BY +run.id, position
+"""
 _WITHDRAW: Final = """
 UPDATE approval SET state = 'withdrawn', decided_at = ? WHERE run_id = ? AND position = ? AND state = 'waiting'
 """
+
+
+class Review(NamedTuple):
+    """Who may decide on an approval at present, and for whom its task waits, in words."""
+
+    terms: ApprovalTerms
+    starters: Starters
+    takes_two: bool
+    reason: str
 
 
 def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
@@ -102,24 +115,51 @@ def _ask(tx: Transaction, key: TaskKey, task: Task, approval: Approval, message:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
     named = {use.name for step in task.steps() if step.skip_reason is None for use in step.secrets}
     mark = load_mark(tx.db, key.run_id)
-    starters = {*_starters(tx.db, key.run_id, is_of_fork=approval.is_of_fork), *(mark.by if mark else ())}
     terms = ApprovalTerms(
         by=approval.by,
         allows_self=approval.allows_self,
-        starters=tuple(sorted(starters)),
+        starters=tuple(sorted(mark.by if mark else ())),
         secrets=tuple(sorted(name for name in named if ":" not in name)),
         is_of_fork=approval.is_of_fork,
     )
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)
     times = (tx.at, tx.at + round(1000 * approval.timeout_s))
     tx.db.execute(_ASK, (*key.id, project, key.name, *times, message, codec.to_json(ApprovalTerms, terms)))
-    reason = waiting_text(terms, load_demands(tx.db, project, terms), has_people=has_people(tx.db))
-    if mark is not None:
-        reason = shortened(f"{reason}; {mark.text}", limits.REASON_CHARS_MAX)
-    tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
+    reason = review(tx, key).reason
     command = approve_command(project, pipeline, number, key.name)
     tx.record(key.run_id, "approval_asked", task=key.name, reason=reason, message=message, command=command)
     notices.approval_asked(tx, key)
+
+
+def review(tx: Transaction, key: TaskKey) -> Review:
+    """Count all who are known by now to have started the run, and say anew for whom a task waits.
+
+    An approval that was given stays, but one by somebody who turns out to be a starter gets the task no secret.
+    """
+    project, state, text, first = tx.db.execute(_ASKED, key.id).fetchone()
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
+    note_causes(tx, key.run_id, causes_of(tx.db, key.run_id))
+    starters = starters_of(tx.db, key.run_id, is_of_fork=terms.is_of_fork)
+    terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
+    demands, are_there_people = load_demands(tx.db, project, terms), has_people(tx.db)
+    if not (are_there_people and needs_second_person(terms, demands)):
+        starters = Starters(starters.names)
+    tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
+    takes_two = bool(starters.unknown) and is_strict(tx.db, project)
+    two = f", so it takes two approvers{f', and {first} is the first' if first else ''}" if takes_two else ""
+    reason, mark = waiting_text(terms, demands, has_people=are_there_people), load_mark(tx.db, key.run_id)
+    for remark in filter(None, (starters.unknown + two, mark and mark.text)):
+        reason = shortened(f"{reason}; {remark}", limits.REASON_CHARS_MAX)
+    if state == ApprovalState.WAITING:
+        tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
+    return Review(terms, starters, takes_two, reason)
+
+
+def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str]) -> None:
+    """The same for the runs that have not ended, once a forge has told more about these refs."""
+    for run_id, position, task, causes in tx.db.execute(_IN_FORCE, (project, repository_id)).fetchall():
+        if causes is None or any(span["ref"] in refs for span in json.loads(causes)["spans"]):
+            review(tx, TaskKey(run_id, position, task))
 
 
 def _late_message(db: sqlite3.Connection, task: Task, first: TaskKey) -> str:
@@ -139,25 +179,9 @@ def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
     if command_version(tx.db) < versions.APPROVALS_SINCE:  # every master must store the same rows
         return
     if tx.db.execute(_RUN, (earlier_id,)).fetchone() is not None:
-        owners = codec.canonical_json(_starters(tx.db, earlier_id))
+        owners = codec.canonical_json(sorted(starters_of(tx.db, earlier_id).names))
         tx.db.execute("UPDATE run SET earlier_owners = ? WHERE id = ?", (owners, run_id))
-
-
-def _starters(db: sqlite3.Connection, run_id: str, *, is_of_fork: bool = False) -> tuple[str, ...]:
-    """Who started a run. For the approval of a fork's commit only the author of its pull request counts.
-
-    Who added a repository owns its runs, but starts none. Logins at its forge count as the names of users.
-    """
-    owner, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
-    names = {owner, *json.loads(earlier_owners or "[]")}
-    git: GitFacts | None = facts and codec.from_json_or_none(GitFacts, facts)
-    if git is not None:
-        author = git.pull_request.author if git.pull_request and git.event is GitEvent.PULL_REQUEST else ""
-        if is_of_fork:
-            names = {author.lower()}
-        elif kind in {Starter.REPOSITORY, Starter.SCHEDULE}:
-            names = {git.sender.lower(), author.lower()}
-    return tuple(sorted(names - {""}))
+        note_causes(tx, run_id, causes_of(tx.db, earlier_id))
 
 
 def has_people(db: sqlite3.Connection) -> bool:

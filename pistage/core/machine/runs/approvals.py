@@ -10,8 +10,10 @@ from typing import Final, NamedTuple
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.approvals import ApprovalState, ApprovalTerms, Approver, approver_of, refusal_of
+from pistage.core.commands import versions
 from pistage.core.machine.access.group_lapse import as_approver
 from pistage.core.machine.access.rows import account_of
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import approval_requests, cancellation, states
 from pistage.core.machine.strictness import is_strict
@@ -29,6 +31,7 @@ class _Asked(NamedTuple):
     decided_by: str | None
     terms: str
     inputs: str
+    first_approver: str | None
 
 
 _ASKED: Final = f"SELECT {', '.join(_Asked._fields)} FROM approval WHERE run_id = ? AND task = ?"
@@ -36,6 +39,7 @@ _DECIDE: Final = """
 UPDATE approval SET state = ?, decided_at = ?, decided_by = ?, approver = ?, comment = ?, inputs = ?
 WHERE run_id = ? AND position = ? AND state = 'waiting'
 """
+_FIRST: Final = "UPDATE approval SET first_approver = ?, inputs = ? WHERE run_id = ? AND position = ?"
 _EXPIRE: Final = """
 UPDATE approval SET state = 'expired', decided_at = ?1
 WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURNING task
@@ -62,15 +66,38 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     if (asked.state, asked.decided_by, asked.inputs) == (verdict, command.owner, inputs):
         return {"is_new": False}
     _refuse_unless_open(asked, command.task, tx.at)
+    task, review = TaskKey(command.run_id, asked.position, command.task), None
+    if command_version(tx.db) >= versions.PUSHES_SINCE:
+        review = approval_requests.review(tx, task)
+        asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))
     who = _stored(_approver(tx, command, asked))
-    for key in _decided_together(tx, TaskKey(command.run_id, asked.position, command.task), asked):
+    audited = {"unknown_starter": review.starters.unknown} if review and review.starters.unknown else {}
+    if command.is_approved and review is not None and _lacks_another(tx, command, asked, review):
+        tx.db.execute(_FIRST, (command.owner, inputs, *task.id))
+        approval_requests.review(tx, task)
+        return {"is_new": asked.first_approver != command.owner, "audited": audited | {"approver": "first of two"}}
+    for key in _decided_together(tx, task, asked):
         tx.db.execute(_DECIDE, (verdict, tx.at, command.owner, who, command.comment, inputs, *key.id))
         tx.record(key.run_id, f"approval_{verdict}", task=key.name, owner=command.owner, comment=command.comment)
         if command.is_approved:
             _release(tx, key)
         else:
             _cancel(tx, key, f"rejected by {command.owner}{command.comment and ': '}{command.comment}")
-    return {"is_new": True}
+    return {"is_new": True} | ({"audited": audited} if audited else {})
+
+
+def _lacks_another(tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.Review) -> bool:
+    """Whether an approval is the first of two. Of two people one is not the starter, so both must agree on all."""
+    if tx.at < review.starters.awaited_until:
+        raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in some seconds")
+    if not review.takes_two:
+        return False
+    if asked.first_approver in {None, command.owner, *review.terms.starters}:
+        return True
+    if asked.inputs != codec.canonical_json(dict(command.inputs)):
+        message = f"{asked.first_approver} has approved the task {command.task!r} with other inputs"
+        raise PistageError(Code.CONFLICT, message, hint="give the same ones, which pistage show lists, or reject it")
+    return False
 
 
 def _decided_together(tx: Transaction, key: TaskKey, asked: _Asked) -> list[TaskKey]:

@@ -25,6 +25,7 @@ from pistage.core.machine.runs import strangers
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
+from pistage.core.machine.runs.starters import note_schedule
 from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Overflow, Plan, Task, When
@@ -94,6 +95,8 @@ def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
     """Make a run. A repeated request gets the same answer and makes no other."""
     made, is_new = _make_once(tx, command, (command.plan,), (c.NewRun(run_id=command.run_id, plan=0),))
     run_id, number = made[0]
+    if command.schedule and is_new:
+        note_schedule(tx, run_id, command.schedule)
     return {"run_id": run_id, "number": number, "is_new": is_new}
 
 

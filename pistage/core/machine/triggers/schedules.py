@@ -13,7 +13,7 @@ from pistage.core.cron.schedules import Overlap, Schedule
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import repository_id_of
-from pistage.core.machine.runs import concurrency, strangers
+from pistage.core.machine.runs import concurrency, starters, strangers
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
 from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import makers
@@ -251,6 +251,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
         except PistageError as refusal:
             outcome, reason = _SKIPPED, f"overlap: {refusal.message}"
         else:
+            starters.note_schedule(tx, one.run_id, known.name)
             outcome, run_id, reason = _FAILED if is_refused else _RAN, one.run_id, draft.plan.refusal
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))

@@ -29,6 +29,8 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.views import runs
 from pistage.master.group.replica import Replica
+from pistage.master.repositories.remotes import Remotes
+from pistage.master.repositories.witness import ask_who_pushed
 from pistage.master.state.queries import approval_queries, run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
@@ -45,6 +47,7 @@ class ApprovalHandlers:
     callers: Callers
     directory: Directory
     why_waiting: runs.WhyWaiting
+    remotes: Remotes | None = None
 
     @Route(
         "GET",
@@ -89,7 +92,8 @@ class ApprovalHandlers:
         answers={200: Run},
     )
     @summary("""Approve a task that waits for that, or reject it: {"task", "reject", "with", "comment"}. 403 unless
-    the caller is one of those who may; 409 if another decision came first.""")
+    the caller is one of those who may; 409 if another decision came first. Where it takes two approvers, the task
+    still waits after the first.""")
     async def decide(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ApprovalBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:
@@ -105,6 +109,8 @@ class ApprovalHandlers:
             comment=sent.comment.strip(),
             inputs=await asyncio.to_thread(_inputs_in, sent, task),
         )
+        if command.is_approved and self.remotes is not None:
+            await ask_who_pushed(self.replica, self.remotes, run_id, sent.task)
         await self.replica.propose(command)
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting))
@@ -138,6 +144,7 @@ def _listed(
         items.append(
             approval_queries.approval_view(row)
             | {key: row[key] for key in ("run_id", "name", "number", "owner", "reason")}
+            | {"demands": {name: list(by) for name, by in own.items()}}
             | {"debugged": run_queries.debugged_view(row["debugged"])}
             | {"may_approve": refusal is None, "refusal": "" if refusal is None else refusal.message, "schema": schema}
         )

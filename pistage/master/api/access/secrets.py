@@ -38,7 +38,7 @@ from pistage.master.secrets.sources import SecretSources
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
-from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.state.queries.repositories import repository_queries, suspension_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
@@ -162,7 +162,7 @@ class SecretHandlers:
     @Route("PUT", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, body=SecretBody, answers={200: ShownSecret})
     @summary("""Set a secret: {"value", "source", "actions", "agents", "untrusted", "approved_by", "repositories",
     "branches", "tags"}. What is left out stays as it is. With `repositories` only their runs get it, and with patterns
-    of `branches` or `tags` only the runs of those.
+    of `branches` or `tags` only the runs of those; an admin who sends one of the three renews what is suspended.
     In place of a `value`, `source` says where the masters read it whenever a step needs it:
     "vault:team/app#token"; only operators set one. With `actions` only steps of these registered actions get it,
     with `agents` only on agents with these labels, with `approved_by` only tasks that one of these people approved,
@@ -197,7 +197,8 @@ class SecretHandlers:
                 raise PistageError(Code.INVALID, "branches and tags are those of a repository", hint="name it: --repo")
             return new
 
-        await self.secrets.put(project, name, value, changed, self.callers.owner_of(request))
+        is_renewal = bool(of_repositories) and self.callers.may(request, Permission.ADMIN)
+        await self.secrets.put(project, name, value, changed, self.callers.owner_of(request), is_renewal=is_renewal)
         return http.answer(await self._shown(project, name))
 
     async def _rule_of_repositories(self, sent: SecretBody, project: str) -> dict[str, Any]:
@@ -243,9 +244,9 @@ class SecretHandlers:
     async def _shown(self, project: str, name: str) -> dict[str, Any]:
         async with self.replica.reader.single() as snapshot:
             row = await secret_queries.listed_secret(snapshot, project, name)
-        if row is None:
-            raise PistageError(Code.NOT_FOUND, f"no secret {name[:100]!r}", hint="pistage secret ls lists them")
-        return _view(row)
+            if row is None:
+                raise PistageError(Code.NOT_FOUND, f"no secret {name[:100]!r}", hint="pistage secret ls lists them")
+            return await _listed(snapshot, row)
 
 
 def check_change_of_rule(callers: Callers, request: web.Request, one: SecretRule, other: SecretRule | None) -> None:
@@ -296,8 +297,8 @@ def _approver(text: str) -> str:
     return text
 
 
-async def _listed(_: Snapshot, row: Row) -> dict[str, Any]:
-    return _view(row)
+async def _listed(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+    return _view(row) | {"suspended": await suspension_queries.suspended(snapshot, row["project"], secret=row["name"])}
 
 
 def _view(row: Row) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """The route that receives the deliveries of forges. Any master checks one, and tells the leader to look.
 
-Nothing is kept for later: a master that begins to lead looks at every repository.
+Only who pushed what is kept for later: a master that begins to lead looks at every repository.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from aiohttp import web
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
 from pistage.core import codec, limits
 from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.commands import NotePushes, versions
 from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.core.repositories.pushes import Push
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import JSON, By, Route, summary
 from pistage.master.api.leader_proxy import leader_url, no_leader, post_to_leader
@@ -31,6 +33,7 @@ from pistage.master.api.triggers.webhook_delivery import (
 )
 from pistage.master.group.freshness import until_fresh
 from pistage.master.group.replica import Replica
+from pistage.master.repositories.forges.payloads import PUSH_EVENTS, ForgePayload
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.queries.repositories import repository_queries
@@ -45,7 +48,6 @@ HOOK_PATH: Final = "/hooks/repositories/"
 _WAKE_PATH: Final = "/raft/v1/wake"
 _LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for an answer
 _DUMMY_SECRET: Final = "\0" * 32  # checked for unknown repositories, so that the time tells nothing about them
-_PUSHES: Final = frozenset({"push", "tag_push"})
 #: Of the event `pull_request`, which GitHub sends for labels and reviewers, too.
 _MOVING_ACTIONS: Final = frozenset({"", "opened", "reopened", "closed", "edited", "synchronize", "synchronized"})
 _WORD_CHARS_MAX: Final = 100
@@ -56,16 +58,7 @@ class _Wake:
     repository_id: str
     cause: str
     sender: str
-
-
-class _Sender(BaseModel):
-    login: str = ""
-
-
-class _Payload(BaseModel):
-    action: str = ""
-    sender: _Sender | None = None
-    user_username: str = ""  # at GitLab
+    push: Push | None = None
 
 
 @dataclass
@@ -112,7 +105,7 @@ class ForgeDeliveryHandlers:
         wake = codec.from_json(_Wake, await http.read_body(request, bytes_max=limits.MIB))
         if not self.replica.is_leading:
             raise no_leader("the leader is changing")
-        self._wake(wake)
+        await self._wake(wake)
         return http.answer({})
 
     async def _signer(self, request: web.Request, delivery: Delivery) -> StoredRepository | None:
@@ -144,29 +137,34 @@ class ForgeDeliveryHandlers:
         with suppress(TimeoutError, PistageError):
             async with asyncio.timeout(_LEADER_WAIT_S):
                 if (url := await leader_url(self.masters)) is None:
-                    self._wake(wake)
+                    await self._wake(wake)
                 else:
                     await post_to_leader(self.masters, url, _WAKE_PATH, codec.to_json(_Wake, wake).encode())
 
-    def _wake(self, wake: _Wake) -> None:
-        self.delivery_signals.wake(wake.repository_id)
-        self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
+    async def _wake(self, wake: _Wake) -> None:
+        """What the delivery tells is noted first, so that the look finds it."""
+        try:
+            if wake.push is not None and self.replica.command_version >= versions.PUSHES_SINCE:
+                await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=(wake.push,)))
+        finally:
+            self.delivery_signals.wake(wake.repository_id)
+            self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
 
 
 def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
     """None for a delivery that cannot move a head. A large one is not read."""
-    payload = _Payload()
+    payload = ForgePayload()
     if len(delivery.body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
         with suppress(ValidationError):
-            payload = _Payload.model_validate_json(delivery.body)
+            payload = ForgePayload.model_validate_json(delivery.body)
     if delivery.event == "pull_request" and payload.action not in _MOVING_ACTIONS:
         return None
-    sender = payload.user_username if payload.sender is None else payload.sender.login
     event = _word(delivery.event or "")
     return _Wake(
         repository_id=repository.id,
         cause=f"delivery: {event}" if event else "delivery",
-        sender=_word(sender) if event in _PUSHES else "",
+        sender=_word(payload.account.login) if event in PUSH_EVENTS else "",
+        push=payload.push_of(event) if payload.is_about(repository.forge_id) else None,
     )
 
 

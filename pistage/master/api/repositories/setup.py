@@ -28,6 +28,7 @@ from pistage.core.repositories.addresses import checked_path, checked_url, refus
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.repositories.settings import ForkRule, Repository
 from pistage.core.repositories.statuses import in_scope
+from pistage.core.repositories.submodule_urls import is_same_server
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
@@ -41,6 +42,7 @@ from pistage.master.repositories.forges.http import trusting
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
 from pistage.master.repositories.watcher import Watcher
+from pistage.master.repositories.witness import replaced_error
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.signals import Signals
@@ -62,6 +64,13 @@ class _Addition:
     owner: str
     sent: RepositoryBody
     known: StoredRepository | None
+    forge_id: str = ""  # of the repository at the address that is given
+
+    def is_other_at(self, url: str) -> bool:
+        """Whether that is not the known one. The ids of different servers say nothing about each other."""
+        if self.known is None or not is_same_server(url, self.known.settings.url):
+            return False
+        return self.known.forge_id not in {"", self.forge_id}
 
     def is_move_to(self, settings: Repository) -> bool:
         """PistageError `conflict` for another address, unless that is asked for or the former one is lost."""
@@ -187,12 +196,24 @@ class RepositorySetupHandlers:
             access = await at_forge.fetch_access()
         warnings = [] if access.may_post else ["the forge's token may not write to it, so commits get no statuses"]
         warnings += [access.warning] if access.warning else []
+        addition = replace(addition, forge_id=access.id)
+        if known is not None and addition.is_other_at(settings.url):
+            warnings += await self._give_up(known, is_asked_for=bool(sent.move), is_elsewhere=is_move)
+            addition, known = replace(addition, known=None), None
         if sent.poll_s is None:
             warnings += await self._remove_hook(known) if known is not None and is_move and not known.is_lost else []
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
+
+    async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
+        """Make way for another repository, which inherits nothing. Returns warnings."""
+        if not is_asked_for:
+            raise replaced_error(known)
+        warnings = await self._remove_hook(known) if is_elsewhere and not known.is_lost else []
+        await self.replica.propose(DeleteRepository(project=known.project, name=known.name))
+        return [*warnings, "the forge says that this is another repository: the secrets of the former are suspended"]
 
     async def _add_with_hook(
         self, addition: _Addition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
@@ -218,7 +239,8 @@ class RepositorySetupHandlers:
         command = PutRepository(
             id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings
         )
-        command = replace(command, is_move=addition.is_move_to(settings))
+        forge_id = addition.forge_id if self.replica.command_version >= versions.PUSHES_SINCE else ""
+        command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id)
         if credentials is None:
             return str((await self.replica.propose(command)).value["id"])
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)

@@ -133,7 +133,7 @@ class RunHandlers:
         refuse_in_body(sent.body, ("with", "start_node"), "for other values than the schedule's use POST /api/v1/runs")
         refresh = None if self.watcher is None else self.watcher.refresh
         submission = await load_scheduled_submission(self.replica, project, name, refresh)
-        return await self._submit(sent, lambda _: submission)
+        return await self._submit(sent, lambda _: submission, schedule=name)
 
     async def _submit(
         self,
@@ -142,6 +142,7 @@ class RunHandlers:
         *,
         by: web.Request | None = None,
         view: Callable[[Finding], dict[str, Any]] = finding_view,
+        schedule: str = "",
     ) -> web.Response:
         """Make a run. `by` is the request if its body is a definition, which may set up triggers instead."""
         if (earlier := await self._earlier_runs(sent)) is not None:
@@ -170,6 +171,7 @@ class RunHandlers:
             request_key=sent.key,
             request_sha256=self._digest_of(sent, planned.secrets, source),
             is_untrusted=submission.is_untrusted,
+            schedule=schedule if self.replica.command_version >= versions.PUSHES_SINCE else "",
         )
         outcome = await self.replica.propose(command)
         warnings = [view(finding) for finding in planned.findings]

@@ -21,7 +21,7 @@ from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import dependent_queries
-from pistage.master.state.queries.repositories import head_queries
+from pistage.master.state.queries.repositories import head_queries, suspension_queries
 from pistage.master.state.timestamps import rfc3339
 
 #: How the refs of each kind of head begin.
@@ -62,6 +62,8 @@ class RepositoryView:
             "default_branch": row["default_branch"],
             "was_read": bool(row["has_heads"]),
             "problem": row["problem"],
+            "forge_id": row["forge_id"],
+            "suspended": await suspension_queries.suspended(self.snapshot, row["project"], repository=row["name"]),
             "unposted": [_unposted(status, row["status_scope"]) for status in unposted],
             "head": None if head is None else (await self.heads([head]))[0],
         }

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-from pydantic import BaseModel
+from pydantic import AliasChoices, BaseModel, Field
 
 from pistage.core import limits
-from pistage.core.plans.git import PullRequest
+from pistage.core.plans.git import BRANCHES, PullRequest
+from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
@@ -18,13 +19,49 @@ from pistage.master.repositories.forges.interface import ForgeCredentials, OpenP
 
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _HOOKS_MAX: Final = 500
+_MERGES: Final = 30  # that are read at once
 _TEXT_CHARS_MAX: Final = 300
+
+T = TypeVar("T")
 
 
 class ForgeUser(BaseModel):
-    """A user of Gitea or GitHub."""
+    """A user of any kind of forge."""
 
-    login: str = ""
+    login: str = Field("", validation_alias=AliasChoices("login", "username"))
+    id: int | None = None
+    email: str | None = None
+
+    @property
+    def account(self) -> ForgeAccount:
+        login, email = (beginning_of(text, limits.NAME_CHARS_MAX) for text in (self.login, self.email or ""))
+        return ForgeAccount(login=login, id=str(self.id or ""), email=email)
+
+
+class _Base(BaseModel):
+    ref: str
+
+
+class _Closed(BaseModel):
+    """A pull request, with the names of all three kinds of forges. GitHub does not list who merged it."""
+
+    merged_at: str | None = None
+    merge_commit_sha: str | None = None
+    squash_commit_sha: str | None = None
+    sha: str | None = None  # what GitLab has merged by fast-forward
+    base: _Base | None = None
+    target_branch: str = ""
+    user: ForgeUser | None = Field(None, validation_alias=AliasChoices("user", "author"))
+    merged_by: ForgeUser | None = Field(None, validation_alias=AliasChoices("merge_user", "merged_by"))
+
+    @property
+    def pushes(self) -> list[Push]:
+        ref = BRANCHES + (self.target_branch if self.base is None else self.base.ref)
+        commit = self.merged_at and (self.merge_commit_sha or self.squash_commit_sha or self.sha)
+        people = ((self.user, True), (self.merged_by, False))
+        return [
+            Push(ref=ref, after=commit, account=who.account, is_author=has) for who, has in people if who and commit
+        ]
 
 
 class _Config(BaseModel):
@@ -41,6 +78,7 @@ class RestRepository:
 
     _GIT_USER = "pistage"
     _PAGE_SIZE = ("per_page", 100)
+    _CLOSED = "/pulls?state=closed&sort=updated&direction=desc"  # the last changed first
 
     def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
         self._http, self._path, self.url, self._credentials = http, path, url, credentials
@@ -50,6 +88,13 @@ class RestRepository:
 
     async def fetch_git_login(self) -> tuple[str, str]:
         return self._GIT_USER, self._credentials.clone_token or self._credentials.token
+
+    async def fetch_id(self) -> str:
+        return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
+
+    async def fetch_merges(self) -> Sequence[Push]:
+        closed = await self._fetch_newest(_Closed, f"{self._CLOSED}&", 1, _MERGES)
+        return [push for one in closed for push in one.pushes]
 
     async def fetch_hooks(self) -> Mapping[str, str]:
         hooks = await self._fetch_all(_Hook, "/hooks?", _HOOKS_MAX)
@@ -77,6 +122,17 @@ class RestRepository:
         path = f"{self._path}{below}{name}={size}"
         return await self._http.fetch_all(kind, path, await self._token(), per_page=size, most=most)
 
+    async def _fetch_newest(self, kind: type[T], below: str, pages: int, size: int = 0) -> list[T]:
+        """The first pages of a list that may be endless."""
+        name, size, items = self._PAGE_SIZE[0], size or self._PAGE_SIZE[1], list[T]()
+        for number in range(1, pages + 1):
+            path = f"{self._path}{below}{name}={size}&page={number}"
+            page = await self._http.fetch(list[kind | None], path, await self._token())  # type: ignore[valid-type]  # a type at run time
+            items += filter(None, page)
+            if len(page) < size:
+                break
+        return items
+
     async def _fetch_open(self, kind: type[Item], below: str) -> list[Item]:
         try:
             return await self._fetch_all(kind, f"{below}&", limits.PULL_REQUESTS_MAX)
@@ -86,12 +142,20 @@ class RestRepository:
             raise
 
 
-def opened(about: PullRequest, commit: str | None, git_ref: str) -> list[OpenPullRequest]:
+def commit_in(text: str | None) -> str:
+    """The id of a commit; "" for the zeros with which a forge says that a ref is not there."""
+    return text if text and text.strip("0") else ""
+
+
+def opened(
+    about: PullRequest, commit: str | None, git_ref: str, author: ForgeUser | None = None
+) -> list[OpenPullRequest]:
     """The pull request with its texts cut to a limit; nothing while the forge does not know its commit."""
     if not _COMMIT.fullmatch(commit or ""):
         return []
     texts: dict[str, Any] = {name: beginning_of(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
-    return [OpenPullRequest(about=replace(about, **texts), commit=str(commit), git_ref=git_ref)]
+    account = None if author is None else author.account
+    return [OpenPullRequest(about=replace(about, **texts), commit=str(commit), git_ref=git_ref, author=account)]
 
 
 def fitted(text: str, chars_max: int) -> str:

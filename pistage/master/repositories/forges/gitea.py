@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
 from typing import Final
 
 import aiohttp
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, ValidationError
 
-from pistage.core.plans.git import PULL_REQUESTS, PullRequest
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
+from pistage.core.repositories.pushes import UNTOLD, Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
-from pistage.master.repositories.forges.common import ForgeUser, RestRepository, fitted, opened
+from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
 
@@ -61,6 +65,23 @@ class _Pull(ForgeItem):
         return bool(self.head.label) and not self.head.ref.startswith(PULL_REQUESTS)
 
 
+class _Head(BaseModel):
+    sha: str = Field(alias="Sha1")
+
+
+class _Pushed(BaseModel):
+    head: _Head = Field(alias="HeadCommit")
+    compare_url: str = Field("", alias="CompareURL")  # OWNER/NAME/compare/BEFORE...AFTER
+
+
+class _Activity(ForgeItem):
+    op_type: str
+    ref_name: str = ""
+    act_user: ForgeUser | None = None
+    content: str = ""  # of a push, JSON of `_Pushed`
+    created: datetime
+
+
 class GiteaApi:
     """The `ForgeApi` of Gitea."""
 
@@ -77,13 +98,19 @@ class GiteaApi:
 
 class _Repository(RestRepository):
     _PAGE_SIZE = ("limit", 50)
+    _CLOSED = "/pulls?state=closed&sort=recentupdate"
     delivery_hint = (
         "Gitea calls private and loopback addresses only if ALLOWED_HOST_LIST under [webhook] in its app.ini names them"
     )
 
     async def fetch_access(self) -> ForgeAccess:
         about = await self._fetch_about()
-        return ForgeAccess(may_post=about.permissions is None or about.permissions.push, can_test=not about.empty)
+        may_post = about.permissions is None or about.permissions.push
+        return ForgeAccess(may_post=may_post, can_test=not about.empty, id=str(about.id))
+
+    async def fetch_pushes(self, pages: int) -> Sequence[Push]:
+        feed = await self._fetch_newest(_Activity, "/activities/feeds?", pages)
+        return list(_pushes_in(sorted(feed, key=lambda one: one.id)))
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         try:
@@ -123,4 +150,24 @@ class _Repository(RestRepository):
             author=pull.user.login if pull.user else "",
             url=f"{self.url}/pulls/{pull.number}",
         )
-        return opened(about, head.sha, f"refs/pull/{pull.number}/head")
+        return opened(about, head.sha, f"refs/pull/{pull.number}/head", pull.user)
+
+
+def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:
+    """The creation of a branch is an item without content. The next one compares its commit with some other branch."""
+    creators: dict[str, ForgeUser] = {}
+    for one in feed:
+        if (user := one.act_user) is None:
+            continue
+        ref = one.ref_name if one.ref_name.startswith("refs/") else BRANCHES + one.ref_name
+        push = Push(ref=ref, after="", account=user.account)
+        if one.op_type == "delete_branch":
+            yield replace(push, at=round(1000 * one.created.timestamp()))
+        elif one.op_type == "commit_repo" and not one.content:
+            creators[ref] = user
+        elif one.op_type in {"commit_repo", "push_tag"}:
+            with suppress(ValidationError):
+                pushed = _Pushed.model_validate_json(one.content)
+                compared = pushed.compare_url.rpartition("/compare/")[2].partition("...")[0]
+                is_new = creators.pop(ref, None) == user
+                yield replace(push, before="" if is_new else commit_in(compared or UNTOLD), after=pushed.head.sha)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
@@ -11,9 +12,10 @@ import aiohttp
 from pydantic import BaseModel
 
 from pistage.core.plans.git import PullRequest
+from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
-from pistage.master.repositories.forges.common import ForgeUser, RestRepository, fitted, opened
+from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
 
@@ -50,6 +52,20 @@ class _Pull(ForgeItem):
     user: ForgeUser | None = None
     head: _Side
     base: _Side
+
+
+class _Activity(BaseModel):
+    ref: str
+    before: str
+    after: str
+    timestamp: datetime
+    actor: ForgeUser | None = None
+
+    @property
+    def push(self) -> Push:
+        after, account = commit_in(self.after), (self.actor or ForgeUser()).account
+        at = None if after else round(1000 * self.timestamp.timestamp())
+        return Push(ref=self.ref, before=commit_in(self.before), after=after, account=account, at=at)
 
 
 def api_url_of(url: str) -> str:
@@ -98,8 +114,14 @@ class _Repository(RestRepository):
             self._app.forget(self._name)  # it may have been installed anew, or given more rights
         about = await self._http.fetch(_About, self._path, await self._token())
         if self._app is not None:  # `permissions` are those of a user
-            return ForgeAccess(may_post=await self._app.may_post(self._name), can_test=True)
-        return ForgeAccess(may_post=about.permissions is None or about.permissions.push, can_test=True)
+            return ForgeAccess(may_post=await self._app.may_post(self._name), can_test=True, id=str(about.id))
+        return ForgeAccess(
+            may_post=about.permissions is None or about.permissions.push, can_test=True, id=str(about.id)
+        )
+
+    async def fetch_pushes(self, pages: int) -> Sequence[Push]:
+        """Of branches alone. Further pages would need the cursor in a Link, and no address in an answer is followed."""
+        return [one.push for one in await self._fetch_newest(_Activity, "/activity?", 1)]
 
     async def fetch_git_login(self) -> tuple[str, str]:
         if self._app is None or self._credentials.clone_token:
@@ -135,4 +157,4 @@ class _Repository(RestRepository):
             author=pull.user.login if pull.user else "",
             url=f"{self.url}/pull/{pull.number}",
         )
-        return opened(about, pull.head.sha, f"refs/pull/{pull.number}/head")
+        return opened(about, pull.head.sha, f"refs/pull/{pull.number}/head", pull.user)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Final
 from urllib.parse import quote
 
@@ -10,9 +11,10 @@ import aiohttp
 from pydantic import BaseModel
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
+from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
-from pistage.master.repositories.forges.common import RestRepository, fitted, opened
+from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
 
@@ -43,14 +45,31 @@ class _About(ForgeItem):
     permissions: dict[str, _Member | None] | None = None  # in the project and in its group; an administrator has none
 
 
-class _User(BaseModel):
-    username: str = ""
+class _Pushed(BaseModel):
+    ref_type: str
+    ref: str | None = None  # None for a push of many refs at once
+    commit_from: str | None = None
+    commit_to: str | None = None
+
+
+class _Event(BaseModel):
+    author: ForgeUser | None = None
+    created_at: datetime
+    push_data: _Pushed | None = None
+
+    @property
+    def pushes(self) -> list[Push]:
+        if (pushed := self.push_data) is None or pushed.ref is None:
+            return []
+        ref, after = (TAGS if pushed.ref_type == "tag" else BRANCHES) + pushed.ref, commit_in(pushed.commit_to)
+        account, at = (self.author or ForgeUser()).account, None if after else round(1000 * self.created_at.timestamp())
+        return [Push(ref=ref, before=commit_in(pushed.commit_from), after=after, account=account, at=at)]
 
 
 class _Merge(ForgeItem):
     iid: int
     title: str = ""
-    author: _User | None = None
+    author: ForgeUser | None = None
     sha: str | None = None
     source_branch: str
     target_branch: str
@@ -82,6 +101,7 @@ class GitLabApi:
 
 class _Repository(RestRepository):
     _GIT_USER = "oauth2"
+    _CLOSED = "/merge_requests?state=merged&order_by=updated_at&sort=desc"
     delivery_hint = "GitLab calls private addresses only if its Admin area allows that under Network, Outbound requests"
 
     def commit_url(self, commit: str) -> str:
@@ -92,7 +112,13 @@ class _Repository(RestRepository):
         levels = [member.access_level for member in (about.permissions or {}).values() if member is not None]
         level = max(levels, default=_MAINTAINER)
         warning = _OF_DEVELOPER if _DEVELOPER <= level < _MAINTAINER else ""
-        return ForgeAccess(may_post=level >= _DEVELOPER, can_test=not about.empty_repo, warning=warning)
+        return ForgeAccess(
+            may_post=level >= _DEVELOPER, can_test=not about.empty_repo, warning=warning, id=str(about.id)
+        )
+
+    async def fetch_pushes(self, pages: int) -> Sequence[Push]:
+        events = await self._fetch_newest(_Event, "/events?action=pushed&", pages)
+        return [push for one in events for push in one.pushes]
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         try:
@@ -143,7 +169,7 @@ class _Repository(RestRepository):
             base=merge.target_branch,
             is_fork=merge.is_fork,
             title=merge.title,
-            author=merge.author.username if merge.author else "",
+            author=merge.author.login if merge.author else "",
             url=f"{self.url}/-/merge_requests/{merge.iid}",
         )
-        return opened(about, merge.sha, merge.git_ref)
+        return opened(about, merge.sha, merge.git_ref, merge.author)

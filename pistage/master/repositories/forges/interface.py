@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from pistage.core.plans.git import PullRequest
+from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import Code, PistageError
 
@@ -35,6 +36,7 @@ class ForgeAccess:
     may_post: bool  # False only if the forge says that they may not set statuses
     can_test: bool  # it sends a test delivery, which some forges cannot do without a commit
     warning: str = ""  # of statuses that they may not set, although they may set others
+    id: str = ""  # as `fetch_id` gives it
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +46,7 @@ class OpenPullRequest:
     about: PullRequest
     commit: str
     git_ref: str
+    author: ForgeAccount | None = None
 
 
 class ForgeRepository(Protocol):
@@ -62,6 +65,15 @@ class ForgeRepository(Protocol):
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         """All that are open. PistageError `too_large` for more than `limits.PULL_REQUESTS_MAX`."""
+
+    async def fetch_id(self) -> str:
+        """The id of the repository at its path. It outlasts a change of the path, and no other repository gets it."""
+
+    async def fetch_pushes(self, pages: int) -> Sequence[Push]:
+        """The pushes and deletions on the newest pages of its history, which may lag behind Git by seconds."""
+
+    async def fetch_merges(self) -> Sequence[Push]:
+        """Who opened and who merged the pull requests that were merged last."""
 
     async def post_status(self, status: CommitStatus) -> None:
         """Set a status. To post it again is no error."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from dataclasses import replace
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -11,13 +12,14 @@ from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, approve_command
 from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in
 from pistage.core.plans.plan import Task
+from pistage.core.repositories.pushes import Causes
 from pistage.master.state.database import Snapshot
 from pistage.master.state.timestamps import rfc3339
 
 _COLUMNS: Final = """
 approval.run_id, approval.position, approval.project, approval.task, approval.state, approval.asked_at, approval.until,
 approval.decided_at, approval.decided_by, approval.comment, approval.message, approval.terms, approval.inputs,
-task.reason, run.name, run.number, run.owner, run.debugged
+approval.unknown_starter, approval.first_approver, task.reason, run.name, run.number, run.owner, run.debugged
 """
 _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
@@ -40,6 +42,10 @@ _GIVEN: Final = """
 SELECT approval.approver, approval.terms FROM task
 JOIN approval ON approval.run_id = task.run_id AND approval.position = COALESCE(task.leg_of, task.position)
 WHERE task.run_id = ? AND task.name = ? AND approval.state = 'approved'
+"""
+_CAUSES: Final = """
+SELECT causes, repository_id FROM run JOIN approval ON approval.run_id = run.id
+WHERE run.id = ? AND task = ? AND approval.state = 'waiting' AND NOT json_extract(terms, '$.is_of_fork')
 """
 _OVERDUE: Final = """
 SELECT run_id, position FROM approval WHERE state = 'waiting' AND until <= ? ORDER BY until, run_id, position LIMIT ?
@@ -78,6 +84,14 @@ async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
     return await snapshot.row(_GIVEN, (run_id, task))
 
 
+async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Causes | None:
+    """What has caused the run of a task that waits for its approval; None unless it waits."""
+    if (row := await snapshot.row(_CAUSES, (run_id, task))) is None:
+        return None
+    causes: Causes = codec.from_json(Causes, row["causes"] or "{}")
+    return replace(causes, repository_id=causes.repository_id or row["repository_id"] or "")
+
+
 async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, int], ...]:
     """Run and position of tasks that have waited for too long."""
     return tuple((run_id, position) for run_id, position in await snapshot.rows(_OVERDUE, (now, count)))
@@ -98,6 +112,7 @@ def approval_view(row: Row) -> dict[str, Any]:
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     return {
         **{key: row[key] for key in ("task", "state", "message", "decided_by", "comment")},
+        **{key: row[key] for key in ("unknown_starter", "first_approver")},
         **{key: rfc3339(row[key]) for key in ("asked_at", "until", "decided_at")},
         "by": list(terms.by),
         "allows_self": terms.allows_self,

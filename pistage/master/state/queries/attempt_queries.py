@@ -131,6 +131,7 @@ SELECT attempt.state, run.id AS run_id, run.name, run.number, run.project, run.i
   {strict_sql("run.project")} AS is_strict, ?4 AS asker,
   run.repository_id, run.repository, run.git_ref AS ref, run.git_commit AS "commit",
   EXISTS (SELECT 1 FROM repository WHERE id = run.repository_id) AS has_repository,
+  (SELECT standing FROM repository WHERE id = run.repository_id) AS standing,
   IIF(run.repository_id IS NULL, NULL, json_extract(run.plan, '$.git')) AS git,
   (SELECT labels FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS granted,
   {SPEC} AS spec,

@@ -15,6 +15,7 @@ from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.interface import ForgeApi
+from tests.support.chaos.group import until
 from tests.support.forges.gitea import GiteaSite
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab
@@ -57,6 +58,7 @@ async def test_a_forge_keeps_the_contract(name: str, tmp_path: Path) -> None:
         await knows_an_empty_repository(site, forge)
         await lists_pull_requests_and_trusts_only_branches(site, forge, tmp_path)
         await takes_every_status_twice(site, forge)
+        await tells_its_id_and_who_pushed(site, forge)
         await runs_a_push(site, forge, api)
 
 
@@ -106,6 +108,20 @@ async def lists_pull_requests_and_trusts_only_branches(site: Site, forge: ForgeA
         await asyncio.to_thread(tree.git, "push", as_reader, f"{second.commit}:refs/for/main/topic")
         expected[1] = (3, second.commit, "", True)
     assert await listed() == expected
+
+
+async def tells_its_id_and_who_pushed(site: Site, forge: ForgeApi) -> None:
+    repository = forge.repository("shop/parts")
+    assert await repository.fetch_id() == (await repository.fetch_access()).id != ""
+    first, second = [await site.push("shop/parts", {name: name}, "told") for name in ("one", "two")]
+
+    async def told() -> set[tuple[str, str]]:
+        pushes = [one for one in await repository.fetch_pushes(2) if one.ref == "refs/heads/told"]
+        assert all(one.account.id and one.account.login for one in pushes)
+        return {(one.before, one.after) for one in pushes} if len(pushes) > 1 else set()
+
+    assert await until(told, 120) == {("", first), (first, second)}
+    assert await repository.fetch_merges() == []
 
 
 async def takes_every_status_twice(site: Site, forge: ForgeApi) -> None:

@@ -14,6 +14,10 @@ _ALL: Final = f"SELECT {COLUMNS} FROM repository"
 _PULL_REQUESTS: Final = """
 SELECT ref, commit_id, pull_request FROM head WHERE repository_id = ? AND pull_request IS NOT NULL ORDER BY ref
 """
+_PUSHER: Final = """
+SELECT json_extract(account, '$.login') FROM push
+WHERE repository_id = ? AND ref = ? AND commit_id = ? AND NOT is_author ORDER BY at DESC, account LIMIT 1
+"""
 
 
 async def every(snapshot: Snapshot) -> list[StoredRepository]:
@@ -42,6 +46,12 @@ async def commits_of_heads(snapshot: Snapshot, repository_id: str) -> dict[str, 
     """The commit of each head whose runs are made, by its ref."""
     rows = await snapshot.rows("SELECT ref, commit_id FROM head WHERE repository_id = ? ORDER BY ref", (repository_id,))
     return {row["ref"]: row["commit_id"] for row in rows}
+
+
+async def pusher_of(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> str | None:
+    """The login of who pushed or merged a commit to a ref; None while that is not known."""
+    login: str | None = await snapshot.value(_PUSHER, (repository_id, ref, commit))
+    return login
 
 
 async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[SeenHead, ...]:

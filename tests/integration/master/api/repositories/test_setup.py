@@ -97,6 +97,7 @@ async def test_a_repository_that_is_moved_takes_its_hook_along(forge: FakeGitHub
     await add_repository(api, PATH)
     before = await stored(api)
     await forge.add_repository("shop/store")
+    forge.repositories["shop/store"].id = forge.repositories[PATH].id
     await forge.push("shop/store", {".pistage/ci.yaml": CI})
     assert (await api.call("PUT", ROUTE, json=AT_FORGE | {"path": "shop/store", "move": True}))[0] == 200
     assert [len(one.hooks) for one in forge.repositories.values()] == [0, 1]

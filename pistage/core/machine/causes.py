@@ -1,0 +1,97 @@
+"""Finds the pushes behind a commit of a ref: all since the last commit there that got a run."""
+
+from __future__ import annotations
+
+import sqlite3
+from dataclasses import replace
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
+from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
+
+_SPANS_MAX: Final = 20  # of pushes that nobody has told of; older ones become a gap
+_STEPS_MAX: Final = 500  # of one span
+_FORGE_URL: Final = """
+SELECT json_extract(forge.spec, '$.url') FROM repository
+JOIN forge ON forge.project = repository.project AND forge.name = repository.forge WHERE id = ?
+"""
+_HEAD: Final = "SELECT commit_id, causes FROM head WHERE repository_id = ? AND ref = ?"
+_HAS_RUN: Final = """
+SELECT 1 FROM run WHERE project = (SELECT project FROM repository WHERE id = ?1)
+AND repository_id = ?1 AND git_ref = ?2 AND git_commit = ?3 LIMIT 1
+"""
+_PUSHES: Final = "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
+_AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? AND is_author"
+
+
+def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
+    """Of a commit that a branch or tag has, or is about to move to."""
+    former, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
+    before: Causes | None = text and codec.from_json(Causes, text)
+    if former == commit:
+        return traced(db, before) if before else of_last_push(db, repository_id, ref, commit, 0)
+    # What is known of the ref's first visit to a commit does not tell who brought it back.
+    span = RefSpan(ref=ref, before=former, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
+    own = _of_span(db, repository_id, span, at)
+    return own if before is None or _has_run(db, repository_id, ref, former) else joined(own, traced(db, before))
+
+
+def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullRequest, commit: str, at: int) -> Causes:
+    """Its author, and who pushed to its branch. That of a fork is in another repository."""
+    own = of_last_push(db, repository_id, about.ref, commit, at)
+    return own if about.is_fork else joined(own, of_commit(db, repository_id, BRANCHES + about.branch, commit, at))
+
+
+def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
+    """Of a commit whose arrival nobody has seen."""
+    return _of_span(db, repository_id, RefSpan(ref=ref, before=UNTOLD, after=commit), at)
+
+
+def joined(own: Causes, earlier: Causes) -> Causes:
+    """Both together. Of the `earlier` spans that are traced, the accounts are enough."""
+    spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
+    has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
+    accounts = tuple(sorted({*own.accounts, *earlier.accounts}))
+    return replace(own, spans=spans[:_SPANS_MAX], accounts=accounts, has_gap=has_gap)
+
+
+def traced(db: sqlite3.Connection, causes: Causes) -> Causes:
+    """With all that the forge has told by now."""
+    texts: set[str] = set()
+    spans = tuple(
+        replace(span, is_traced=_trace(db, causes.repository_id, span, texts) or span.is_traced)
+        for span in causes.spans
+    )
+    accounts = {*causes.accounts, *(codec.from_json(ForgeAccount, text) for text in texts)}
+    return replace(causes, spans=spans, accounts=tuple(sorted(accounts)))
+
+
+def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int) -> Causes:
+    if (forge := db.execute(_FORGE_URL, (repository_id,)).fetchone()) is None:  # Git alone never tells
+        return Causes(repository_id=repository_id, at=at, has_gap=True)
+    return traced(db, Causes(repository_id=repository_id, forge_url=forge[0], at=at, spans=(span,)))
+
+
+def _trace(db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[str]) -> bool:
+    """Follow the pushes backwards, and add to `accounts`. Returns whether they lead to the beginning of the span."""
+    is_pull_request, is_traced = span.ref.startswith(PULL_REQUESTS), False
+    if is_pull_request:
+        authors = [text for (text,) in db.execute(_AUTHORS, (repository_id, span.ref)).fetchall()]
+        accounts.update(authors)
+        is_traced = bool(authors)
+    commits = [span.after]
+    for commit in commits:  # which grows
+        for former, account, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():
+            accounts.add(account)
+            if is_author or is_pull_request:
+                continue
+            if former in {"", span.before} or span.before == UNTOLD:
+                is_traced = True
+            elif former != UNTOLD and former not in commits and len(commits) < _STEPS_MAX:
+                commits.append(former)
+    return is_traced and not span.is_repeat
+
+
+def _has_run(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> bool:
+    return db.execute(_HAS_RUN, (repository_id, ref, commit)).fetchone() is not None

@@ -1,0 +1,103 @@
+"""Keeps what forges say of identities: the id of a repository, who moved its refs, and which branches were deleted."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.machine import suspensions
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
+from pistage.core.machine.runs import approval_requests
+from pistage.core.machine.subjects import Subject
+from pistage.core.plans.git import BRANCHES
+from pistage.core.repositories.pushes import ForgeAccount, Push
+from pistage.core.repositories.ref_rules import ref_text
+from pistage.errors import Code, PistageError
+
+_CLOCKS_DIFFER_MS: Final = 10_000  # those of a forge and of the leader, at most
+_IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = ? WHERE id = ?"
+_ADD: Final = """
+INSERT OR IGNORE INTO push (repository_id, ref, commit_id, former_id, account, is_author, at)
+VALUES (?, ?, ?, ?, ?, ?, ?)
+"""
+_FORGET: Final = """
+DELETE FROM push WHERE repository_id = ?1 AND at < (
+  SELECT at FROM push WHERE repository_id = ?1 ORDER BY at DESC LIMIT 1 OFFSET ?2)
+"""
+_WITHOUT_SENDER: Final = """
+SELECT id, plan FROM run WHERE project = ? AND git_commit = ? AND repository_id = ? AND git_ref = ?
+AND git_event != 'schedule' AND json_valid(plan) AND json_extract(plan, '$.git.sender') = '' ORDER BY id
+"""
+_HEAD_AT: Final = "SELECT at FROM head WHERE repository_id = ? AND ref = ?"
+_IS_NEWS: Final = f"""
+SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
+  SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
+"""
+_DELETED: Final = """
+INSERT INTO push (repository_id, ref, commit_id, former_id, account, is_author, at) VALUES (?1, ?2, '', '', '', 0, ?3)
+ON CONFLICT (repository_id, ref, commit_id, former_id, account, is_author) DO UPDATE SET at = MAX(at, ?3)
+"""
+
+
+def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
+    """Apply any of these commands."""
+    repository = repository_with_id(tx, command.repository_id)
+    tx.subjects.append(Subject("repository", repository.project, repository.name))
+    if isinstance(command, c.IdentifyRepository):
+        return {"standing": _identify(tx, repository, command)}
+    if refs := {push.ref for push in command.pushes if _note(tx, repository, push)}:
+        approval_requests.review_all(tx, repository.project, repository.id, refs)
+    tx.db.execute(_FORGET, (repository.id, limits.REPOSITORY_PUSHES_KEPT))
+    return {}
+
+
+def note_deletion(tx: Transaction, repository_id: str, ref: str, at: int | None = None) -> None:
+    """A ref is deleted, or was `at` a time of the forge's history. That repeats what is known, or is long past."""
+    if at is None or tx.db.execute(_IS_NEWS, (repository_id, ref, at)).fetchone() is not None:
+        suspensions.suspend(tx, repository_id, ref, f"{ref_text(ref)} was deleted or renamed")
+    tx.db.execute(_DELETED, (repository_id, ref, tx.at if at is None else at))
+
+
+def note_default_branch(tx: Transaction, repository: StoredRepository, name: str) -> None:
+    """A default branch that nobody has seen before is the former one under another name, which is free since."""
+    former = repository.default_branch
+    if former and name not in {"", former} and not tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone():
+        note_deletion(tx, repository.id, BRANCHES + former)
+
+
+def _identify(tx: Transaction, repository: StoredRepository, command: c.IdentifyRepository) -> RepositoryStanding:
+    if repository.fence != command.fence:
+        raise PistageError(Code.STALE_FENCE, "the repository was changed just now")
+    if command.forge_id:
+        standing = (
+            RepositoryStanding.SAME if repository.forge_id in {"", command.forge_id} else RepositoryStanding.REPLACED
+        )
+    else:
+        standing = (
+            RepositoryStanding.REPLACED
+            if repository.standing is RepositoryStanding.REPLACED
+            else RepositoryStanding.UNCONFIRMED
+        )
+    if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.REPLACED):
+        suspensions.suspend(tx, repository.id, "", "commits of another repository were taken for its own")
+    tx.db.execute(_IDENTIFY, (repository.forge_id or command.forge_id, standing, repository.id))
+    return standing
+
+
+def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
+    """Returns whether it tells something new about a commit. Runs that were made before get their sender."""
+    if not push.after:
+        note_deletion(tx, repository.id, push.ref, push.at)
+        return False
+    row = (repository.id, push.ref, push.after, push.before, codec.to_json(ForgeAccount, push.account))
+    is_new = tx.db.execute(_ADD, (*row, push.is_author, tx.at)).rowcount > 0
+    if is_new and not push.is_author:
+        about = (repository.project, push.after, repository.id, push.ref)
+        for run_id, text in tx.db.execute(_WITHOUT_SENDER, about).fetchall():
+            plan = json.loads(text)
+            plan["git"]["sender"] = push.account.login
+            tx.db.execute("UPDATE run SET plan = ? WHERE id = ?", (codec.canonical_json(plan), run_id))
+    return is_new

@@ -1,0 +1,64 @@
+"""What the delivery of any kind of forge says about a push. The texts in commits prove nothing, and are not read."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pydantic import AliasChoices, BaseModel, Field
+
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
+from pistage.core.repositories.pushes import ForgeAccount, Push
+from pistage.master.repositories.forges.common import ForgeUser, commit_in
+
+PUSH_EVENTS: Final = frozenset({"push", "tag_push"})
+
+
+class _Named(BaseModel):
+    id: int | str | None = None
+
+
+class _Head(BaseModel):
+    sha: str = ""
+
+
+class _Pull(BaseModel):
+    number: int = 0
+    head: _Head = _Head()
+
+
+class ForgePayload(BaseModel):
+    """The body of a delivery. `user_id`, `user_username` and `checkout_sha` are GitLab's."""
+
+    action: str = ""
+    ref: str = ""
+    ref_type: str = ""  # of the event `delete`, whose `ref` is a bare name
+    before: str = ""
+    after: str = ""
+    head_commit: _Named | None = None
+    checkout_sha: str | None = None
+    pull_request: _Pull | None = None
+    repository: _Named | None = Field(None, validation_alias=AliasChoices("project", "repository"))
+    sender: ForgeUser | None = None
+    user_id: int | None = None
+    user_username: str = ""
+
+    @property
+    def account(self) -> ForgeAccount:
+        return (self.sender or ForgeUser(login=self.user_username, id=self.user_id)).account
+
+    def is_about(self, forge_id: str) -> bool:
+        """False if it names another repository than the one with this id."""
+        return not (forge_id and self.repository and self.repository.id) or str(self.repository.id) == forge_id
+
+    def push_of(self, event: str) -> Push | None:
+        """None unless a ref has moved. The `after` of an annotated tag is not its commit."""
+        if event == "delete" and self.ref_type == "branch":
+            return Push(ref=BRANCHES + self.ref.removeprefix(BRANCHES), after="", account=self.account)
+        if event == "pull_request" and self.action.startswith("synchronize") and (pull := self.pull_request):
+            return Push(ref=f"{PULL_REQUESTS}{pull.number}", after=pull.head.sha, account=self.account)
+        if event not in PUSH_EVENTS or not self.after or self.before == self.after:  # Gitea's test moves nothing
+            return None
+        after = commit_in(self.after)
+        if after and self.ref.startswith(TAGS):
+            after = self.checkout_sha or str((self.head_commit and self.head_commit.id) or after)
+        return Push(ref=self.ref, before=commit_in(self.before), after=after, account=self.account)

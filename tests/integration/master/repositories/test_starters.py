@@ -1,0 +1,191 @@
+"""Whoever caused a run is no second person for it, however and whenever the masters learn of that."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.access import Role
+from pistage.errors import PistageError
+from tests.support.chaos.group import until
+from tests.support.forges.deploys import DEPLOY, FILE, PATH, VALUE, Deploys, some_deploys
+from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
+from tests.support.forges.gitlab import FakeGitLab
+from tests.support.forges.servers import be_patient
+from tests.support.forges.site import FakeForge, Moved
+from tests.support.master.approvals import decide, waiting
+from tests.support.master.fakes import Api, a_master
+from tests.support.master.people import a_user, propose
+
+GATED = DEPLOY + "approve: {inputs: {ticket: {}}}\n"
+NIGHT = GATED.replace("on: push", "schedule: '0 3 1 1 *'")
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+
+
+async def people(api: Api) -> list[Api]:
+    return [await a_user(api, name, default="editor") for name in ("ada", "bob", "cy", "dan")]
+
+
+async def answers(run_id: str, *asked: Api) -> list[int]:
+    await waiting(asked[0], run_id)
+    return [(await decide(who, run_id))[0] for who in asked]
+
+
+async def untold(ci: Deploys, by: str) -> tuple[str, Moved]:
+    """The run of a push that no delivery and no history tells of, and that push."""
+    ci.forge.delivers = False
+    commit = await ci.push(by=by)
+    moved, ci.forge.delivers = ci.forge.repositories[PATH].history.pop(), True
+    return (await ci.run_of(commit))["id"], moved
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitHubForApp, FakeGitLab])
+async def test_a_poll_finds_all_who_pushed_and_no_pusher_of_another_branch(
+    tmp_path: Path, kind: type[FakeForge]
+) -> None:
+    async with some_deploys(tmp_path, kind, GATED, is_polled=True) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        await ci.push(by="ada")
+        commit = await ci.push(by="bob")
+        await ci.push("side", by="cy")
+        run = await ci.run_of(commit)
+        assert (run["git"]["sender"], (await waiting(ada, run["id"]))["unknown_starter"]) == ("bob", "")
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+        assert await answers((await ci.run_of(await ci.push(by="cy")))["id"], cy, ada) == [403, 200]
+
+
+async def test_who_pushed_a_commit_without_a_run_starts_the_next_one_and_its_retry(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, dan = await people(ci.api)
+        await ci.push(by="ada", files={FILE: GATED.replace("on: push", "on: tag")})
+        await ci.look()
+        run_id = (await ci.run_of(await ci.push(by="bob", files={FILE: GATED})))["id"]
+        assert await answers(run_id, ada, bob) == [403, 403]
+        await decide(dan, run_id, reject=True)
+        _, again = await cy.call("POST", f"/api/v1/runs/{run_id}/retry", json={})
+        assert await answers(again["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
+
+
+async def test_the_author_of_a_merged_pull_request_is_a_starter_beside_its_merger(tmp_path: Path) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        pull = {"base": {"ref": "main"}, "merge_commit_sha": commit, "user": {"login": "ada", "id": 7}}
+        closed = [pull | {"merged_at": "2026-01-01T00:00:00Z"}, pull | {"user": {"login": "cy"}}]
+        return web.json_response(closed) if request.query.get("state") == "closed" else None
+
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        run = await ci.run_of(commit := await ci.push(by="bob"))
+        ci.forge.interfere = merged
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_the_run_of_a_pull_request_is_of_its_author_and_of_who_pushed_to_it(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED.replace("on: push", "on: pull_request")) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
+        run = await ci.run_of(await ci.push("topic", by="ada"))
+        assert (await waiting(ada, run["id"]))["unknown_starter"] == ""
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_no_approval_comes_before_a_late_delivery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 3_600_000)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        run_id, moved = await untold(ci, "ada")
+        assert (await waiting(ada, run_id))["unknown_starter"] == "it is not known who pushed"
+        early = c.DecideApproval(run_id=run_id, task="main", owner="ada", role_max=Role.ADMIN, is_approved=True)
+        with pytest.raises(PistageError, match="has not told yet"):
+            await propose(ci.api, early)
+        (own, _), _ = await asyncio.gather(
+            decide(ada, run_id), ci.forge.tell(ci.forge.repositories[PATH], "push", moved)
+        )
+        card = await waiting(ada, run_id)
+        assert (own, card["pushed_by"], card["unknown_starter"], card["may_approve"]) == (403, "ada", "", False)
+        assert await answers(run_id, bob) == [200]
+
+
+async def test_an_unknown_starter_is_audited_and_gets_no_secret_once_known(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, *_ = await people(ci.api)
+        await ci.set_secret(approved_by=["role:runner"])
+        run_id, moved = await untold(ci, "ada")
+        assert (await waiting(ada, run_id))["demands"] == {"key": ["role:runner"]}
+        assert await answers(run_id, ada) == [200]
+        [row] = (await ci.api.call("GET", "/api/v1/audit?action=runs.approve"))[1]["items"]
+        assert row["details"]["unknown_starter"] == "it is not known who pushed"
+        await ci.forge.tell(ci.forge.repositories[PATH], "push", moved)
+        assert "other than who started the run, and ada gave it" in await ci.given()
+
+
+async def test_an_account_of_no_user_takes_two_approvers_in_a_strict_project_until_it_is_linked(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        await propose(ci.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
+        run_id = (await ci.run_of(await ci.push(by="lovelace")))["id"]
+        assert await answers(run_id, ada, ada) == [200, 200]
+        card = await waiting(bob, run_id)
+        assert "account lovelace at the forge, so it takes two approvers, and ada is the first" in card["reason"]
+        assert (await decide(bob, run_id, **{"with": {"ticket": "another"}}))[0] == 409
+        assert (await answers(run_id, bob), await ci.given()) == ([200], VALUE)
+
+        account_id = str(ci.forge.repositories[PATH].history[-1].account_id)
+        await propose(ci.api, c.LinkAccount(user="ada", provider=ci.forge.url, account_id=account_id))
+        run_id = (await ci.run_of(await ci.push(by="lovelace")))["id"]
+        assert (await answers(run_id, ada, bob), await ci.given()) == ([403, 200], VALUE)
+
+
+async def test_what_is_known_of_a_commit_does_not_tell_who_brought_it_back(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, *_ = await people(ci.api)
+        first = await ci.run_of(commit := await ci.push(by="bob"))
+        await ci.run_of(await ci.push(by="bob"))
+        await asyncio.to_thread(ci.forge.repositories[PATH].tree.git, "update-ref", "refs/heads/main", commit)
+        again = await ci.run_of(commit)
+        assert [bool((await waiting(ada, run["id"]))["unknown_starter"]) for run in (first, again)] == [False, True]
+
+
+async def test_a_schedule_in_a_file_is_of_who_pushed_it_who_pushed_last_and_who_ran_it(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, dan = await people(ci.api)
+        await ci.run_of(await ci.push(by="ada", files={".pistage/night.yaml": NIGHT}))
+        await ci.run_of(await ci.push(by="bob"))
+        _, run = await cy.call("POST", "/api/v1/schedules/shop%2Fprices%2Fnight/run")
+        assert (await waiting(dan, run["id"]))["unknown_starter"] == ""
+        assert await answers(run["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
+
+
+async def test_who_set_up_a_schedule_has_started_what_another_runs_by_hand(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        ada, bob, cy, _ = await people(api)
+        text = "name: Night\nimage: busybox\nrun: x\napprove: true\nschedule: '0 3 1 1 *'\n"
+        assert (await ada.call("POST", "/api/v1/runs", data=text))[0] == 201
+        _, run = await bob.call("POST", "/api/v1/schedules/Night/run")
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_a_run_after_another_learns_who_pushed_even_later(tmp_path: Path) -> None:
+    async def later() -> Any:
+        return (await ci.api.call("GET", "/api/v1/runs?name=Later"))[1]["items"]
+
+    async with some_deploys(tmp_path) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        text = f"name: Later\nimage: busybox\nrun: x\napprove: true\nafter: {PATH}/ci\n"
+        assert (await bob.call("POST", "/api/v1/runs", data=text))[0] == 201
+        _, moved = await untold(ci, "ada")
+        await ci.given()
+        [run] = await until(later, 120)
+        assert (await waiting(ada, run["id"]))["unknown_starter"]
+        ci.forge.repositories[PATH].history.append(moved)
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]

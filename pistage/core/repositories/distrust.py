@@ -32,11 +32,16 @@ class Distrust:
             needs_sender=bool(settings.untrusted_authors),
         )
 
-    def marked(self, git: GitFacts) -> GitFacts:
-        """The facts, with the mark if it is due. What is merged into the default branch is trusted."""
+    def marked(self, git: GitFacts, *others: str) -> GitFacts:
+        """The facts, with the mark if it is due. What is merged into the default branch is trusted.
+
+        `others` are further senders of the same event, "" for one that is not known.
+        """
         if git.is_of_fork or (git.branch and git.branch == git.default_branch):
             return git
-        is_of_author = git.sender.casefold() in self.authors if git.sender else self.needs_sender
+        is_of_author = any(
+            one.casefold() in self.authors if one else self.needs_sender for one in (git.sender, *others)
+        )
         is_of_request = git.pull_request is not None and self.covers(git.pull_request)
         is_marked = is_of_author or is_of_request or self._covers_branch(git.branch)
         return replace(git, is_marked_untrusted=True) if is_marked else git

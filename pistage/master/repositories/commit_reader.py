@@ -44,7 +44,8 @@ class CommitReader:
             url="" if forge is None else forge.url,
             commit_url="" if forge is None else forge.commit_url(move.after),
         )
-        return self.distrust.marked(facts)
+        pusher = self.senders.get(event.git_ref, facts.sender)  # of a pull request's branch, whoever opened it
+        return self.distrust.marked(facts, pusher or "")
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
         """The commit as each move of the event sees it; none if it is no commit. PistageError as of `MasterMirror`.

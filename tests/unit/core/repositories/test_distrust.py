@@ -49,3 +49,9 @@ def test_a_pattern_marks_its_branches_and_their_pull_requests_but_never_the_defa
 def test_with_marked_authors_an_unknown_sender_is_untrusted(facts: dict[str, Any]) -> None:
     settings = {"untrusted_authors": ("Intern",)}
     assert [is_marked(settings, sender=login, **facts) for login in ("intern", "", "ada")] == [True, True, False]
+
+
+def test_a_pull_request_is_marked_by_who_pushed_its_branch() -> None:
+    git = GitFacts(repository="r", commit="c", sender="ada", **request())
+    distrust = Distrust.of(Repository(url="u", untrusted_authors=("intern",)), is_strict=False)
+    assert [distrust.marked(git, pusher).is_untrusted for pusher in ("intern", "", "bea")] == [True, True, False]

@@ -77,6 +77,15 @@ async def test_polling_takes_the_place_of_the_hook_and_the_rule_for_forks_stays(
     assert (added["hook"], added["poll_s"], added["forks"], forge.repositories[PATH].hooks) == (None, 120, "ignore", {})
 
 
+async def test_untrusted_branches_and_authors_stay_until_they_are_replaced(api: Api) -> None:
+    await add_repository(api, PATH, untrusted_branches=["try/**"], untrusted_authors=["intern", "bot[bot]"])
+    await add_repository(api, PATH, untrusted_authors=[])
+    for wrong in ({"untrusted_branches": ["refs/heads/x"]}, {"untrusted_authors": ["a@example.org"]}):
+        assert (await api.call("PUT", ROUTE, json=AT_FORGE | wrong))[0] == 422
+    _, shown = await api.call("GET", ROUTE)
+    assert (shown["untrusted_branches"], shown["untrusted_authors"]) == (["try/**"], [])
+
+
 async def test_a_token_that_only_reads_gets_polling_and_a_warning(forge: FakeGitHub, api: Api) -> None:
     forge.may_write = False
     added = await add_repository(api, PATH)

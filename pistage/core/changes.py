@@ -168,6 +168,7 @@ class StoredChanged:
 
     project: str
     stored_bytes: int
+    untrusted_bytes: int = 0  # the part that untrusted runs left
 
 
 Change = (

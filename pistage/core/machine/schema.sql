@@ -508,6 +508,12 @@ CREATE TABLE project_stored (
   stored_bytes INTEGER NOT NULL
 ) WITHOUT ROWID;
 
+-- The part of that sum which untrusted runs left, unless that is 0.
+CREATE TABLE untrusted_stored (
+  project TEXT PRIMARY KEY,
+  stored_bytes INTEGER NOT NULL
+) WITHOUT ROWID;
+
 -- Projects that were removed, for a while: commands that were on their way are refused.
 CREATE TABLE removed_project (
   name TEXT PRIMARY KEY,

@@ -149,7 +149,7 @@ class Explainer:
             holds.append(f"queue {queue.name}: {count} of {queue.limit} runs running ({named})")
         if project.quota.runs is not None and (count := gates.count_in_project(line.band)) >= project.quota.runs:
             holds.append(quota_texts.too_many_runs(project, count, _named(gates.projects.get(project.name, set()))))
-        if project.is_full:
+        if project.is_full_for(is_untrusted=line.band.is_untrusted):
             holds.append(quota_texts.too_much_stored(project))
         return holds
 

@@ -19,11 +19,17 @@ class ProjectLoad:
     uses_shared_agents: bool = True
     used: Amounts = field(default_factory=Amounts)
     stored_bytes: int = 0
+    untrusted_bytes: int = 0  # of those
 
     @property
     def is_full(self) -> bool:
         """Whether it stores as much as it may."""
-        return self.quota.stored_bytes is not None and self.stored_bytes >= self.quota.stored_bytes
+        return self.is_full_for(is_untrusted=True)
+
+    def is_full_for(self, *, is_untrusted: bool) -> bool:
+        """Whether such a run must wait for room. What untrusted runs left holds up only their like."""
+        counted = self.stored_bytes - (0 if is_untrusted else self.untrusted_bytes)
+        return self.quota.stored_bytes is not None and counted >= self.quota.stored_bytes
 
     @property
     def reserved(self) -> tuple[int, int, int]:

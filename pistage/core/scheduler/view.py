@@ -133,8 +133,8 @@ class View:
                 self._note_due_if_open(line for band in self.bands.values() for line in band.all_lines())
             case ch.ProjectChanged():
                 self._change_project(change)
-            case ch.StoredChanged(project=project, stored_bytes=stored_bytes):
-                self._change_stored(self.fleet.project_of(project), stored_bytes)
+            case ch.StoredChanged(project=project):
+                self._change_stored(self.fleet.project_of(project), change)
             case _:
                 assert_never(change)
 
@@ -415,9 +415,10 @@ class View:
         self.held.note_growth(project)
         self._note_due_if_open(self._lines_of(project))
 
-    def _change_stored(self, project: ProjectLoad, stored_bytes: int) -> None:
-        was_full, project.stored_bytes = project.is_full, stored_bytes
-        if was_full and not project.is_full:
+    def _change_stored(self, project: ProjectLoad, change: ch.StoredChanged) -> None:
+        full_for = [one for one in (False, True) if project.is_full_for(is_untrusted=one)]
+        project.stored_bytes, project.untrusted_bytes = change.stored_bytes, change.untrusted_bytes
+        if any(not project.is_full_for(is_untrusted=one) for one in full_for):
             self._note_due_if_open(self._lines_of(project))
 
     def _lines_of(self, project: ProjectLoad) -> list[WaitingLine]:

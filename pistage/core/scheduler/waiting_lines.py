@@ -118,7 +118,9 @@ class Gates:
         project = band.project
         if project.quota.runs is not None and self.count_in_project(band) >= project.quota.runs:
             return False
-        return not project.is_full and (band.queue.limit is None or self.count_in_queue(band) < band.queue.limit)
+        if project.is_full_for(is_untrusted=band.is_untrusted):
+            return False
+        return band.queue.limit is None or self.count_in_queue(band) < band.queue.limit
 
     def _count(self, runs: set[str], band: Band) -> int:
         return len(runs) if band.is_untrusted else len(runs) - len(runs & self.apart)

@@ -46,6 +46,16 @@ CREATE TABLE suspension (
 ALTER TABLE project ADD COLUMN is_strict INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE action ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;
 ALTER TABLE queue ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;
+CREATE TABLE untrusted_stored (
+  project TEXT PRIMARY KEY,
+  stored_bytes INTEGER NOT NULL
+) WITHOUT ROWID;
+INSERT INTO untrusted_stored (project, stored_bytes)
+SELECT project, CAST(MIN(TOTAL(size), 9007199254740992) AS INTEGER) FROM (
+  SELECT project, output_bytes AS size FROM run WHERE output_dropped_at IS NULL AND is_untrusted
+  UNION ALL SELECT run.project, artifact.size FROM artifact JOIN run ON run.id = artifact.run_id WHERE is_untrusted
+  UNION ALL SELECT project, size FROM cache WHERE is_untrusted)
+GROUP BY project HAVING TOTAL(size) > 0;
 DROP INDEX run_with_output;
 CREATE INDEX run_with_output
   ON run (project, name, finished_at, id, output_bytes, is_untrusted, output_dropped_at, is_pinned)

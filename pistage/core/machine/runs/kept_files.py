@@ -64,14 +64,15 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     about = (event.key, event.files_hash, run_id, event.bundle, event.files, event.size, tx.at, tx.at)
     replaced = _size_in(tx.db.execute(f"SELECT size FROM cache {_CACHE}", (*astuple(owner), *about[:2])))
     tx.db.execute(_PUT_CACHE, (*astuple(owner), *about))
-    stored_bytes.count(tx, owner.project, event.size - replaced)
+    stored_bytes.count(tx, owner.project, event.size - replaced, is_untrusted=owner.is_untrusted)
 
 
 def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str | None = None) -> None:
     """Remove the caches of a repository, or of one of its refs."""
-    sql = "DELETE FROM cache WHERE repository_id = ? AND git_ref = COALESCE(?, git_ref) RETURNING size"
-    if gone := tx.db.execute(sql, (repository_id, ref)).fetchall():
-        stored_bytes.count(tx, project, -_size_in(gone))
+    sql = "DELETE FROM cache WHERE repository_id = ? AND git_ref = COALESCE(?, git_ref) AND is_untrusted = ?"
+    for is_untrusted in (False, True):
+        gone = tx.db.execute(f"{sql} RETURNING size", (repository_id, ref, is_untrusted))
+        stored_bytes.count(tx, project, -_size_in(gone), is_untrusted=is_untrusted)
 
 
 def drop_with_output(tx: Transaction, run_id: str) -> None:
@@ -117,7 +118,7 @@ def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object
     for key in command.keys:
         gone = tx.db.execute(f"DELETE FROM cache {_CACHE} RETURNING size", _cache_key(key)).fetchall()
         removed += len(gone)
-        stored_bytes.count(tx, key.project, -_size_in(gone))
+        stored_bytes.count(tx, key.project, -_size_in(gone), is_untrusted=key.is_untrusted)
     return {"removed": removed}
 
 

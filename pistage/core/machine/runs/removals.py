@@ -74,7 +74,7 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     # The notifier must learn that these notices no longer wait.
     tx.deliveries.extend((run_id, position) for (position,) in tx.db.execute(_WAITING, (run_id,)).fetchall())
     (project,) = tx.db.execute("SELECT project FROM run WHERE id = ?", (run_id,)).fetchone()
-    stored_bytes.count(tx, project, -stored_bytes.of_run(tx.db, run_id))
+    stored_bytes.count_for_run(tx, run_id, -stored_bytes.of_run(tx.db, run_id))
     commit_statuses.forget_run(tx, run_id)
     for sql in _ROWS:
         tx.db.execute(sql, (run_id,))

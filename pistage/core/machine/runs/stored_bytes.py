@@ -16,39 +16,35 @@ _OF_RUN: Final = """
 SELECT output_bytes FROM run WHERE id = ?1 AND output_dropped_at IS NULL AND output_bytes IS NOT NULL
 UNION ALL SELECT size FROM artifact WHERE run_id = ?1
 """
-_COUNT_AGAIN: Final = f"""
-INSERT INTO project_stored (project, stored_bytes)
+_SUMS: Final = f"""
 SELECT project, CAST(MIN(TOTAL(size), {COUNT_MAX}) AS INTEGER) FROM (
-  SELECT project, output_bytes AS size FROM run WHERE output_dropped_at IS NULL
-  UNION ALL SELECT run.project, artifact.size FROM artifact JOIN run ON run.id = artifact.run_id
-  UNION ALL SELECT project, size FROM cache)
-GROUP BY project HAVING TOTAL(size) > 0
+  SELECT project, output_bytes AS size, is_untrusted FROM run WHERE output_dropped_at IS NULL
+  UNION ALL SELECT run.project, artifact.size, is_untrusted FROM artifact JOIN run ON run.id = artifact.run_id
+  UNION ALL SELECT project, size, is_untrusted FROM cache)
+WHERE is_untrusted OR ? GROUP BY project HAVING TOTAL(size) > 0
 """
 
 
-def count(tx: Transaction, project: str, added_bytes: int) -> None:
+def count(tx: Transaction, project: str, added_bytes: int, *, is_untrusted: bool = False) -> None:
     """Add to what a project stores; a negative number takes away."""
-    if not added_bytes:
-        return
-    row = tx.db.execute("SELECT stored_bytes FROM project_stored WHERE project = ?", (project,)).fetchone()
-    total = max(0, min(COUNT_MAX, added_bytes + (0 if row is None else row[0])))
-    if total:
-        tx.db.execute("INSERT OR REPLACE INTO project_stored (project, stored_bytes) VALUES (?, ?)", (project, total))
-    else:
-        tx.db.execute("DELETE FROM project_stored WHERE project = ?", (project,))
-    tx.changes.append(StoredChanged(project, total))
+    if added_bytes:
+        total = _add(tx.db, "project_stored", project, added_bytes)
+        of_untrusted = _add(tx.db, "untrusted_stored", project, added_bytes if is_untrusted else 0)
+        tx.changes.append(StoredChanged(project, total, of_untrusted))
 
 
 def count_for_run(tx: Transaction, run_id: str, added_bytes: int) -> None:
     """The same for the project of a run."""
     if added_bytes:
-        (project,) = tx.db.execute("SELECT project FROM run WHERE id = ?", (run_id,)).fetchone()
-        count(tx, project, added_bytes)
+        project, is_untrusted = tx.db.execute(
+            "SELECT project, is_untrusted FROM run WHERE id = ?", (run_id,)
+        ).fetchone()
+        count(tx, project, added_bytes, is_untrusted=bool(is_untrusted))
 
 
 def forget(tx: Transaction, project: str) -> None:
     """A project stores nothing any more."""
-    count(tx, project, -COUNT_MAX)
+    count(tx, project, -COUNT_MAX, is_untrusted=True)
 
 
 def of_run(db: sqlite3.Connection, run_id: str) -> int:
@@ -58,5 +54,16 @@ def of_run(db: sqlite3.Connection, run_id: str) -> int:
 
 def count_again(db: sqlite3.Connection) -> None:
     """Make the sums from all runs, artifacts and caches; for a state that no master has open."""
-    db.execute("DELETE FROM project_stored")
-    db.execute(_COUNT_AGAIN)
+    for table, is_of_all in (("project_stored", True), ("untrusted_stored", False)):
+        db.execute(f"DELETE FROM {table}")
+        db.execute(f"INSERT INTO {table} (project, stored_bytes) {_SUMS}", (is_of_all,))
+
+
+def _add(db: sqlite3.Connection, table: str, project: str, added_bytes: int) -> int:
+    row = db.execute(f"SELECT stored_bytes FROM {table} WHERE project = ?", (project,)).fetchone()
+    total = max(0, min(COUNT_MAX, added_bytes + (0 if row is None else int(row[0]))))
+    if added_bytes and total:
+        db.execute(f"INSERT OR REPLACE INTO {table} (project, stored_bytes) VALUES (?, ?)", (project, total))
+    elif added_bytes:
+        db.execute(f"DELETE FROM {table} WHERE project = ?", (project,))
+    return total

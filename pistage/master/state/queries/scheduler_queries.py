@@ -41,7 +41,7 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     yield [QueueChanged(QueueSettings(name=row[0], priority=row[1], limit=row[2], placing=row[3])) for row in queues]
     yield [QueuesCounted(is_by_project=bool(await snapshot.value(f"SELECT {HAS_WALLS}")))]
     yield [project_in(tuple(row)) for row in await snapshot.rows(f"{PROJECTS} ORDER BY name")]
-    stored = await snapshot.rows("SELECT project, stored_bytes FROM project_stored ORDER BY project")
+    stored = await snapshot.rows(_STORED)
     yield [StoredChanged(*row) for row in stored]
     yield [agent for row in await snapshot.rows(f"{AGENTS} ORDER BY id") if (agent := _agent(row))]
     running = await snapshot.rows(f"{BEGUN} WHERE state = 'running' ORDER BY id")
@@ -66,6 +66,10 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
         ]
 
 
+_STORED = """
+SELECT project, whole.stored_bytes, COALESCE(part.stored_bytes, 0)
+FROM project_stored AS whole LEFT JOIN untrusted_stored AS part USING (project) ORDER BY project
+"""
 _QUEUED_TASKS = f"""{WAITING}
 WHERE task.state = 'queued' AND (task.run_id, task.position) > (?, ?)
 ORDER BY task.run_id, task.position LIMIT ?

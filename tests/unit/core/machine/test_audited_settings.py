@@ -26,6 +26,7 @@ OTHER_COMMANDS = """
 """
 OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
+    untrusted_stored
     run task run_count task_count task_values approval attempt step hold artifact cache test_report event
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
     delivery removed_run archived

@@ -38,9 +38,11 @@ def put(cluster: Cluster, name: str = "web", *, uses_shared_agents: bool = True,
     assert cluster.apply(command).error is None
 
 
-def submit(cluster: Cluster, run_id: str, plan: Plan | None = None, project: str = "web") -> machine.Outcome:
-    plan = plan or a_plan()
-    return cluster.apply(c.SubmitRun(at=cluster.now, run_id=run_id, project=project, owner="o", plan=plan, source=""))
+def submit(
+    cluster: Cluster, run_id: str, plan: Plan | None = None, project: str = "web", **given: Any
+) -> machine.Outcome:
+    given |= {"plan": plan or a_plan(), "owner": "o", "source": ""}
+    return cluster.apply(c.SubmitRun(at=cluster.now, run_id=run_id, project=project, **given))
 
 
 def is_assigned(cluster: Cluster, run_id: str) -> bool:
@@ -136,9 +138,9 @@ def test_older_masters_get_no_invitation_with_projects() -> None:
 # --- stored bytes -----------------------------------------------------------------------------------------------------
 
 
-def store(cluster: Cluster, run_id: str) -> None:
+def store(cluster: Cluster, run_id: str, **given: Any) -> None:
     """A run of `web` that leaves 1 byte of output, artifacts of 20 and 300 bytes, and a cache of 4,000."""
-    submit(cluster, run_id)
+    submit(cluster, run_id, **given)
     key: dict[str, Any] = {"at": cluster.now, "attempt_id": run_id}
     key["fence"] = cluster.assign(attempt_id=run_id, run_id=run_id).index
     files: dict[str, Any] = key | {"bundle": "b", "files": 1}
@@ -175,6 +177,23 @@ def test_the_stored_bytes_follow_output_artifacts_and_caches(cluster: Cluster) -
     ):
         assert cluster.apply(command).changes[-1] == ch.StoredChanged("web", left)
         assert stored(cluster) == left
+
+
+def test_what_untrusted_runs_store_has_a_sum_of_its_own(cluster: Cluster) -> None:
+    def of_untrusted() -> int:
+        kept = cluster.db.execute("SELECT * FROM untrusted_stored").fetchall()
+        stored(cluster)
+        assert cluster.db.execute("SELECT * FROM untrusted_stored").fetchall() == kept
+        return dict(kept).get("web", 0)
+
+    store(cluster, "r1")
+    store(cluster, "r2", is_untrusted=True)
+    assert (of_untrusted(), stored(cluster)) == (4321, 8642)
+    cluster.apply(c.RemoveRuns(at=9_999, removals=(Drop(run_id="r2", reason=""),), owner=""))
+    assert of_untrusted() == 4000
+    cache = c.CacheKey(project="web", pipeline="demo", is_untrusted=True, key="pip", files_hash="")
+    cluster.apply(c.RemoveCaches(keys=(cache,)))
+    assert (of_untrusted(), stored(cluster)) == (0, 4321)
 
 
 def test_the_migration_counts_what_projects_store(cluster: Cluster) -> None:
@@ -242,6 +261,7 @@ def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> No
         " WHERE tables.type = 'table' AND columns.name IN ('project', 'projects')"
     )
     of_runs = {"run", "pipeline", "approval", "delivery", "cache", "retention", "project_stored", "run_count"}
+    of_runs.add("untrusted_stored")
     of_definitions = {"action", "secret", "schedule", "webhook", "after_rule", "after_pipeline", "receiver"}
     of_definitions |= {"forge", "repository"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}

@@ -363,3 +363,15 @@ def test_an_untrusted_run_holds_up_only_its_like(desk: Desk, is_of_queue: bool) 
     assert desk.places() == {}
     desk.take(ch.RunBegun("fork", "default", None, "web", is_apart=True))
     assert desk.places().keys() == {"main"}
+
+
+def test_what_untrusted_runs_store_holds_up_only_their_like(desk: Desk) -> None:
+    limit(desk, stored_bytes=10)
+    desk.take(ch.StoredChanged("web", 30, 20))
+    desk.task("fork", project="web", is_untrusted=True)
+    desk.task("main", project="web")
+    assert desk.places() == {}
+    desk.take(ch.StoredChanged("web", 29, 20))
+    assert desk.places().keys() == {"main"}
+    desk.take(ch.StoredChanged("web", 9, 0))
+    assert desk.places().keys() == {"fork"}

@@ -44,6 +44,7 @@ class StoredCache(TypedDict, total=False):
     is_untrusted: bool
     stranger: str | None
     is_of_action: bool
+    is_apart: bool  # by an approval, or by an action that is not accepted
     repository: str | None
     ref: str | None  # whose runs store it, such as refs/heads/main or refs/pull/7
     run_id: str  # that stored it

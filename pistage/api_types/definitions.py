@@ -14,6 +14,7 @@ class RegisteredAction(TypedDict, total=False):
     name: str
     version: int
     is_new: bool
+    is_accepted: bool
     warnings: list[Finding]
 
 
@@ -24,6 +25,7 @@ class ListedAction(TypedDict, total=False):
     version: int
     is_predefined: bool
     sha256: str
+    is_accepted: bool
     updated_at: str | None
     owner: NotRequired[str]
     allows_untrusted: NotRequired[bool]  # of a registered one: the definitions of strangers may use it
@@ -35,6 +37,7 @@ class ActionVersion(TypedDict, total=False):
 
     version: int
     sha256: str
+    is_accepted: bool
     owner: str
     at: str
 
@@ -46,6 +49,7 @@ class ShownAction(TypedDict, total=False):
     version: int
     is_predefined: bool
     sha256: str
+    is_accepted: bool
     text: str
 
 

@@ -44,7 +44,7 @@ VERBS: Final[dict[str, Verb]] = {
     "lint": Verb("definitions", "Check definitions; needs no server.", _RUN),
     "plan": Verb("definitions", "Show what would run: tasks, steps, images, commands.", _RUN),
     "schema": Verb("definitions", "Print the JSON Schema of definitions, for editors.", _RUN),
-    "action": Verb("actions", "List, register, show and remove actions.", _RUN),
+    "action": Verb("actions", "List, register, accept, show and remove actions.", _RUN),
     "forge": Verb("repositories.forges", "Connect Gitea, Forgejo, GitHub or GitLab.", _RUN),
     "cron": Verb("triggers.schedules", "Run definitions and actions on a schedule.", _RUN),
     "after": Verb("triggers.afters", "List and remove definitions that run after others.", _RUN),

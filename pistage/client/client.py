@@ -299,6 +299,10 @@ class Client(
         )
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
+    async def accept_action(self, name: str, sha256: str) -> None:
+        """Let the newest version of an action have bound secrets. PistageError `conflict` if it has another SHA-256."""
+        await self._send("POST", f"/actions/{quoted(name)}/accept", {"sha256": sha256})
+
     async def delete_action(self, name: str, *, is_forced: bool = True) -> list[dict[str, Any]]:
         """Delete all versions of an action; existing runs keep their plans. Returns what used it: {kind, name}.
 

@@ -22,6 +22,8 @@ ADDED[5] = {
     "repository.untrusted_authors",
     "git.is_marked_untrusted",
     "git.queue_branch",
+    "put_action.needs_acceptance",
+    "put_secret.keeps_value",
     "moves.skips",
     *("remove_user.heir", "remove_member.heir", "create_token.known_by", "put_webhook.known_by"),
     "heads.skips",

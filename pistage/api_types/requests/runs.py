@@ -132,6 +132,12 @@ class ApprovalBody(Body):
     comment: str = Field("", max_length=limits.APPROVAL_TEXT_CHARS_MAX)
 
 
+class AcceptanceBody(Body):
+    """The acceptance of an action. It names the text that was read, so that it accepts no later one."""
+
+    sha256: str = Field(pattern="^[0-9a-f]{64}$")
+
+
 class PriorityBody(Body):
     """The priority of a run: higher ones go first."""
 

@@ -1,7 +1,8 @@
-"""The verbs `action ls|put|show|schema|rm`."""
+"""The verbs `action ls|put|accept|show|schema|rm`."""
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 
 action_verb = click.Group(
-    "action", help="List, register, show and remove actions: definitions that other definitions use with `dep`."
+    "action", help="List, register, accept, show and remove actions: definitions that other definitions use with `dep`."
 )
 
 
@@ -39,6 +40,7 @@ def list_actions(*, fmt: str, config: Config[ClientConfig]) -> None:
         "UPDATED": stdio.age_of("updated_at"),
         "SHA256": lambda action: str(action.get("sha256", ""))[:12],
         "UNTRUSTED": lambda action: "yes" if action.get("allows_untrusted", action.get("is_predefined")) else "-",
+        "ACCEPTED": lambda action: "yes" if action.get("is_accepted", True) else "no",
     }
     stdio.print_items(signals.run(fetch())["items"], columns, fmt=fmt, name="name")
 
@@ -77,8 +79,36 @@ def put_actions(
             stdio.say(findings.line(finding, str(action.get("name"))), fg="yellow")
         if fmt == "table":
             stdio.say(f"{action['name']}: version {action['version']}")
+        if not action.get("is_accepted", True):
+            stdio.say("note: it gets no bound secret until an admin accepts it: pistage action accept", fg="yellow")
     if fmt != "table":
         stdio.print_items(put_items, {}, fmt=fmt, name="name")
+
+
+@action_verb.command(
+    "accept",
+    help="""Accept the newest version of an action, so that it may have bound secrets. This is for admins.
+
+    It prints the text and asks. What an admin registers is accepted already.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_action)
+@click.option("--sha256", metavar="HASH", help="Do not ask: accept the text with this SHA-256, if it is the newest.")
+@options.client_options
+def accept_action(*, name: str, sha256: str | None, config: Config[ClientConfig]) -> None:
+    async def fetch() -> dict[str, Any]:
+        async with connect(config, may_found=True) as connection:
+            return await connection.client.fetch_action(name)
+
+    async def accept(read: str) -> None:
+        async with connect(config, may_found=True) as connection:
+            await connection.client.accept_action(name, read)
+
+    if sha256 is None and (action := signals.run(fetch())).get("is_accepted", True):
+        stdio.say(f"{name}: is accepted already")
+        return
+    signals.run(accept(sha256 or _confirmed(action)))
+    stdio.say(f"{name}: accepted")
 
 
 @action_verb.command("show", help="Print the text of an action. -o json prints everything known about it.")
@@ -132,6 +162,16 @@ def remove_actions(*, names: tuple[str, ...], force: bool, config: Config[Client
                 stdio.say_removed(name, await connection.client.delete_action(name, is_forced=force))
 
     signals.run(remove())
+
+
+def _confirmed(action: dict[str, Any]) -> str:
+    """The SHA-256 of an action, once the user has seen its text and agreed."""
+    terminal.echo("".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in action["text"]))
+    terminal.echo(f"Accept version {action['version']}? [y/N] ", err=True, nl=False)
+    if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+        terminal.echo("", err=True)
+        raise PistageError(Code.USAGE, "it is not accepted", hint=f"to accept this text: --sha256 {action['sha256']}")
+    return str(action["sha256"])
 
 
 def _named(text: str, file: str) -> tuple[str, str]:

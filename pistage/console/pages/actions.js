@@ -49,7 +49,7 @@ function list(frame) {
         shown.length > 0 && table(['Action', 'Version', 'Since', ''],
           shown.map((action) => h('tr', { key: action.name },
             h('td', { class: 'name' }, link(address(['actions', action.name]), h('bdi', {}, action.name)), h('span', { class: 'reason cut', title: action.about?.replaceAll('`', '') }, withCode(action.about ?? ''))),
-            h('td', {}, action.is_predefined ? 'comes with Pistage' : `version ${action.version}`),
+            h('td', {}, action.is_predefined ? 'comes with Pistage' : `version ${action.version}`, action.is_accepted === false && h('span', { class: 'reason' }, 'not accepted')),
             h('td', {}, since(action.updated_at), action.owner && h('span', { class: 'reason' }, inText`by ${personOf(action.owner)}`)),
             h('td', {}, mayStart(action) && h('div', { class: 'actions' },
               link(address('start', { action: action.name }), 'Start', { class: 'button', 'aria-label': inText`Start ${action.name}` }))))), { class: 'wide-names' }),
@@ -80,6 +80,9 @@ function one(name, query, frame) {
       if (await frame.act(inText`${name} is deleted`, 'DELETE', path)) go(address('actions'))
     })
   }
+  const accept = ({ version, sha256 }) => confirm(inText`Accept ${name}`,
+    `Version ${version} then gets the secrets that are bound to it, and those of the repositories that use it.`, 'Accept it',
+    () => frame.act(inText`${name} is accepted`, 'POST', `${path}/accept`, { sha256 }))
   return {
     title: name,
     move(to) {
@@ -106,12 +109,14 @@ function one(name, query, frame) {
           mayStart(newest) && link(address('start', { action: name }), 'Start', { class: 'button main' }),
           link(address('schedules', { new: 1, action: name }), 'Schedule', { class: 'button' }),
           link(address(['actions', name], { edit: 1, version: shown === newest ? null : shown.version }), 'Change', { class: 'button' }),
+          may('admin') && shown === newest && newest.is_accepted === false && h('button', { on: { click: () => accept(newest) } }, 'Accept'),
           may('editor') && !newest.is_predefined && h('button', { on: { click: () => remove().catch(frame.fail) } }, 'Delete'))),
         schema?.description && h('p', {}, withCode(schema.description)),
         h('div', { class: 'columns' },
           editor({ id: 'action-text', label: 'Text of the action', text: shown.text }),
           h('div', { class: 'beside sheet' }, facts([
             ['Version', newest.is_predefined ? 'comes with Pistage' : versionChoice(versions, shown.version)],
+            ['Accepted', shown.is_accepted === false ? 'no: it gets no bound secret until an admin accepts it' : 'yes'],
             ['Runs', link(address('runs', { name }), 'of this name')],
             ['Used by', users.length ? h('ul', { class: 'plain' }, users.map(userView)) : 'nothing that is registered'],
           ]), inputTable(schema))),

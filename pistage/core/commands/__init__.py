@@ -37,7 +37,7 @@ from pistage.core.commands.accounts import (
     RevokeToken,
     SetOperator,
 )
-from pistage.core.commands.actions import ActionCommand, DeleteAction, PutAction
+from pistage.core.commands.actions import AcceptAction, ActionCommand, DeleteAction, PutAction
 from pistage.core.commands.admissions import (
     AdmissionCommand,
     AdmitAgent,
@@ -196,6 +196,7 @@ Command = Annotated[
 ]
 
 __all__ = [
+    "AcceptAction",
     "Accepted",
     "AccountCommand",
     "ActionCommand",

@@ -23,6 +23,7 @@ class PutSecret:
     rule: SecretRule
     new_key: DataKey | None = None
     is_renewal: bool = False
+    keeps_value: bool = False  # only the rule changes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

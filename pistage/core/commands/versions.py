@@ -14,6 +14,7 @@ from typing import Final, get_args
 
 from pistage.core import limits
 from pistage.core.commands import (
+    AcceptAction,
     AccountCommand,
     AdmitAgent,
     AdoptAdmissions,
@@ -105,6 +106,8 @@ OFFERS_SINCE: Final = 4
 REPOSITORIES_SINCE: Final = 4
 #: From this version on, repositories have the ids of their forges, and runs the pushes that caused them.
 PUSHES_SINCE: Final = 5
+#: From this version on, actions of editors need to be accepted, and an approval fixes the inputs of its task.
+GUARDED_CODE_SINCE: Final = 5
 #: From this version on, the last result of tasks is kept, and each ref has its own claim on a commit's status.
 RESULTS_SINCE: Final = 5
 #: From this version on, untrusted runs have an allow-list and are counted apart, and projects have shares of limits.
@@ -142,6 +145,7 @@ SINCE: Final[dict[type, int]] = (
     | dict.fromkeys((RefreshCredentials, KeepGiven, ForgetGiven, ReplaceTexts, ForgetLog), 3)
     | dict.fromkeys((RecordAudit, ForgetAudit), 4)
     | dict.fromkeys((ResumeTask, MarkDebugged), 4)
+    | {AcceptAction: GUARDED_CODE_SINCE}
     | dict.fromkeys((DecideApproval, ExpireApprovals), APPROVALS_SINCE)
     | dict.fromkeys((RevokeInvitation, NameAgent, AdoptAdmissions, ConfirmRestore, AssignAgent, SetPassword), 4)
     | dict.fromkeys(get_args(PersonCommand), PERSONS_SINCE)
@@ -175,6 +179,8 @@ def _uses_fields_of_version_5(command: Command) -> bool:  # noqa: PLR0911 - one 
             RemoveUser(heir=given) | RemoveMember(heir=given) | CreateToken(known_by=given) | PutWebhook(known_by=given)
         ):
             return bool(given)
+        case PutAction(needs_acceptance=True) | PutSecret(keeps_value=True):
+            return True
         case NoteRepository():
             return command.is_lost is not None or command.has_caught_up
         case PutRepository(is_move=True) | PutSecret(is_renewal=True):

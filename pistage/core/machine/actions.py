@@ -9,9 +9,12 @@ from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
 _NEWEST = "SELECT version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1"
-_INSERT = "INSERT INTO action (project, name, version, sha256, text, owner, at) VALUES (?, ?, ?, ?, ?, ?, ?)"
 _IS_OPEN = "SELECT MAX(allows_untrusted) FROM action WHERE project = ? AND name = ?"
 _SET_OPEN = "UPDATE action SET allows_untrusted = ?1 WHERE project = ?2 AND name = ?3 AND allows_untrusted != ?1"
+_INSERT = """
+INSERT INTO action (project, name, version, sha256, text, owner, at, is_accepted) VALUES (?, ?, ?, ?, ?, ?, ?, ?)
+"""
+_ACCEPT = "UPDATE action SET is_accepted = 1 WHERE project = ? AND name = ? AND version = ?"
 
 
 def put(tx: Transaction, command: c.PutAction) -> dict[str, object]:
@@ -28,18 +31,36 @@ def _put_version(tx: Transaction, command: c.PutAction) -> dict[str, object]:
     """Register a new version of an action, unless the newest one has the same text."""
     newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
     if newest is not None and newest[1] == command.sha256:
+        if not command.needs_acceptance:
+            tx.db.execute(_ACCEPT, (command.project, command.name, newest[0]))
         return {"version": newest[0], "is_new": False}
     version = max(0 if newest is None else newest[0], meta.counted_from(tx.db)) + 1
     row = (command.project, command.name, version, command.sha256, command.text, command.owner, command.at)
-    tx.db.execute(_INSERT, row)
+    tx.db.execute(_INSERT, (*row, not command.needs_acceptance))
     tx.has_new_actions = True
     return {"version": version, "is_new": True}
+
+
+def accept(tx: Transaction, command: c.AcceptAction) -> dict[str, object]:
+    """Accept the newest version of an action. The hash names the text that was read: numbers of versions can recur."""
+    newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
+    if newest is None:
+        raise _not_registered(command.name)
+    if newest[1] != command.sha256:
+        message = f"the newest version of the action {command.name!r}, {newest[0]}, has another text than this one"
+        raise PistageError(Code.CONFLICT, message, hint="read the newest version, and accept that")
+    tx.db.execute(_ACCEPT, (command.project, command.name, newest[0]))
+    return {"version": newest[0]}
 
 
 def delete(tx: Transaction, command: c.DeleteAction) -> dict[str, object]:
     """Delete all versions of an action. Existing plans do not need them."""
     gone = tx.db.execute("DELETE FROM action WHERE project = ? AND name = ?", (command.project, command.name))
     if gone.rowcount == 0:
-        raise PistageError(Code.NOT_FOUND, f"no registered action {command.name!r}", hint="see pistage action ls")
+        raise _not_registered(command.name)
     tx.has_new_actions = True
     return {"versions": gone.rowcount}
+
+
+def _not_registered(name: str) -> PistageError:
+    return PistageError(Code.NOT_FOUND, f"no registered action {name!r}", hint="see pistage action ls")

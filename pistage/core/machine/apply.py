@@ -85,6 +85,8 @@ def _carry_out(tx: Transaction, command: c.Command) -> dict[str, object]:  # noq
             return clock_correction.turn_back(tx, command)
         case c.PutAction():
             return actions.put(tx, command)
+        case c.AcceptAction():
+            return actions.accept(tx, command)
         case c.DeleteAction():
             return actions.delete(tx, command)
         case c.SubmitRun():

@@ -120,6 +120,7 @@ CREATE TABLE secret (
   data_key TEXT NOT NULL,
   owner TEXT NOT NULL,
   at INTEGER NOT NULL, -- of its last change
+  value_index INTEGER NOT NULL DEFAULT 0, -- the log index at which its value was set; 0 if older masters did that
   rule TEXT NOT NULL, -- JSON of the SecretRule
   sealed TEXT NOT NULL,
   PRIMARY KEY (project, name)
@@ -178,6 +179,7 @@ CREATE TABLE action (
   owner TEXT NOT NULL,
   at INTEGER NOT NULL,
   allows_untrusted INTEGER NOT NULL DEFAULT 1, -- the same in all versions; those from before command version 5 do
+  is_accepted INTEGER NOT NULL DEFAULT 1, -- 0: it gets no bound secret until an admin accepts it
   text TEXT NOT NULL,
   PRIMARY KEY (project, name, version)
 );
@@ -365,6 +367,7 @@ CREATE TABLE approval (
   terms TEXT NOT NULL, -- JSON of the ApprovalTerms
   unknown_starter TEXT NOT NULL DEFAULT '', -- why not all who started the run are known; '' if they are
   first_approver TEXT, -- the name of who approved first, where it takes two
+  secret_versions TEXT, -- JSON list: which versions its secrets had when it was asked; NULL if older masters asked
   inputs TEXT NOT NULL, -- JSON: the texts that were given, by name
   PRIMARY KEY (run_id, position)
 );

@@ -8,7 +8,9 @@ from typing import Final, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
+from pistage.core.commands import versions
 from pistage.core.machine import meta, suspensions
+from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.plans.secrets import SECRET_GIVEN, DataKey, SealedSecret, SecretRule
@@ -18,6 +20,8 @@ _PUT: Final = """
 INSERT OR REPLACE INTO secret (project, name, version, data_key, owner, at, rule, sealed)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
+_VALUE_INDEX: Final = "SELECT value_index FROM secret WHERE project = ? AND name = ?"
+_SET_VALUE_INDEX: Final = "UPDATE secret SET value_index = ? WHERE project = ? AND name = ?"
 #: Those that were given are as many as the runs that need them.
 _LIMIT: Final = SharedLimit(rows=f"secret WHERE name NOT GLOB '{SECRET_GIVEN}*'", things="secrets", verb="secret")
 _FORGET_GIVEN: Final = f"""
@@ -37,7 +41,7 @@ def carry_out(
     """Apply any of these commands."""
     match command:
         case c.PutSecret():
-            put(tx, command.secret, command.rule, command.owner, command.new_key)
+            _set(tx, command)
             if command.is_renewal:
                 suspensions.renew(tx, command.secret.project, command.secret.name)
         case c.DeleteSecret():
@@ -77,6 +81,15 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
     head = (secret.project, secret.name, secret.version, secret.data_key, owner, tx.at)
     tx.db.execute(_PUT, (*head, codec.to_json(SecretRule, rule), secret.sealed))
     tx.db.execute(_FORGET_KEYS)
+
+
+def _set(tx: Transaction, command: c.PutSecret) -> None:
+    """Set a secret that steps may name, and note when its value was set: an approval is for that value."""
+    key = (command.secret.project, command.secret.name)
+    kept = tx.db.execute(_VALUE_INDEX, key).fetchone() if command.keeps_value else None
+    put(tx, command.secret, command.rule, command.owner, command.new_key)
+    if command_version(tx.db) >= versions.GUARDED_CODE_SINCE:  # every master must store the same rows
+        tx.db.execute(_SET_VALUE_INDEX, (kept[0] if kept else tx.index, *key))
 
 
 def _keep_given(tx: Transaction, secret: SealedSecret, owner: str) -> None:

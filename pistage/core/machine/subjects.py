@@ -21,7 +21,7 @@ class Subject:
 def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PLR0912 - one arm a kind
     """The things that a command names. Runs, agents and fired schedules are in other parts of its outcome."""
     match command:
-        case c.PutAction() | c.DeleteAction():
+        case c.PutAction() | c.AcceptAction() | c.DeleteAction():
             return (Subject("action", command.project, command.name, isinstance(command, c.DeleteAction)),)
         case c.PutQueue():
             return (Subject("queue", "", command.queue.name),)

@@ -50,6 +50,7 @@ _SHOWN: Final = {
     "plan.name": "pipeline",
     "definition": "pipeline",
     "action": "action",
+    "needs_acceptance": "needs_acceptance",
     "task": "task",
     "step": "step",
     "command": "command",
@@ -154,6 +155,8 @@ def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one arm 
             return {"run": first.run_id, "runs": len(command.runs)}
         case c.SubmitRun(plan=Plan(tasks=[task, *_])) if task.hold_s:
             return {"hold_s": task.hold_s}
+        case c.PutAction() | c.AcceptAction():
+            return {"sha256": command.sha256}
         case c.CreateToken():
             return {"token": command.id}
         case c.RevokeClusterToken():

@@ -21,7 +21,7 @@ from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
 from pistage.errors import Code, PistageError
-from pistage.master.secrets import shell_rule
+from pistage.master.secrets import guarded_code, shell_rule
 from pistage.master.secrets.askers import askers_of
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
 from pistage.master.secrets.store import SecretStore
@@ -76,6 +76,8 @@ async def secrets_for(
     uses = [one for one in every if not one.name.startswith(ID_TOKEN)]
     passwords = [auth["password"] for auth in auths_in(task) if auth["password"].startswith(KEPT_PASSWORD)]
     known = await store.read_all(snapshot, row["project"], dict.fromkeys([use.name for use in uses] + passwords))
+    if task.get("approval"):  # after the values are read, so that no change slips in between
+        await guarded_code.refuse_unless_as_approved(snapshot, row)
     for password in passwords:
         if password not in known:
             hint = "submit the definition anew, with the password"
@@ -101,7 +103,7 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
         reason = "runs that are marked untrusted get no identity tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="let a run that is trusted do this step")
     project, pipeline = row["project"], row["name"]
-    action = next((name for name, is_present in (await askers_of(snapshot, row, use)).items() if is_present), "")
+    action = await guarded_code.action_for_token(snapshot, row, use)
     return {
         "sub": f"project:{project}:action:{action}" if action else f"project:{project}:pipeline:{pipeline}",
         "jti": wire.new_id(),
@@ -154,6 +156,7 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
         _refuse_unless_labelled(use.name, rule, row)
     if rule.actions:
         _refuse_unless_asked_by(rule.actions, use, await askers_of(snapshot, row, use))
+    await guarded_code.refuse_unless_guarded(snapshot, row, use, rule)
     if rule.approved_by:
         _refuse_unless_approved(
             use.name, rule, await approval_queries.given_to(snapshot, row["run_id"], row["task_name"])

@@ -99,6 +99,7 @@ class SecretStore:
         PistageError `conflict` without a key, `not_found` if a new secret has no value.
         """
         self.refuse_unless_ready()
+        keeps_value = value is None and self._replica.command_version >= versions.GUARDED_CODE_SINCE
         async with self._changing:
             async with self._replica.reader.snapshot() as snapshot:
                 known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
@@ -112,7 +113,14 @@ class SecretStore:
             sealed, new_key = self._next(known, floor, newest, project, name)(value)
             is_renewal = is_renewal and self._replica.command_version >= versions.PUSHES_SINCE
             await self._replica.propose(
-                PutSecret(owner=owner, secret=sealed, rule=new_rule, new_key=new_key, is_renewal=is_renewal)
+                PutSecret(
+                    owner=owner,
+                    secret=sealed,
+                    rule=new_rule,
+                    new_key=new_key,
+                    is_renewal=is_renewal,
+                    keeps_value=keeps_value,
+                )
             )
 
     async def delete(self, project: str, name: str, check: Callable[[SecretRule | None], None]) -> None:

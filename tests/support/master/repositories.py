@@ -46,13 +46,17 @@ async def a_repository(
     return str(made.value["id"])
 
 
-async def a_run_of(api: Api, git: GitFacts, text: str, *, project: str = "default", is_file: bool = False) -> str:
+async def a_run_of(
+    api: Api, git: GitFacts, text: str, *, project: str = "default", is_file: bool = False, uses: tuple[str, ...] = ()
+) -> str:
     """Move a head as the leader does, with a run of this definition, and return the id of that.
 
-    If it `is_file`, it is planned as a file of the commit: its tasks have checkouts.
+    If it `is_file`, it is planned as a file of the commit: its tasks have checkouts. It `uses` registered actions.
     """
     commit = Commit(git=git, files={git.file: text.encode()}) if is_file else None
-    plan = make_plan(text, actions=predefined_action, commit=commit).plan
+    planner = api.master.context.planner
+    registered = {name: await planner.find_action(name, project) for name in uses}
+    plan = make_plan(text, actions=lambda name: registered.get(name) or predefined_action(name), commit=commit).plan
     run = c.FileRun(
         run_id=wire.new_id(),
         plan=replace(plan, name=plan.name if is_file else f"{git.repository}/{plan.name}", git=git),

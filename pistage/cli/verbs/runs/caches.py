@@ -90,6 +90,8 @@ def _ref_in(*, branch: str | None = None, tag: str | None = None, pull_request: 
 
 
 def _user(cache: dict[str, Any]) -> str:
+    if cache.get("is_apart") and not cache["is_untrusted"]:
+        return f"some tasks on {ref_text(cache['ref'])}" if cache.get("ref") else "some tasks"
     if cache.get("ref") and not cache["is_untrusted"]:
         return f"{'the action on ' * cache['is_of_action']}{ref_text(cache['ref'])}"
     if cache["is_untrusted"]:

@@ -43,6 +43,9 @@ CREATE TABLE suspension (
   renewed_at INTEGER,
   PRIMARY KEY (project, secret, repository_id, branch)
 ) WITHOUT ROWID;
+ALTER TABLE action ADD COLUMN is_accepted INTEGER NOT NULL DEFAULT 1;
+ALTER TABLE approval ADD COLUMN secret_versions TEXT;
+ALTER TABLE secret ADD COLUMN value_index INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE project ADD COLUMN is_strict INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE action ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;
 ALTER TABLE queue ADD COLUMN allows_untrusted INTEGER NOT NULL DEFAULT 1;

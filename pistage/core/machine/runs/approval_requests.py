@@ -16,6 +16,7 @@ from pistage.core.machine import notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
+from pistage.core.machine.runs import secret_versions
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.starters import Starters, causes_of, note_causes, starters_of
 from pistage.core.machine.strictness import is_strict
@@ -24,6 +25,7 @@ from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Task
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.values.nodes import shortened
+from pistage.errors import Code, PistageError
 
 #: Whether a user is a person.
 HAS_PEOPLE: Final = f"SELECT EXISTS (SELECT 1 FROM user WHERE kind <> '{UserKind.SERVICE}')"
@@ -62,6 +64,7 @@ WHERE run.project = ?1 AND run.state IN ('pending', 'queued', 'running') AND app
   AND (+repository_id = ?2 OR instr(causes, ?2))
 ORDER BY +run.id, position
 """
+_FORGET: Final = "DELETE FROM approval WHERE run_id = ? AND position = ? RETURNING message"
 _WITHDRAW: Final = """
 UPDATE approval SET state = 'withdrawn', decided_at = ? WHERE run_id = ? AND position = ? AND state = 'waiting'
 """
@@ -91,6 +94,15 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
         return False
     _ask(tx, key, task, task.approval, _late_message(tx.db, task, first) or task.approval.message)
     return True
+
+
+def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
+    """Replace the request of a task that waits by a new one, whose message begins with what has changed."""
+    [(message,)] = tx.db.execute(_FORGET, key.id).fetchall()
+    task = _planned(tx.db, key.id)
+    if task is None or task.approval is None:
+        raise PistageError(Code.CONFLICT, f"{change}, and the plan of the task is damaged", hint="cancel the run")
+    _ask(tx, key, task, task.approval, f"Asked again: {change}. {message}".strip())
 
 
 def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
@@ -125,6 +137,7 @@ def _ask(tx: Transaction, key: TaskKey, task: Task, approval: Approval, message:
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)
     times = (tx.at, tx.at + round(1000 * approval.timeout_s))
     tx.db.execute(_ASK, (*key.id, project, key.name, *times, message, codec.to_json(ApprovalTerms, terms)))
+    secret_versions.fix(tx.db, key)
     reason = review(tx, key).reason
     command = approve_command(project, pipeline, number, key.name)
     tx.record(key.run_id, "approval_asked", task=key.name, reason=reason, message=message, command=command)

@@ -15,7 +15,7 @@ from pistage.core.machine.access.group_lapse import as_approver
 from pistage.core.machine.access.rows import account_of
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import approval_requests, cancellation, states
+from pistage.core.machine.runs import approval_requests, cancellation, secret_versions, states
 from pistage.core.machine.strictness import is_strict
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
@@ -56,7 +56,10 @@ def carry_out(tx: Transaction, command: c.ApprovalCommand) -> dict[str, object]:
 
 
 def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
-    """Approve or reject a task; one of a fork's commit in all runs of that. The first decision counts."""
+    """Approve or reject a task; one of a fork's commit in all runs of that. The first decision counts.
+
+    If a secret of the task has changed since it asked, it is not approved but asks again; the answer has the `change`.
+    """
     row = tx.db.execute(_ASKED, (command.run_id, command.task)).fetchone()
     if row is None:
         message = f"the task {command.task!r} does not wait for an approval"
@@ -71,6 +74,9 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
         review = approval_requests.review(tx, task)
         asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))
     who = _stored(_approver(tx, command, asked))
+    if command.is_approved and (change := secret_versions.change_of(tx.db, task)):
+        approval_requests.ask_again(tx, task, change)
+        return {"is_new": False, "change": change, "audited": {"asked_again": change}}
     audited = {"unknown_starter": review.starters.unknown} if review and review.starters.unknown else {}
     if command.is_approved and review is not None and _lacks_another(tx, command, asked, review):
         tx.db.execute(_FIRST, (command.owner, inputs, *task.id))

@@ -1,24 +1,33 @@
 """Whose caches an attempt uses: those of its pipeline, apart for each stranger, registered action and ref.
 
 Anybody can give a definition the name of an action, so the name alone must not lead to files that run with its secrets.
+Nor do the caches of code that no admin has accepted, or that nobody has approved, reach code that has more rights.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from pistage.core.commands import versions
 from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
 from pistage.core.plans.secrets import secret_uses_in
 
+#: How the `action` of an owner begins that is a digest.
+APART: Final = "apart:"
 #: Selects the row for `cache_owner` by the id of an attempt.
 OWNER_OF_ATTEMPT: Final = f"""
 SELECT run.project, run.name, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan, {SPEC},
   (SELECT sha256 FROM action WHERE action.project = run.project AND action.name = run.name AND text = run.source),
-  (SELECT value FROM meta WHERE key = 'command_version'), run.repository_id, run.git_ref
+  (SELECT value FROM meta WHERE key = 'command_version'), run.repository_id, run.git_ref, {UNACCEPTED},
+  (SELECT decided_by FROM approval
+   WHERE approval.run_id = run.id AND approval.position = COALESCE(task.leg_of, task.position)),
+  IIF(run.repository_id IS NULL AND EXISTS (
+    SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')), run.source, NULL)
 FROM attempt JOIN run ON run.id = attempt.run_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 WHERE attempt.id = ?
@@ -27,7 +36,10 @@ WHERE attempt.id = ?
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheOwner:
-    """Who stores a cache. `action` is the SHA-256 of the action that the run is, or of those that ask for secrets."""
+    """Who stores a cache. `action` is the SHA-256 of the action that the run is, or of those that ask for secrets.
+
+    Where an approval or an action that is not accepted sets the task apart, it is a digest of that, too.
+    """
 
     project: str
     pipeline: str
@@ -40,17 +52,38 @@ class CacheOwner:
 
 def cache_owner(row: Sequence[Any]) -> CacheOwner:
     """The owner in a row of `OWNER_OF_ATTEMPT`."""
-    project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref = row
+    project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref, *guards = row
     if int(version or versions.FIRST) < versions.STRANGERS_SINCE:  # every master must store the same rows
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
-    asking = {use.action for use in secret_uses_in(json.loads(spec)["body"])}
+    task = json.loads(spec)
+    asking = {use.action for use in secret_uses_in(task["body"])}
     texts = (pin["sha256"] for pin in json.loads(plan)["pins"] if pin["name"] in asking and not pin["is_predefined"])
+    action = whole or " ".join(texts)
+    if int(version) >= versions.GUARDED_CODE_SINCE and (apart := _apart_by(task, *guards)):
+        action = APART + hashlib.sha256(json.dumps([action, apart]).encode()).hexdigest()
     return CacheOwner(
         project=project,
         pipeline=pipeline,
         is_untrusted=bool(is_untrusted),
         stranger=stranger if is_untrusted else "",
-        action=whole or " ".join(texts),
+        action=action,
         repository_id=repository_id or "",
         git_ref=git_ref if repository_id else "",
     )
+
+
+def _apart_by(
+    task: Mapping[str, Any], unaccepted: str | None = None, approver: str | None = None, gated_source: str | None = None
+) -> dict[str, object]:
+    """What another task must have in common with this one to share its caches.
+
+    An editor can approve a task of their own, so the approver counts, and the secrets that the approval was for. The
+    other tasks of a submitted run with an approval hand their files on to it, so they share only with the same text.
+    """
+    secrets = sorted({use.name for use in secret_uses_in(task["body"]) if ":" not in use.name})
+    parts = {
+        "unaccepted": reaching(unaccepted, task["name"]),
+        "approved": approver and [approver, secrets],
+        "source": gated_source,
+    }
+    return {name: part for name, part in parts.items() if part}

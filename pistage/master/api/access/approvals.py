@@ -93,7 +93,7 @@ class ApprovalHandlers:
     )
     @summary("""Approve a task that waits for that, or reject it: {"task", "reject", "with", "comment"}. 403 unless
     the caller is one of those who may; 409 if another decision came first. Where it takes two approvers, the task
-    still waits after the first.""")
+    still waits after the first. 409 also if a secret of the task was set since it asked: then it asks again.""")
     async def decide(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ApprovalBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:
@@ -111,7 +111,9 @@ class ApprovalHandlers:
         )
         if command.is_approved and self.remotes is not None:
             await ask_who_pushed(self.replica, self.remotes, run_id, sent.task)
-        await self.replica.propose(command)
+        if change := (await self.replica.propose(command)).value.get("change"):
+            hint = "if that change is right, approve the task once more; else reject it"
+            raise PistageError(Code.CONFLICT, f"{change}, so the task asks again", hint=hint)
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting))
 

@@ -12,6 +12,7 @@ from aiohttp import web
 from pistage.api_types.artifacts import RemovedCaches, StoredCache
 from pistage.core import codec, limits
 from pistage.core.commands import RemoveCaches
+from pistage.core.machine.runs.cache_owners import APART
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -100,7 +101,8 @@ def _view(row: Row) -> dict[str, Any]:
         "files_hash": row["files_hash"],
         "is_untrusted": bool(row["is_untrusted"]),
         "stranger": row["stranger"] or None,
-        "is_of_action": bool(row["action"]),
+        "is_of_action": bool(row["action"]) and not row["action"].startswith(APART),
+        "is_apart": row["action"].startswith(APART),
         "repository": row["repository"],
         "ref": row["git_ref"] or None,
         "run_id": row["run_id"],

@@ -1,4 +1,4 @@
-"""Routes of actions (register, list, show, delete), and of definitions that are only checked (lint, plan)."""
+"""Routes of actions (register, accept, list, show, delete), and of definitions that are only checked (lint, plan)."""
 
 from __future__ import annotations
 
@@ -22,8 +22,9 @@ from pistage.api_types.definitions import (
     RegisteredAction,
     ShownAction,
 )
+from pistage.api_types.requests.runs import AcceptanceBody
 from pistage.core import limits
-from pistage.core.commands import DeleteAction, PutAction
+from pistage.core.commands import AcceptAction, DeleteAction, PutAction, versions
 from pistage.core.definition import ActionText, about
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.errors import Code, PistageError
@@ -38,7 +39,7 @@ from pistage.master.secrets.given import GivenValues
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries
 from pistage.master.state.timestamps import rfc3339
-from pistage.master.web import http
+from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import predefined_actions
 
@@ -63,7 +64,8 @@ class ActionHandlers:
         answers={201: RegisteredAction, 200: RegisteredAction},
     )
     @summary("""Register the definition in the body as the action {name}; a changed text makes a new version.
-    ?untrusted=1 lets the definitions of strangers use it, until ?untrusted=0.""")
+    ?untrusted=1 lets the definitions of strangers use it, until ?untrusted=0. The version is accepted if the caller
+    is an admin. Only an admin hides a predefined action.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         text = document_in(await http.read_body(request, bytes_max=limits.DOCUMENT_BYTES_MAX))
@@ -82,7 +84,14 @@ class ActionHandlers:
                 f"the document's name is {found.name!r}, not {name!r}" if found.name else "the document has no name",
                 hint="register it under its own name",
             )
-        owner = self.callers.owner_of(request)
+        owner, is_admin = self.callers.owner_of(request), self.callers.may(request, Permission.ADMIN)
+        if (
+            not is_admin
+            and name in predefined_actions()
+            and (await self.planner.find_action(name, project)).is_predefined
+        ):
+            message = f"{name!r} is a predefined action, and only an admin hides one"
+            raise PistageError(Code.FORBIDDEN, message, hint="give yours another name")
         text = await self.given_values.take_passwords(text, project, owner)
         outcome = await self.replica.propose(
             PutAction(
@@ -92,11 +101,28 @@ class ActionHandlers:
                 text=text,
                 sha256=_sha256(text),
                 allows_untrusted=http.is_set(request, "untrusted") if "untrusted" in request.query else None,
+                needs_acceptance=not is_admin and self.replica.command_version >= versions.GUARDED_CODE_SINCE,
             )
         )
         answered = {"name": name, "version": outcome.value["version"], "is_new": outcome.value["is_new"]}
+        answered["is_accepted"] = await self._is_accepted(project, name, int(str(answered["version"])))
         warnings = [finding_view(finding) for finding in found.findings]
         return http.answer(answered | {"warnings": warnings}, status=201 if outcome.value["is_new"] else 200)
+
+    @Route(
+        "POST", "/api/v1/actions/{name}/accept", Permission.ADMIN, By.LEADER, body=AcceptanceBody, answers={204: None}
+    )
+    @summary("""Accept the newest version of an action, so that it may have bound secrets: {"sha256"} of its text. 409
+    if the newest version has another text.""")
+    async def accept(self, request: web.Request) -> web.Response:
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        sent = await bodies.read(request, AcceptanceBody, expected='{"sha256": that of the text, 64 digits}')
+        await self.replica.propose(AcceptAction(project=project, name=name, sha256=sent.sha256))
+        return web.Response(status=204)
+
+    async def _is_accepted(self, project: str, name: str, version: int) -> bool:
+        async with self.replica.reader.single() as snapshot:
+            return await action_queries.is_accepted(snapshot, project, name, version)
 
     @Route("GET", "/api/v1/actions", Permission.VIEWER, By.READ, answers={200: PageOf(ListedAction)})
     @summary("List registered and predefined actions; a registered one hides the predefined one of the same name.")
@@ -108,6 +134,7 @@ class ActionHandlers:
             await self._describe(snapshot, project, rows)
         items: dict[str, dict[str, Any]] = {
             name: {"name": name, "version": 0, "is_predefined": True, "sha256": _sha256(text), "updated_at": None}
+            | {"is_accepted": True}
             for name, text in predefined_actions().items()
         }
         for row in rows:
@@ -116,6 +143,7 @@ class ActionHandlers:
                 "version": row["version"],
                 "is_predefined": False,
                 "sha256": row["sha256"],
+                "is_accepted": bool(row["is_accepted"]),
                 "updated_at": rfc3339(row["at"]),
                 "owner": row["owner"],
                 "allows_untrusted": bool(row["allows_untrusted"]),
@@ -154,6 +182,7 @@ class ActionHandlers:
                 "version": found.version,
                 "is_predefined": found.is_predefined,
                 "sha256": found.sha256,
+                "is_accepted": found.is_predefined or await self._is_accepted(project, name, found.version),
                 "text": found.text,
             },
         )
@@ -181,6 +210,7 @@ class ActionHandlers:
             rows = await action_queries.versions(snapshot, project, name)
         items = [
             {"version": row["version"], "sha256": row["sha256"], "owner": row["owner"], "at": rfc3339(row["at"])}
+            | {"is_accepted": bool(row["is_accepted"])}
             for row in rows
         ]
         return http.answer({"items": items, "next": None})

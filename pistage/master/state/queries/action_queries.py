@@ -9,6 +9,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core.definition import ActionText
+from pistage.core.machine.unaccepted_actions import UNACCEPTED
 from pistage.master.state.database import Snapshot
 
 
@@ -37,6 +38,17 @@ async def newest_mark(snapshot: Snapshot, project: str, name: str) -> tuple[int,
     return None if row is None else (row[0], row[1])
 
 
+async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int | None = None) -> bool:
+    """Whether an admin has registered or accepted this version of a registered action, or its newest one."""
+    return bool(await snapshot.value(_IS_ACCEPTED, (project, name, version)))
+
+
+async def unaccepted_in(snapshot: Snapshot, run_id: str) -> str | None:
+    """What `unaccepted_actions.reaching` needs to know of a run, which must exist."""
+    [(found,)] = await snapshot.rows(f"SELECT {UNACCEPTED} FROM run WHERE id = ?", (run_id,))
+    return None if found is None else str(found)
+
+
 async def pipeline_names(snapshot: Snapshot, project: str) -> set[str]:
     """The names under which something has run, or is registered."""
     return {name for (name,) in await snapshot.rows(_PIPELINES, (project,) * 4)}
@@ -48,11 +60,16 @@ async def mentions(snapshot: Snapshot, project: str, action: str | None, word: s
 
 
 _NEWEST: Final = """
-SELECT name, MAX(version) AS version, sha256, owner, at, allows_untrusted FROM action WHERE project = ?
+SELECT name, MAX(version) AS version, sha256, owner, at, allows_untrusted, is_accepted FROM action WHERE project = ?
 GROUP BY name ORDER BY name
 """
+_IS_ACCEPTED: Final = """
+SELECT COALESCE((SELECT is_accepted FROM action WHERE project = ? AND name = ? AND version = COALESCE(?, version)
+                 ORDER BY version DESC LIMIT 1), 0)
+"""
 _VERSIONS: Final = """
-SELECT version, sha256, owner, at FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 500
+SELECT version, sha256, owner, at, is_accepted FROM action WHERE project = ? AND name = ?
+ORDER BY version DESC LIMIT 500
 """
 _PIPELINES: Final = """
 SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE project = ?

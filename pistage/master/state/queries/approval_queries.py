@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, approve_command
+from pistage.core.machine.runs import secret_versions
 from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
@@ -90,6 +91,11 @@ async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Cause
         return None
     causes: Causes = codec.from_json(Causes, row["causes"] or "{}")
     return replace(causes, repository_id=causes.repository_id or row["repository_id"] or "")
+
+
+async def change_since_request(snapshot: Snapshot, run_id: str, task: str) -> str:
+    """Which secrets of a task have changed since it asked for its approval, in words; "" if none."""
+    return secret_versions.change_in(await snapshot.rows(secret_versions.CHANGED, (run_id, task)))
 
 
 async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, int], ...]:

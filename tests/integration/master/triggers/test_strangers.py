@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 
 from pistage import wire
-from pistage.core import commands as c
 from pistage.core.model import Feature
-from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
 from tests.support.chaos.group import until
-from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, a_master, an_agent
+from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
+from tests.support.master.files.caches import swap_cache
 from tests.support.master.triggers.deliveries import put, send
 
 GROUPED = "name: CI\nimage: busybox\nrun: x\npriority: 900\nconcurrency: {group: main, overflow: cancel-old}\n"
@@ -90,21 +89,6 @@ async def test_what_follows_a_refused_delivery_is_untrusted(api: Api) -> None:
     assert (await send(api, {"fork": True}))[0] == 422
     [refused] = (await api.call("GET", "/api/v1/runs"))[1]["items"]
     assert (refused["state"], refused["is_untrusted"]) == ("failed", True)
-
-
-async def swap_cache(api: Api, agent: FakeAgent, name: str, names: dict[str, str]) -> str | None:
-    """Do the next task, which stores a cache of this name; returns the name of the one that it began with."""
-    assign = await agent.receive(wire.Assign)
-    await agent.accept(assign)
-    about = {"attempt_id": assign.attempt_id, "fence": assign.fence}
-    wanted = pack_fields(CacheRequest(**about, key="k", files_hash="p:"))
-    async with api.session.post(f"{api.url}/agent/v1/caches/find", data=wanted) as answer:
-        found = names[unpack_fields(FoundCache, await answer.read()).bundle] if answer.status == 200 else None
-    bundle = name.encode().hex().ljust(64, "0")
-    names[bundle] = name
-    await agent.report(c.CacheStored(**about, at=1, key="k", files_hash="p:", bundle=bundle, files=1, size=1))
-    await agent.finish(assign)
-    return found
 
 
 async def test_strangers_begin_with_the_trusted_cache_and_change_only_their_own(api: Api) -> None:

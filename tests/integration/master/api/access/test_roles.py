@@ -68,6 +68,7 @@ ROUTES = {
     "admin": """
         DELETE runs/{id}, PUT retention/{name}, DELETE retention/{name}
         PUT members/{name}, DELETE members/{name}, GET members/{name}/dependents, GET audit, GET strictness
+        POST actions/{name}/accept
         PUT repositories/{name}, DELETE repositories/{name}
     """,
     "operator": """

@@ -138,6 +138,8 @@ async def ask(api: CheckedApi, method: str, path: str, **given: object) -> objec
 
 async def look_at_definitions(api: CheckedApi) -> None:
     await ask(api, "PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
+    shown = await ask(api, "GET", "/api/v1/actions/Hello")
+    await ask(api, "POST", "/api/v1/actions/Hello/accept", json={"sha256": shown["sha256"]})
     of_action = [f"actions/Hello{part}" for part in ("", "?version=1", "/schema", "/versions", "/dependents")]
     for path in ("actions", *of_action, "schema/definition", "examples"):
         await ask(api, "GET", f"/api/v1/{path}")

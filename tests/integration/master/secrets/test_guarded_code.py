@@ -1,0 +1,194 @@
+"""Bound secrets and identities go only to accepted actions, and an approval fixes the secrets of its task."""
+
+import base64
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.commands.versions import version_of
+from pistage.master.secrets.cluster_key import make_key_file
+from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
+from pistage.wire.stored_files import pack_fields, unpack_fields
+from tests.support.master.approvals import decide, waiting
+from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
+from tests.support.master.people import UserApi, a_token, a_user
+from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
+from tests.support.master.secrets.asking import FEATURES, RELEASE
+
+VALUE = "the deploy key"
+LINT = "name: Lint\nimage: busybox\nrun: x\n"
+CHANGED = "# changed\n"
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[Api]:
+    make_key_file(tmp_path / "key")
+    async with a_master(tmp_path / "m", cluster_key_file=tmp_path / "key", issuer="https://ci.example.org") as api:
+        yield api
+
+
+@pytest.fixture
+async def agent(api: Api) -> AsyncIterator[FakeAgent]:
+    async with an_agent(api, **FEATURES) as (agent, _):
+        yield agent
+
+
+@pytest.fixture
+async def eve(api: Api) -> UserApi:
+    return await a_user(api, "eve", default="editor")
+
+
+async def register(who: Api, text: str) -> Any:
+    name = text.splitlines()[0].removeprefix("name: ")
+    return (await who.call("PUT", f"/api/v1/actions/{name}", data=text.encode()))[1]
+
+
+async def accept(who: Api, name: str, sha256: str = "") -> int:
+    sha256 = sha256 or (await who.call("GET", f"/api/v1/actions/{name}"))[1]["sha256"]
+    return (await who.call("POST", f"/api/v1/actions/{name}/accept", json={"sha256": sha256}))[0]
+
+
+async def set_token(who: Api, value: str = VALUE, **rule: Any) -> None:
+    assert (await who.call("PUT", "/api/v1/secrets/token", json={"value": value} | rule))[0] == 200
+
+
+async def given(api: Api, agent: FakeAgent) -> str:
+    """Do the next task; the one secret that it gets, or the refusal."""
+    assign = await agent.receive(wire.Assign)
+    asked = pack_fields(SecretsRequest(attempt_id=assign.attempt_id, fence=assign.fence, incarnation="i1"))
+    async with api.session.post(api.url + SECRETS_PATH, data=asked) as answer:
+        body = await answer.read()
+    await agent.accept(assign)
+    await agent.finish(assign)
+    return next(iter(unpack_fields(GivenSecrets, body).values.values())) if answer.ok else body.decode()
+
+
+async def given_to_release(api: Api, agent: FakeAgent) -> list[str]:
+    """What Release gets as a run of its own, and by `dep`."""
+    await api.call("POST", "/api/v1/runs", json={"action": "Release"})
+    whole = await given(api, agent)
+    await api.submit("name: a\nuses: {main: [{dep: Release}]}\n")
+    return [whole, await given(api, agent)]
+
+
+async def test_a_version_of_an_editor_gets_the_secret_once_an_admin_accepts_its_text(
+    api: Api, agent: FakeAgent, eve: UserApi
+) -> None:
+    assert (await register(api, RELEASE))["is_accepted"]
+    first = (await api.call("GET", "/api/v1/actions/Release"))[1]["sha256"]
+    await set_token(api, actions=["Release"])
+    assert not (await register(eve, RELEASE + CHANGED))["is_accepted"]
+    assert all("pistage action accept Release" in one for one in await given_to_release(api, agent))
+    _, versions = await eve.call("GET", "/api/v1/actions/Release/versions")
+    assert [one["is_accepted"] for one in versions["items"]] == [False, True]
+    assert [await accept(eve, "Release"), await accept(api, "Release", first)] == [403, 409]
+    assert [await accept(api, "Nothing", first), await accept(api, "Release", "1")] == [404, 422]
+    assert await accept(api, "Release") == 204
+    assert await given_to_release(api, agent) == [VALUE, VALUE]
+    _, trail = await api.call("GET", "/api/v1/audit?action=actions.accept")
+    assert versions["items"][0]["sha256"] in [row["details"].get("sha256") for row in trail["items"]]
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_an_editor_cannot_go_back_to_a_text_that_was_accepted(
+    api: Api, agent: FakeAgent, eve: UserApi, is_removed: bool
+) -> None:
+    await register(api, RELEASE)
+    await register(api, RELEASE + CHANGED)
+    await set_token(api, actions=["Release"])
+    if is_removed:
+        await eve.call("DELETE", "/api/v1/actions/Release")
+    await register(eve, RELEASE)
+    assert VALUE not in await given_to_release(api, agent)
+    assert (await register(api, RELEASE))["is_accepted"], "an admin accepts by registering the same text"
+    assert (await register(eve, RELEASE))["is_accepted"], "and an editor does not take that back"
+
+
+async def test_an_accepted_action_loses_its_secret_with_one_that_it_uses(
+    api: Api, agent: FakeAgent, eve: UserApi
+) -> None:
+    await register(api, LINT)
+    await register(api, "name: Release\nimage: i\nuses: {main: [{dep: Lint}, {run: x, secrets: {T: token}}]}\n")
+    await set_token(api, actions=["Release"])
+    assert await given_to_release(api, agent) == [VALUE, VALUE]
+    await register(eve, LINT + CHANGED)
+    assert all("pistage action accept Lint" in one for one in await given_to_release(api, agent))
+
+
+async def test_only_an_admin_hides_a_predefined_action(api: Api, eve: UserApi) -> None:
+    await a_user(api, "ada", default="admin")
+    text = "name: Pack Files\nrun: x\n"
+    for who in (eve, await a_token(api, "ada", role="editor")):
+        assert (await register(who, text))["code"] == "forbidden"
+    assert (await register(api, text))["is_accepted"]
+
+
+@pytest.mark.parametrize("wanted", ["secrets: {T: token}", "id_tokens: {T: {audience: cloud}}"])
+async def test_a_branch_gives_nothing_of_its_own_to_an_action_that_is_not_accepted(
+    api: Api, agent: FakeAgent, eve: UserApi, wanted: str
+) -> None:
+    await a_repository(api)
+    await set_token(api, repositories=[NAME], branches=["main"])
+    await register(eve, f"{LINT}{wanted}\n")
+    text = "name: CI\nuses: {lint: {dep: Lint}}\n"
+    await a_run_of(api, a_push(), text, uses=("Lint",))
+    assert "pistage action accept Lint" in await given(api, agent)
+    await accept(api, "Lint")
+    await a_run_of(api, a_push(commit="c" * 40), text, uses=("Lint",))
+    assert "forbidden" not in await given(api, agent)
+
+
+async def test_an_identity_token_names_only_an_accepted_action(api: Api, agent: FakeAgent, eve: UserApi) -> None:
+    async def actions_named() -> list[str]:
+        claims = [token.split(".")[1] for token in await given_to_release(api, agent)]
+        return [json.loads(base64.urlsafe_b64decode(one + "=="))["action"] for one in claims]
+
+    await register(eve, "name: Release\nimage: busybox\nrun: x\nid_tokens: {T: {audience: cloud}}\n")
+    assert await actions_named() == ["", ""]
+    await accept(api, "Release")
+    assert await actions_named() == ["Release", "Release"]
+
+
+def test_older_masters_are_sent_no_version_that_needs_acceptance() -> None:
+    about = {"project": "default", "name": "a", "sha256": ""}
+    assert version_of(c.PutAction(**about, owner="", text="")) == 1
+    assert version_of(c.PutAction(**about, owner="", text="", needs_acceptance=True)) == 5
+    assert version_of(c.AcceptAction(**about)) == 5
+
+
+@pytest.mark.parametrize("how", ["replaced", "removed and set", "set for the first time"])
+async def test_a_task_asks_again_if_its_secret_was_set_while_it_waited(
+    api: Api, agent: FakeAgent, eve: UserApi, how: str
+) -> None:
+    bob = await a_user(api, "bob", default="runner")
+    if how != "set for the first time":
+        await set_token(api, "the first value")
+    run_id = (await api.submit(RELEASE + "approve: {message: 'Ship?'}\n"))["id"]
+    await waiting(bob, run_id)
+    if how == "removed and set":
+        await eve.call("DELETE", "/api/v1/secrets/token")
+    await set_token(eve)
+    status, refusal = await decide(bob, run_id)
+    assert (status, "eve set the secret 'token'" in refusal["detail"]) == (409, True)
+    message = (await waiting(bob, run_id))["message"]
+    assert message == "Asked again: eve set the secret 'token' after the approval was asked. Ship?"
+    assert (await decide(bob, run_id))[0] == 200
+    assert await given(api, agent) == VALUE
+
+
+@pytest.mark.parametrize("matrix", ["", ", matrix: {n: [1]}"])
+async def test_an_approval_does_not_cover_a_secret_that_is_set_after_it(api: Api, eve: UserApi, matrix: str) -> None:
+    bob = await a_user(api, "bob", default="runner")
+    await set_token(api, "the first value")
+    group = f"{{run: x, secrets: {{T: token}}, approve: true{matrix}}}"
+    run_id = (await api.submit(f"name: Ship\nimage: busybox\nuses: {{main: {group}}}\n"))["id"]
+    await waiting(bob, run_id)
+    assert (await decide(bob, run_id))[0] == 200
+    await set_token(eve)
+    async with an_agent(api, **FEATURES) as (agent, _):
+        assert "eve set the secret 'token'" in await given(api, agent)

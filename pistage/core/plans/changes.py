@@ -38,6 +38,15 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
     return replace(plan, tasks=tuple(tasks))
 
 
+def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
+    """The plan, which gets no secret for being the text of a registered action. `why` is for the refusal."""
+
+    def exposed(secret: StepSecret) -> StepSecret:
+        return replace(secret, is_exposed=True, shared=secret.shared or why)
+
+    return replace(plan, tasks=tuple(replace(task, body=_with_secrets(task.body, exposed)) for task in plan.tasks))
+
+
 def with_hold(plan: Plan, hold_s: int) -> Plan:
     """The plan, whose steps are held for `hold_s` when they fail."""
     return replace(plan, tasks=tuple(replace(task, hold_s=hold_s) for task in plan.tasks)) if hold_s else plan

@@ -28,6 +28,7 @@ _RUN_BYTES = 64  # of the log entry, for the id of a run and the number of its p
 _INPUT_FINDINGS: Final[Mapping[str, str]] = {
     "missing-parameter": ".with",
     "unused-parameter": ".with",
+    "shell-syntax": ".with",
     "unknown-start": ".start_node",
 }
 

@@ -98,6 +98,7 @@ class Submission:
     hold_s: int = 0  # for how long a step that fails is held
     is_of_runner: bool = False  # see `of_runner`
     commit: Commit | None = None  # its file `commit.git.file` is planned; a submitter has only event `local`
+    from_payload: tuple[str, ...] = ()  # the parameters that the sender of a webhook chooses
 
     def of_runner(self) -> Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
@@ -244,6 +245,7 @@ class Planner:
         planned = make_plan(
             _document_of(submission, text),
             commit=submission.commit,
+            foreign=submission.parameters if submission.is_of_runner else submission.from_payload,
             has_fingerprints=self._knows_fingerprints(),
             actions=actions,
             parameters=submission.parameters,
@@ -319,6 +321,7 @@ class Planner:
                 is_stored=batch.action is not None,
                 may_share=self._may_share(),
                 names_secrets=not is_of_runner,
+                foreign={name for run in batch.runs for name in run.parameters} if is_of_runner else (),
                 knows_approvals=self._knows_approvals(),
                 secret_suffix=None if self._given is None else self._given.name,
             )
@@ -339,6 +342,7 @@ class Planner:
                 languages=self._languages,
                 is_stored=submission.has_stored_text,
                 given=submission.parameters,
+                foreign=submission.from_payload,
                 knows_approvals=self._knows_approvals(),
             )
 

@@ -13,6 +13,7 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.inputs import Input, InputFault, Inputs, chars_in, check_inputs
 from pistage.core.definition.inputs.checking import WRONG
+from pistage.core.definition.inputs.declaration import InputType
 from pistage.core.definition.readers.late_evaluation import FUEL_PER_CHAR, as_input
 from pistage.core.definition.templates.late_templates import LateString
 from pistage.core.definition.templates.rendering import Renderer
@@ -49,7 +50,14 @@ def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, re
     options = {
         name: tuple(text for text in one.domain.options if isinstance(text, str)) for name, one in declared.items()
     }
-    return _with_hidden_secrets(inputs, replace(admitted, options=options))
+    open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
+    return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
+
+
+def _takes_any_text(declared: Input) -> bool:
+    domain = declared.domain.items or declared.domain
+    is_text = domain.type in {InputType.STRING, InputType.LIST}
+    return is_text and not domain.options and domain.pattern is None and not declared.is_secret
 
 
 def admit_to_action(
@@ -153,6 +161,8 @@ def _admitted(
             entries[name] = (
                 replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
             )
+            if values[name] == one.default or (one.domain.items or one.domain).options:  # the author chose it
+                entries[name] = replace(entries[name], foreign=())
         elif was_given is not None and isinstance(was_given.value, LateString):
             label = f"the input '{shortened(name)}'{whose}"
             entries[name] = replace(was_given, value=as_input(was_given.value, label, one.declared))

@@ -39,16 +39,17 @@ from pistage.core.definition.readers.storage import declared_networks, declared_
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, GroupSource, StepSource
 from pistage.core.definition.source.shell_warnings import check_command
+from pistage.core.definition.templates.foreign_values import as_foreign
 from pistage.core.definition.templates.late_templates import LateNames, LateString
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import Renderer, Special
-from pistage.core.definition.templates.scope import Scope
+from pistage.core.definition.templates.scope import Giver, Scope
 from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
 from pistage.core.plans.languages import SHELL
 from pistage.core.plans.late_values import LateValue, Matrix
 from pistage.core.plans.plan import RETRIED_DEFAULT, Block, Network, Program, Step, Volume, When, Workspace
 from pistage.core.plans.plan import Node as PlanNode
-from pistage.core.values.nodes import MapNode, Node, shortened
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
 from pistage.core.values.text import with_newlines
 
 #: Keys of a step that runs something itself, and what to do where an action is used.
@@ -269,9 +270,12 @@ class Expander:
         node = step.node.get(key)
         if node is None:
             return None
+        after: list[str] = []
         if key == "command":
             check_command(node, use.definition.report)
-        rendered = self.renderer.code(node, scope, use.definition.report, are_words=True)
+            entrypoint = step.node.get("entrypoint")
+            after = [one.text for one in below(entrypoint) if isinstance(one, ScalarNode)] if entrypoint else []
+        rendered = self.renderer.code(node, scope, use.definition.report, are_words=True, after=after)
         return words_field(use.definition.report, rendered, key)
 
     def _settings_of(self, step: StepSource, scope: Scope, use: Use) -> SharedSettings:
@@ -321,14 +325,17 @@ class Expander:
 
     def _body(self, use: Use, task: TaskBuilder) -> tuple[PlanNode, LeftContainer]:
         """The steps of an action, and the container that they leave."""
-        use = self.settled(use)
+        injected = self.renderer.scripts.injected
+        count, use = len(injected), self.settled(use)
         definition, first = use.definition, task.next_number
         groups = {group.name: self.group(use, group, task) for group in definition.groups}
         steps = range(first, task.next_number)
         if has_own_images(definition, self.actions_with_images):
             self.actions_with_images.add(use.chain[-1])
             use = replace(use, images=replace(use.images, fallback=None))
-        self.action_uses.append(ActionUse(action=use.chain[-1], task=task.name, steps=steps, given=use.given_by_caller))
+        code = f"shell syntax in the parameter '{shortened(injected[count].name, 40)}'" if injected[count:] else ""
+        given = use.given_by_caller or code
+        self.action_uses.append(ActionUse(action=use.chain[-1], task=task.name, steps=steps, given=given))
         exit_ = container_left_by({name: group.exit for name, group in groups.items()})
         blocks = {
             name: Block(kind="sequence", name=name, children=group.children, when=group.verdict.when or When.SUCCESS)
@@ -345,6 +352,8 @@ class Expander:
         assert step.dep is not None, "a step without a dep was expanded as one"
         name = step.dep.text
         binding = self.renderer.entries(step.with_, scope, report, f"with beside dep {name}", is_binding=True)
+        if use.is_root and not self.library.is_of_repository:
+            binding = {key: as_foreign(key, entry, Giver.CALLER) for key, entry in binding.items()}
         beside = self._settings_of(step, scope, use)
         image = spot.images.replacement or self._image(step.node.get("image"), scope, use)
         reactions = self._reactions(step, scope, use)

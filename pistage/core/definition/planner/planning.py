@@ -38,17 +38,18 @@ from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.source.library import Actions, Library, dialect_of
 from pistage.core.definition.source.loading import Document, read_document
 from pistage.core.definition.source.parsing import parse_pistages
+from pistage.core.definition.templates.foreign_values import as_foreign
 from pistage.core.definition.templates.git_values import git_parameter
 from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.rendering import Renderer
-from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope, ScopedParameter
+from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Giver, Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import with_stored_secrets
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
 from pistage.core.definition.templates.values import TemplateError
-from pistage.core.plans.changes import with_steps
+from pistage.core.plans.changes import with_exposed_secrets, without_caches
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Network, Plan, Step, Task, Volume
+from pistage.core.plans.plan import Network, Plan, Task, Volume
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.trigger_settings import After
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePosition, shortened
@@ -113,6 +114,7 @@ def make_plan(
     knows_approvals: bool = True,
     commit: Commit | None = None,
     has_fingerprints: bool = False,
+    foreign: Collection[str] = (),
 ) -> Planned:
     """Plan a document; PistageError `invalid` has every finding in its details.
 
@@ -125,7 +127,8 @@ def make_plan(
 
     With `names_secrets`, a parameter can be `{from_secret: NAME}`. With `keeps_parameters` secret ones must be, since
     the parameters are stored as they are. `secret_suffix` ends the name of the secret for a value that was given.
-    Unless every master `knows_approvals`, they are errors.
+    Unless every master `knows_approvals`, they are errors. `foreign` names the parameters that come from a runner or a
+    payload: they are errors where they would become code.
 
     With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
     facts and its tasks a checkout; whether the event fits `on` is not asked. If it `has_fingerprints`, `with_skips` can
@@ -136,11 +139,16 @@ def make_plan(
     planner.library.default_image, planner.renderer.may_share = default_image, may_share
     planner.names_secrets, planner.renderer.keeps_parameters = names_secrets, keeps_parameters
     planner.knows_approvals, planner.library.commit = knows_approvals, commit
+    planner.foreign = frozenset(foreign)
     if secret_suffix is not None:
         planner.renderer.secrets.suffix_of = secret_suffix
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
+    code = next((one for one in planner.renderer.scripts.injected if one.giver is Giver.STARTER), None)
+    if code is not None and (own := actions(plan.name)) is not None and own.text == text:  # it is that action no more
+        why = f"the value of '{shortened(code.name, 40)}' has shell syntax, which a script prints as code"
+        plan = without_caches(with_exposed_secrets(plan, why))
     if has_fingerprints and commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.LOCAL}:
         plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
     return Planned(plan=plan, findings=planner.lint_report.warnings, secrets=planner.renderer.secrets.values)
@@ -155,10 +163,11 @@ def lint(
     given: Collection[str] = (),
     knows_approvals: bool = True,
     commit: Commit | None = None,
+    foreign: Collection[str] = (),
 ) -> Lint:
     """Check a document before its parameters are known. With `actions` None no action is found.
 
-    `is_stored` and `knows_approvals` are as for `make_plan`; `given` names parameters that its runs will get.
+    `is_stored`, `knows_approvals` and `foreign` are as for `make_plan`; `given` names parameters that runs will get.
 
     A document whose `on` has events is checked as the file of a repository. So is any with a `commit`, of which only
     the files count: the findings hold for every event.
@@ -166,6 +175,7 @@ def lint(
     lint_report = LintReport(is_stored=is_stored and commit is None, homes=HOMES)
     planner = _Planner(lint_report, actions, languages, limits.DOCUMENT_BYTES_MAX, is_strict=False)
     planner.knows_approvals, planner.library.commit = knows_approvals, commit and replace(commit, changed=None)
+    planner.foreign = frozenset(foreign)
     planner.plan(text, {}, None, given)
     document = planner.document
     return Lint(
@@ -209,6 +219,7 @@ class _Planner:
         self.lint_report = lint_report
         self._is_unattended = is_unattended
         self.names_secrets = False
+        self.foreign: frozenset[str] = frozenset()
         self.knows_approvals = True
         self.is_cut = False
         self.renderer = Renderer(is_strict)
@@ -296,11 +307,14 @@ class _Planner:
                 if value is not None:
                     given = given_value(value)
                     given = with_stored_secrets(given, is_exposed=True) if self.names_secrets else given
+                    giver = Giver.STRANGER if name in self.foreign else Giver.STARTER
                     entries[name] = ScopedParameter(given, GIVEN_TO_RUN)
+                    if giver is Giver.STRANGER or not self.library.is_of_repository:
+                        entries[name] = as_foreign(name, entries[name], giver)
             except TemplateError as error:
                 report.error(NOT_IN_THE_DOCUMENT, error.code, f"the parameter '{shortened(name)}' {error.message}")
                 entries[name] = ScopedParameter("", GIVEN_TO_RUN, is_unknown=True)
-        return Scope(entries)
+        return Scope(entries, open_names=self.foreign)
 
     def _check_usage(self, root: MapNode, report: DocumentReport, names: Collection[str]) -> None:
         """Report parameters that nothing uses. With `inputs`, parameters are checked against these instead."""
@@ -402,12 +416,7 @@ def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[st
 
 def _of_commit(plan: Plan, commit: Commit) -> Plan:
     """The plan with the facts. Its secrets are exposed: a file is no registered action, even with the text of one."""
-
-    def exposed(step: Step) -> Step:
-        return replace(step, secrets=tuple(replace(one, is_exposed=True) for one in step.secrets))
-
-    tasks = tuple(replace(task, body=with_steps(task.body, exposed)) for task in plan.tasks)
-    return replace(plan, name=run_name(commit.git, plan.name), tasks=tasks, git=commit.git)
+    return replace(with_exposed_secrets(plan), name=run_name(commit.git, plan.name), git=commit.git)
 
 
 def _start_of(parts: PlanParts) -> tuple[str | None, SourcePosition]:

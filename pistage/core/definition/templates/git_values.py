@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
-from pistage.core.definition.templates.template import Branching, Segment
+from pistage.core.definition.templates.template import Branching, Segment, printed_in
 from pistage.core.definition.templates.values import Expression, Value
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.values.nodes import shortened
@@ -72,12 +72,15 @@ def free_texts_in(
     segments: Sequence[Segment], scope: Scope, *, trusts_quoting: bool = False
 ) -> Iterator[tuple[str, ...]]:
     """The facts and parameters with free text that a template prints, as paths. What it only compares is none."""
-    for segment in segments:
-        if isinstance(segment, Branching):
-            for _, body in segment.branches:
-                yield from free_texts_in(body, scope, trusts_quoting=trusts_quoting)
-        elif isinstance(segment, Expression) and not (trusts_quoting and _is_quoted(segment.tree)):
-            yield from (path for path in _printed_by(segment.tree) if _is_free(path, scope))
+    for one in printed_in(segments):
+        if not (trusts_quoting and _is_quoted(one.tree)):
+            yield from (path for path in _printed_by(one.tree) if _is_free(path, scope))
+
+
+def names_printed_by(expression: Expression, *, but_quoted: bool = False) -> list[str]:
+    """The parameters whose text can get into the value of an expression; with `but_quoted`, other than through `q`."""
+    trees = _unquoted_parts(expression.tree) if but_quoted else [expression.tree]
+    return sorted({path[0] for tree in trees for path in _printed_by(tree)})
 
 
 def how_scripts_read_text(path: tuple[str, ...]) -> str:
@@ -136,6 +139,14 @@ def _is_quoted(tree: nodes.Node) -> bool:
     from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
 
     return isinstance(tree, nodes.Filter) and tree.name in _QUOTING
+
+
+def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
+    from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
+
+    if isinstance(tree, nodes.CondExpr | nodes.Concat | nodes.And | nodes.Or):
+        return [part for one in tree.iter_child_nodes(exclude=("test",)) for part in _unquoted_parts(one)]
+    return [] if _is_quoted(tree) else [tree]
 
 
 def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:

@@ -28,6 +28,7 @@ from pistage.core.definition.templates.late_templates import (
 )
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, secret_texts_in
+from pistage.core.definition.templates.script_checks import ScriptChecks
 from pistage.core.definition.templates.secret_templates import text_with_secrets
 from pistage.core.definition.templates.secret_values import (
     FROM_SECRET,
@@ -105,6 +106,10 @@ class Renderer:
     git: ScopedParameter | None = None  # `.git` of every scope, in the file of a repository
     _templates: dict[str, Template] = field(default_factory=dict)
     _parameters: dict[int, _ParametersOfSteps] = field(default_factory=dict)  # by the identity of their entries
+    scripts: ScriptChecks = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.scripts = ScriptChecks(self.segments_of)
 
     def node(self, node: Node, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE) -> Node:
         """`node` with the templates in all its texts rendered; the items of lists are never secret."""
@@ -157,18 +162,30 @@ class Renderer:
             return self.map(node, scope, report, dict.fromkeys(LATE_SETTINGS, Special.LATE))
         return self.map(node, scope, report, _IN_SETTINGS)
 
-    def code(self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False) -> Node:
-        """A script or a command, rendered. With `are_words` the items of a list are arguments, and no lines."""
-        self.refuse_free_text(node, scope, report, are_words=are_words)
+    def code(
+        self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False, after: Sequence[str] = ()
+    ) -> Node:
+        """A script or a command, rendered. With `are_words` the items of a list are arguments `after` other words."""
+        self.refuse_free_text(node, scope, report, are_words=are_words, after=after)
         return self.node(node, scope, report)
 
     def refuse_free_text(
-        self, node: Node | None, scope: Scope, report: DocumentReport, *, are_words: bool = False
+        self,
+        node: Node | None,
+        scope: Scope,
+        report: DocumentReport,
+        *,
+        are_words: bool = False,
+        after: Sequence[str] = (),
     ) -> None:
         """Report texts of a commit that would become a part of the code in `node`, also where that is skipped.
 
         An action takes any text for a parameter, so it is trusted where it quotes one or makes an argument of it.
+        Other foreign values are judged by what they are: see `ScriptChecks`.
         """
+        if node is not None:
+            check = self.scripts.check if self.is_strict else self.scripts.warn
+            check(node, scope, report, after if are_words else None)
         if node is None or (report.is_of_action and are_words and isinstance(node, ListNode)):
             return
         for at, path in self._free_texts(node, scope, trusts_quoting=report.is_of_action):
@@ -273,7 +290,8 @@ class Renderer:
         self, node: Node, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
     ) -> ScopedParameter:
         value, is_known = self.value(node, scope, report, Special.LATE | Special.SECRET)
-        return ScopedParameter(value, origin, is_binding, not is_known, any(self._free_texts(node, scope)))
+        foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
+        return ScopedParameter(value, origin, is_binding, not is_known, any(self._free_texts(node, scope)), foreign)
 
     def _refuse_own_git(self, with_: MapNode | None, report: DocumentReport) -> None:
         if self.git is not None and with_ is not None and GIT in with_.entries:

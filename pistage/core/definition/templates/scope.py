@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 
 from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, LateString
 from pistage.core.definition.templates.secret_values import SecretText
@@ -16,6 +17,29 @@ from pistage.core.definition.templates.values import Value
 
 #: The origin of parameters that whoever made the run gave to it.
 GIVEN_TO_RUN = "given to the run"
+
+
+class Giver(Enum):
+    """Who chose a value, other than the author of the script that prints it."""
+
+    STRANGER = auto()  # a runner or a payload
+    STARTER = auto()  # an editor, for the run
+    CALLER = auto()  # the run's own text, beside a `dep`
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForeignText:
+    """The `text` that was given as the parameter `name`, within a value that is made of it; see `foreign_values`.
+
+    It stands `at` an offset as `printed`, which is None where the place is not known.
+    """
+
+    name: str
+    giver: Giver
+    text: str
+    at: int = 0
+    printed: str | None = None
+    is_quoted: bool = False  # by the filter `q`
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +51,7 @@ class ScopedParameter:
     is_binding: bool = False
     is_unknown: bool = False  # lint: it will have a value, but not yet
     is_free_text: bool = False  # it is made of a text that the maker of a commit chose; see `git_values`
+    foreign: tuple[ForeignText, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +68,8 @@ class Scope:
     `secret` are those of secret inputs. Their values, and texts made of them, are a SecretText.
 
     `options` are the texts that inputs can be, if they list them.
+
+    `open_names` are for lint: those for which a runner or a payload can give any text.
     """
 
     entries: Mapping[str, ScopedParameter] = field(default_factory=dict)
@@ -52,6 +79,7 @@ class Scope:
     late: LateNames | None = None
     secret: frozenset[str] = frozenset()
     options: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    open_names: frozenset[str] = frozenset()
 
     def late_names_in(self, names: Iterable[str]) -> frozenset[str]:
         """Those of `names` that have no value before the run goes on."""

@@ -7,7 +7,7 @@ Numbers render as written, booleans as `true` and `false`, and rendered text is 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from pistage.core import limits
@@ -79,10 +79,36 @@ def parse_template(text: str, fuel: Fuel | None = None) -> Template:
 
 def render(template: Template, names: Mapping[str, Value], fuel: Fuel) -> str:
     """Render a template; TemplateError, with the code `missing-parameter` if a name has no value."""
-    pieces: list[str] = []
-    _render(template.segments, names, fuel, pieces)
+    pieces = [piece for _, piece in rendered_parts(template.segments, names, fuel)]
     fuel.spend(sum(map(len, pieces)))
     return "".join(pieces)
+
+
+def rendered_parts(
+    segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel
+) -> Iterator[tuple[Expression | None, str]]:
+    """The pieces of a rendered template, each with the expression that printed it."""
+    for segment in segments:
+        match segment:
+            case str():
+                yield None, segment
+            case Expression():
+                yield segment, text_of(_evaluated(segment, names, fuel), fuel)
+            case Branching():
+                for condition, body in segment.branches:
+                    if condition is None or is_truthy(_evaluated(condition, names, fuel)):
+                        yield from rendered_parts(body, names, fuel)
+                        break
+
+
+def printed_in(segments: Sequence[Segment]) -> Iterator[Expression]:
+    """The expressions that a template prints, in any of its branches."""
+    for segment in segments:
+        if isinstance(segment, Branching):
+            for _, body in segment.branches:
+                yield from printed_in(body)
+        elif isinstance(segment, Expression):
+            yield segment
 
 
 def value_of_expression(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:
@@ -97,20 +123,6 @@ def _evaluated(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -
     from pistage.core.definition.templates.evaluation import evaluate  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
 
     return evaluate(expression.tree, names, fuel)
-
-
-def _render(segments: list[Segment], names: Mapping[str, Value], fuel: Fuel, pieces: list[str]) -> None:
-    for segment in segments:
-        match segment:
-            case str():
-                pieces.append(segment)
-            case Expression():
-                pieces.append(text_of(_evaluated(segment, names, fuel), fuel))
-            case Branching():
-                for condition, body in segment.branches:
-                    if condition is None or is_truthy(_evaluated(condition, names, fuel)):
-                        _render(body, names, fuel, pieces)
-                        break
 
 
 @dataclass(slots=True)

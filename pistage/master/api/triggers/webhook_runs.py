@@ -142,7 +142,8 @@ class DeliveryRuns:
         if reason is not None:
             return DeliveryAnswer(202, {"skipped": reason.encode("utf-8", "replace").decode()})
         self.refuse_unless_space()
-        submission = Submission(known.source, known.action, inputs_from(known.webhook, payload), is_stored=True)
+        given, names = inputs_from(known.webhook, payload), tuple(known.webhook.inputs)
+        submission = Submission(known.source, known.action, given, is_stored=True, from_payload=names)
         planned = await self.planner.plan_unattended(submission, known.project)
         if isinstance(planned, PistageError):
             raise planned

@@ -162,7 +162,8 @@ class WebhookHandlers:
         """Check now what would fail for every delivery: unknown inputs, wrong constants, missing parameters."""
         planner = self.planner
         given = dict(webhook.inputs) | dict(webhook.parameters)
-        found = await planner.lint(Submission(sent.definition or "", sent.action, given), project)
+        submission = Submission(sent.definition or "", sent.action, given, from_payload=tuple(webhook.inputs))
+        found = await planner.lint(submission, project)
         if found.errors:
             raise _refusal(found.errors[0].message, found.errors[0].hint, map(finding_view, found.findings))
         text = sent.definition

@@ -19,6 +19,7 @@ from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 from tests.support.master.people import UserApi, a_token, a_user
 from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
 from tests.support.master.secrets.asking import FEATURES, RELEASE
+from tests.support.master.triggers.deliveries import put, send
 
 VALUE = "the deploy key"
 LINT = "name: Lint\nimage: busybox\nrun: x\n"
@@ -192,3 +193,22 @@ async def test_an_approval_does_not_cover_a_secret_that_is_set_after_it(api: Api
     await set_token(eve)
     async with an_agent(api, **FEATURES) as (agent, _):
         assert "eve set the secret 'token'" in await given(api, agent)
+
+
+async def test_no_value_becomes_code_with_the_secret_of_an_action(api: Api, agent: FakeAgent, eve: UserApi) -> None:
+    bob = await a_user(api, "bob", default="runner")
+    made = await register(api, RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}"))
+    assert [one["code"] for one in made["warnings"]] == ["unquoted-input"]
+    await set_token(api, actions=["Release"])
+    plain, code = ({"action": "Release", "with": {"tag": tag}} for tag in ("v1 final", "v1; env"))
+    assert (await bob.call("POST", "/api/v1/runs", json=code))[0] == 422
+    batch = {"action": "Release", "runs": [{"with": plain["with"]}, {"with": code["with"]}]}
+    assert "runs[1].with" in (await bob.call("POST", "/api/v1/runs/batch", json=batch))[1]["detail"]
+    await put(api, action="Release", definition=None, inputs={"tag": "tag"})
+    assert (await send(api, code["with"]))[0] == 422
+    await bob.call("POST", "/api/v1/runs", json=plain)
+    assert await given(api, agent) == VALUE
+    await eve.call("POST", "/api/v1/runs", json=code)
+    assert "shell syntax" in await given(api, agent)
+    await eve.submit("name: a\nuses: {main: [{dep: Release, with: {tag: 'v1; env'}}]}\n")
+    assert "shell syntax" in await given(api, agent)

@@ -17,7 +17,8 @@ def with_condition(when: str) -> str:
         "e": {"enum": ["staging", "production"], "required": True},
         "tags": {"type": "list", "default": ["a"]},
     }
-    return f"inputs: {json.dumps(inputs)}\nrun: x {{{{ .b }}}} {{{{ .e }}}} {{{{ .tags }}}}\nwhen: {json.dumps(when)}\n"
+    run = "x {{ .b | q }} {{ .e }} {{ .tags | q }}"
+    return f"inputs: {json.dumps(inputs)}\nrun: {run}\nwhen: {json.dumps(when)}\n"
 
 
 ODD = [

@@ -368,7 +368,7 @@ def test_lint_reports_wrong_values_beside_a_dep() -> None:
 
 
 def test_lint_warns_of_templates_with_undeclared_names() -> None:
-    found = lint("name: a\nimage: i\ninputs: {x: {}}\nrun: echo {{ .y }} {{ .x }}\n", actions=None)
+    found = lint("name: a\nimage: i\ninputs: {x: {}}\nrun: echo {{ .y }} {{ .x | q }}\n", actions=None)
     assert [(finding.severity, finding.code) for finding in found.findings] == [("warning", "missing-parameter")]
 
 

@@ -146,7 +146,7 @@ def test_the_words_around_a_template_are_not_taken_for_names_of_other_tools() ->
 def test_a_parameter_may_be_called_as_something_of_other_tools() -> None:
     for text in (
         "with: {item: 1}\nrun: echo {{ .item }}",
-        "inputs: {env: {}}\nrun: echo {{ .env }}",
+        "inputs: {env: {}}\nrun: echo {{ .env | q }}",
         "run: '{{ .env }}'",
     ):
         assert lint(f"name: a\nimage: alpine\n{text}\n", actions=None).findings == ()

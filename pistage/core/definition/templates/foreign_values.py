@@ -1,0 +1,75 @@
+"""Follows values that the author of a script did not choose through templates, and finds those that would be code.
+
+A value from a runner or a payload is then refused. One from an editor runs, but without the secrets of the action.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+from pistage.core.definition.templates.git_values import names_printed_by
+from pistage.core.definition.templates.scope import ForeignText, Giver, Scope, ScopedParameter
+from pistage.core.definition.templates.shell_places import SYNTAX, SYNTAX_IN_FRONT, ShellReader
+from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
+from pistage.core.definition.templates.values import Fuel, Value
+
+_PLACE_FUEL_BYTES: Final = 256  # for finding the place of a text in its script
+
+
+def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParameter:
+    """The parameter, all of whose value `giver` chose. One without a character that a shell knows needs no watching."""
+    text = " ".join(_texts_in(entry.value))
+    if not SYNTAX_IN_FRONT.search(text):
+        return entry
+    return replace(entry, foreign=(*entry.foreign, ForeignText(name=name, giver=giver, text=text)))
+
+
+def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[ForeignText]:
+    """For lint, which knows no values: the inputs with free text that a template may print without the filter `q`."""
+    for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
+        if name in scope.open_names:
+            yield ForeignText(name=name, giver=Giver.STRANGER, text="")
+        elif name in scope.entries:
+            yield from (one for one in scope.entries[name].foreign if one.giver is Giver.STRANGER)
+
+
+def traced(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[ForeignText]]:
+    """The text of a template, and the foreign texts at their places in it. TemplateError if it has no text."""
+    pieces, found, at = [], [], 0
+    for expression, piece in rendered_parts(segments, scope.values, fuel):
+        bare = names_printed_by(expression, but_quoted=True) if expression else ()
+        for name in names_printed_by(expression) if expression else ():
+            entry = scope.entries.get(name, ScopedParameter("", ""))
+            fuel.burn(_PLACE_FUEL_BYTES * len(entry.foreign))
+            for one in entry.foreign:
+                if one.printed is not None and piece == entry.value:
+                    found.append(replace(one, at=at + one.at))
+                else:
+                    found.append(replace(one, at=at, printed=piece, is_quoted=name not in bare))
+        pieces.append(piece)
+        at += len(piece)
+    return "".join(pieces), list(dict.fromkeys(found))
+
+
+def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[ForeignText, str]]:
+    """Those of the texts in a script that a shell would read as code, each with a character that does it."""
+    reader = ShellReader(script)
+    for one in sorted(texts, key=lambda one: one.at):
+        place, printed = reader.place_at(one.at), one.printed or ""
+        if (one.is_quoted and place.trusts_quoting) or not place.syntax.search(printed):
+            continue
+        # Quotes that a filter or JSON adds may end those of the script, so then any syntax of the value counts.
+        is_altered = not place.trusts_quoting and one.text != printed and place.syntax is not SYNTAX_IN_FRONT
+        syntax = SYNTAX if is_altered else place.syntax
+        if character := next((char for char in dict.fromkeys(syntax.findall(one.text)) if char in printed), ""):
+            yield one, character
+
+
+def _texts_in(value: Value) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, Mapping | Sequence):
+        for item in (*value, *value.values()) if isinstance(value, Mapping) else value:
+            yield from _texts_in(item)

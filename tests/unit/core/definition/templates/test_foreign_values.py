@@ -1,0 +1,130 @@
+"""A value from a runner or a payload is refused where a shell would read it as code, and nowhere else."""
+
+import json
+from typing import Any
+
+import pytest
+
+from pistage.core.definition import ActionText, lint, make_plan
+from pistage.errors import PistageError
+
+ACTIONS = {
+    "Say": "name: Say\nrun: echo {{ .text }}\n",
+    "Quote": "name: Quote\nrun: echo {{ .text | q }}\n",
+    "Do": "name: Do\nrun: '{{ .command }}'\n",
+    "Pick": "name: Pick\nrun: echo {{ .all.one }}\n",
+}
+HOSTILE = 'a\'; b "$(c)" `d`\ne'
+
+
+def action(name: str) -> ActionText | None:
+    return ActionText(name=name, text=ACTIONS[name], version=1) if name in ACTIONS else None
+
+
+def text_of(step: str | dict[str, Any], **more: Any) -> str:
+    steps = [{"run": step} if isinstance(step, str) else step]
+    return json.dumps({"name": "a", "image": "i", "uses": {"main": steps}} | more)
+
+
+def is_refused(step: str | dict[str, Any], value: object, *, foreign: tuple[str, ...] = ("v",), **more: Any) -> bool:
+    try:
+        make_plan(text_of(step, **more), actions=action, parameters={"v": value}, foreign=foreign)
+    except PistageError as error:
+        codes = {one["code"] for one in error.details["findings"] if one["severity"] == "error"}
+    else:
+        return False
+    assert codes == {"shell-syntax"}
+    return True
+
+
+@pytest.mark.parametrize(
+    ("step", "harmless", "code"),
+    [
+        *(("echo {{ .v }}", "Ada L: é/1.2+x@y,z=*#1", f"a{one}b") for one in [*";&|<>()$`\\\"'\n", " #"]),
+        ('echo "{{ .v }}"', "it's (a; b) & c\n", "$(b)"),
+        ('echo "{{ .v }}"', "a|b", 'a"; b'),
+        ("echo '{{ .v }}'", '$(a) "b";', "a'b"),
+        ('echo "{{ .v | q }}"', "a; b", "$(b)"),
+        ("echo '{{ .v | q }}'", "a", "a;b"),
+        ('echo "$(echo {{ .v }})"', "a b", "a; b"),
+        ('echo "`echo {{ .v | q }}`"', "a", "`b`"),
+        ("# don't\necho {{ .v }} # won't", "a b", "a; b"),
+        ("true # {{ .v | q }}", "a b", "a\nb"),
+        ("echo \\'{{ .v }}\\'", "a b", "a; b"),
+        ("cat <<END\n'{{ .v | q }}'\nEND", "a b", "$(b)"),
+        ("cat <<END\nit's\nEND\necho {{ .v }}", "a b", "a; b"),
+        ("TAG={{ .v }} make", "v1", "v1 env"),
+        ("cd a && {{ .v }} all", "make", "printenv KEY"),
+        ("sh -c 'echo {{ .v }}'", "a b", "a; b"),
+        ('bash -ec "{{ .v }}"', "make", "printenv KEY"),
+        ("ssh host echo {{ .v | q }}", "a", "a;b"),
+        ("python3 -c 'print(\"{{ .v }}\")'", "a b", '"+b+"'),
+        ("echo {{ .v | join(' ') }}", ["a b", "c"], ["a", "b;c"]),
+        ('echo "{{ .v }}"', ["a", "b"], ["a;b"]),
+        ("echo {{ .v.one }}", {"one": "a", "other": ";"}, {"one": "a;"}),
+        ("echo {{ .v | upper }}", "a b", "a;b"),
+        ("{% if .v %}echo {{ 'x' ~ .v }}{% endif %}", "a b", "a;b"),
+        ({"run": ['echo "a', 'b" {{ .v }} "', '"']}, "a b", "a;b"),
+        ({"command": ["sh", "-c", "echo {{ .v }}"]}, "a b", "a;b"),
+        ({"entrypoint": ["sh", "-c"], "command": ["{{ .v }}"]}, "a", "a;b"),
+        ({"command": ["node", "-e", "f('{{ .v }}')"]}, "a b", "a\\"),
+        ({"run": "x", "on": {"failed": "echo {{ .v }}"}}, "a b", "a;b"),
+        ({"run": "x", "services": {"db": {"image": "i", "health": "ping {{ .v }}"}}}, "a b", "a;b"),
+        ({"run": "echo {{ .w }}", "with": {"w": "{{ .v }}-x"}}, "a b", "a;b"),
+        ({"dep": "Say", "with": {"text": "{{ .v }}"}}, "a b", "a;b"),
+        ({"dep": "Pick", "with": {"all": {"one": "{{ .v }}"}}}, "a b", "a;b"),
+        ({"dep": "Do", "with": {"command": "echo {{ .v }} && true"}}, "a b", "a;b"),
+        ({"dep": "Do", "with": {"command": "echo {{ .v | q }} {{ .v | lower }}"}}, "A b", "A;b"),
+        ({"dep": "Say", "with": {"text": '"{{ .v | q }}"'}}, "a;b", "$(b)"),
+    ],
+)
+def test_a_value_is_refused_by_the_syntax_of_its_place(step: Any, harmless: object, code: object) -> None:
+    assert (is_refused(step, harmless), is_refused(step, code)) == (False, True)
+    assert not is_refused(step, code, foreign=()), "an editor may give anything"
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "echo {{ .v | q }}",
+        'A={{ .v | q }} && echo "$(python a.py --x={{ .v | q }})"',
+        "cat <<END\n'\nEND\necho {{ ('-m ' ~ (.v | q)) if .v else '' }}",
+        "echo {{ .v | length }} {% if .v == 'a' %}{{ .v }}{% endif %}",
+        {"run": 'echo "$V"', "env": {"V": "{{ .v }}"}},
+        {"run": "echo {{ .v }}", "when": False},
+        {"command": ["{{ .v }}"]},
+        {"command": ["sh", "-c", 'echo "$1"', "--", "{{ .v }}"]},
+        {"dep": "Quote", "with": {"text": "{{ .v }}"}},
+        {"dep": "Do", "with": {"command": "echo {{ .v | q }} && true"}},
+    ],
+)
+def test_any_value_may_go_where_it_is_only_data(step: Any) -> None:
+    assert not is_refused(step, HOSTILE)
+
+
+@pytest.mark.parametrize(
+    ("declared", "is_code"),
+    [({"default": "a; b"}, False), ({"type": "enum", "options": ["a; b", "c"]}, False), ({"pattern": ".*"}, True)],
+)
+def test_only_texts_that_the_author_wrote_may_be_code(declared: dict[str, Any], is_code: bool) -> None:
+    assert is_refused("echo {{ .v }}", "a; b", inputs={"v": declared}) is is_code
+
+
+@pytest.mark.parametrize(
+    ("step", "declared", "warns"),
+    [
+        ("echo {{ .v }}", {"required": True}, True),
+        ('echo "{{ .v }}"', {"default": "a"}, True),
+        ("echo {{ .v | join(' ') }}", {"type": "list"}, True),
+        ({"dep": "Say", "with": {"text": "{{ .v }}"}}, {}, True),
+        ({"dep": "Quote", "with": {"text": "{{ .v }}"}}, {}, False),
+        ({"command": ["echo", "{{ .v }}"]}, {}, False),
+        ("echo {{ .v | q }}", {}, False),
+        ("echo {{ .v }}", {"type": "integer"}, False),
+        ("echo {{ .v }}", {"pattern": "v[0-9]+"}, False),
+        ("echo {{ .v }}", {"type": "enum", "options": ["a"]}, False),
+    ],
+)
+def test_lint_warns_of_an_input_with_free_text_that_is_not_quoted(step: Any, declared: Any, warns: bool) -> None:
+    found = lint(text_of(step, inputs={"v": declared}), actions=action)
+    assert (found.is_ok, "unquoted-input" in [one.code for one in found.findings]) == (True, warns)

@@ -146,6 +146,20 @@ async def test_an_account_of_no_user_takes_two_approvers_in_a_strict_project_unt
         assert (await answers(run_id, ada, bob), await ci.given()) == ([403, 200], VALUE)
 
 
+async def test_a_renamed_user_is_still_the_pusher_and_still_one_approver(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        await propose(ci.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
+        run_id = (await ci.run_of(await ci.push(by="stranger")))["id"]
+        assert await answers(run_id, ada) == [200]
+        await propose(ci.api, c.RenameUser(name="ada", new_name="lovelace"))
+        assert await answers(run_id, ada) == [200]
+        assert (await waiting(bob, run_id))["first_approver"] == "lovelace"
+        assert (await answers(run_id, bob), await ci.given()) == ([200], VALUE)
+        run_id = (await ci.run_of(await ci.push(by="ada")))["id"]
+        assert await answers(run_id, ada, bob) == [403, 200]
+
+
 async def test_what_is_known_of_a_commit_does_not_tell_who_brought_it_back(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, *_ = await people(ci.api)

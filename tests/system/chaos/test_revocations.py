@@ -31,7 +31,7 @@ async def test_a_revocation_holds_while_logs_are_followed_and_the_leader_changes
             await done(root, "PUT", f"/members/{name}", json={"role": "editor"})
             made = await done(root, "POST", "/tokens", json={"user": name})
             people[name] = UserApi(follower, made["id"], made["token"])
-        run = await people["lowered"].submit()
+        run = await root.submit()  # that of a user would be cancelled with their role, and end the streams
         streams = [await one.get(f"{RUNS}/{run['id']}/logs?follow=1") for one in people.values()]
         await done(root, "PUT", "/members/lowered", json={"role": "viewer"})
         await done(root, "DELETE", "/members/removed")

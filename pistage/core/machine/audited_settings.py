@@ -38,7 +38,8 @@ SHOWN: Final = {
     "after_rule": "owner spec.afters",
     "receiver": "owner spec.url spec.on spec.on_approval spec.pipelines spec.allows_untrusted",
     "forge": "spec.kind spec.url spec.app_id spec.has_clone_token",
-    "repository": """id owner spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches
+    "suspension": "reason renewed_at",
+    "repository": """id owner forge_id spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches
         spec.untrusted_authors""",
     "agent": "name is_draining info.labels info.runtimes info.refuses_untrusted info.refuses",
     "agent_projects": "projects",
@@ -50,6 +51,7 @@ _LABELS: Final = {
     "linked_account": "provider || ' ' || IIF(login = '', account_id, login)",
     "member": "project || IIF(is_by_group, ' by group', '')",
     "schedule": "name",
+    "suspension": "'suspension ' || repository_id || ' ' || branch",
 }
 _NAMED: Final = "WHERE project = {project} AND name = {name}"
 _OF_SUBJECT: Final = "WHERE user = (SELECT name FROM user WHERE subject = {subject})"
@@ -64,7 +66,10 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.PutMember, c.RemoveMember): ("member WHERE user = {user} AND project = {project}",),
     (c.CreateToken, c.RevokeToken): ("token WHERE id = {id}",),
     (c.PutProject, c.RemoveProject): ("project WHERE name = {name}",),
-    (c.PutSecret,): ("secret WHERE project = {secret.project} AND name = {secret.name}",),
+    (c.PutSecret,): (
+        "secret WHERE project = {secret.project} AND name = {secret.name}",
+        "suspension WHERE project = {secret.project} AND secret = {secret.name}",
+    ),
     (c.DeleteSecret,): (f"secret {_NAMED}",),
     (c.PutAction, c.DeleteAction): (f"action {_NAMED} ORDER BY version DESC LIMIT 1",),
     (c.PutQueue,): ("queue WHERE name = {queue.name}",),

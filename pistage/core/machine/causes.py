@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from pistage.core import codec
-from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
+from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
 
 _SPANS_MAX: Final = 20  # of pushes that nobody has told of; older ones become a gap
@@ -31,8 +31,9 @@ def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str,
     before: Causes | None = text and codec.from_json(Causes, text)
     if former == commit:
         return traced(db, before) if before else of_last_push(db, repository_id, ref, commit, 0)
+    since = UNTOLD if ref.startswith(TAGS) else former  # forges name a former tag by its object, not its commit
     # What is known of the ref's first visit to a commit does not tell who brought it back.
-    span = RefSpan(ref=ref, before=former, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
+    span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
     own = _of_span(db, repository_id, span, at)
     return own if before is None or _has_run(db, repository_id, ref, former) else joined(own, traced(db, before))
 

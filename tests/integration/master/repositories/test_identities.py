@@ -116,6 +116,8 @@ async def test_a_branch_that_is_made_again_gets_nothing_until_an_admin_renews_it
         assert await suspended(ci) == ["branch live was deleted or renamed"]
         await ci.set_secret(repositories=[PATH])
         assert (await ci.deploy("live"), await suspended(ci)) == (VALUE, [])
+        rows = (await ci.api.call("GET", "/api/v1/audit?action=secrets.set"))[1]["items"]
+        assert sum(f"after.suspension {ci.id} live.renewed_at" in row["details"] for row in rows) == 1
         assert "older than its renewal" in await retry(ci, foreign["id"])
 
 

@@ -22,14 +22,14 @@ OTHER_COMMANDS = """
     DecideApproval ExpireApprovals PinRun DropOutput ArchiveOutput ForgetArchive RemoveRuns AssignTasks RecordEvents
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
-    SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog
+    IdentifyRepository NotePushes SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog
 """
 OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
     untrusted_stored
     run task run_count task_count task_values approval attempt step hold artifact cache test_report event
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
-    delivery removed_run archived
+    push delivery removed_run archived
 """
 #: What may hold a credential. It must never be shown.
 SECRET = {
@@ -54,12 +54,14 @@ OTHER = {
     "project": "owner",
     "secret": "owner",
     "schedule": """id definition paused_reason decided_until repository_id file spec.overlap spec.catch_up spec.limit
-        spec.window_ms spec.jitter_ms spec.is_once spec.is_enabled""",
+        spec.window_ms spec.jitter_ms spec.is_once spec.is_enabled causes""",
     "webhook": "id",
     "after_rule": "id definition",
     "receiver": "spec.kept_as",
     "forge": "owner spec.authority",
-    "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id spec.authority",
+    "repository": """forge default_branch has_heads problem is_lost is_restored status_scope standing spec.hook_id
+        spec.authority""",
+    "suspension": "secret repository_id branch",
     "agent": """id incarnation epoch state reason drain_until cpus_milli memory_bytes gpus slots info.id info.name
         info.incarnation info.version info.capacity info.languages info.installs info.is_ephemeral info.features
         info.ignores_images info.lease_s""",

@@ -18,6 +18,7 @@ from tests.support.core.plans import a_plan
 NAMES_A_USER = re.compile(r"(^|_)(owner|maker|user|inviter|author|approver|starter|sender|pusher|by)s?$")
 #: Columns with such a name that hold no name of a user.
 NO_NAMES = {"agent_invitation.maker", "data_key.wrapped_by", "run.started_by", "approval.approver"}
+NO_NAMES |= {"approval.unknown_starter", "push.is_author"}
 LOSSES = {
     "removed": c.RemoveUser(name="ada"),
     "no member": c.RemoveMember(project="default", user="ada"),

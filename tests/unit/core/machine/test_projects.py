@@ -263,6 +263,6 @@ def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> No
     of_runs = {"run", "pipeline", "approval", "delivery", "cache", "retention", "project_stored", "run_count"}
     of_runs.add("untrusted_stored")
     of_definitions = {"action", "secret", "schedule", "webhook", "after_rule", "after_pipeline", "receiver"}
-    of_definitions |= {"forge", "repository"}
+    of_definitions |= {"forge", "repository", "suspension"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}
     assert {name for (name,) in found} - of_runs - of_definitions - of_access == {"audit"}  # which stays

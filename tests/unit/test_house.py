@@ -83,6 +83,7 @@ _CLI_SHARED = {
     "follow_options",
     "foreground",
     "group_status",
+    "open_defaults",
     "references",
     "run_follower",
     "tree_runs",

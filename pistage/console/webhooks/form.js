@@ -43,7 +43,7 @@ export function webhookForm(frame, before, onSaved) {
     const name = before?.webhook.name ?? texts.name.trim()
     const body = bodyOf(texts, before)
     if (!before) await refuseIfTaken(name)
-    const made = (before && !before.stopped) || secret ? null : randomKey() + randomKey() // here, so that it is not lost with an answer
+    const made = (before && !before.webhook.stopped) || secret ? null : randomKey() + randomKey() // here, so that it is not lost with an answer
     const { warnings } = await send('PUT', pathOf(name), { ...body, secret: made ?? (secret || null) })
     onSaved({ name, secret: made, warnings })
     frame.say(inText`${name} is set`)

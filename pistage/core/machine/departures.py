@@ -10,7 +10,7 @@ from dataclasses import astuple
 from typing import Final, assert_never
 
 from pistage.core import commands as c
-from pistage.core.access import Account
+from pistage.core.access import RESERVED_NAMES, Account, Role
 from pistage.core.commands import versions
 from pistage.core.machine import notices
 from pistage.core.machine.access import accounts, group_lapse, owners, rows
@@ -24,12 +24,18 @@ from pistage.errors import Code, PistageError
 
 #: The key in an answer for the fields of each `Dependent` that was stopped or handed over.
 LOST: Final = "lost"
+_RETRIED: Final = """
+SELECT project, COALESCE((SELECT user FROM former_user WHERE former_user.name = run.owner), owner),
+  repository_id IS NULL
+FROM run WHERE id = ?
+"""
 
 
 def around(
     tx: Transaction, command: c.Command, carry_out: Callable[[Transaction, c.Command], dict[str, object]]
 ) -> dict[str, object]:
     """Carry out any command. If that lowers the role of a user, deal with all that depends on it."""
+    _refuse_for_leaver(tx, command)
     before = _accounts_changed_by(tx, command)
     if not before or command_version(tx.db) < versions.DEPARTURES_SINCE:
         return carry_out(tx, command)
@@ -50,6 +56,34 @@ def around(
             else:
                 _end(tx, one, reason)
     return value | ({LOST: [list(astuple(one)) for one in every]} if every or heir else {})
+
+
+def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
+    """Refuse what was on its way when its sender lost their role, and a runner's retry of a leaver's definition."""
+    match command:
+        case c.SubmitRun() | c.SubmitRuns():
+            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project, Role.RUNNER)
+        case c.CreateToken() if command.owner != command.user:
+            sender, is_refused = command.owner, _lacks(tx, command.owner, command.project or "", Role.ADMIN)
+        case c.MakeLoginLink() if command.inviter:
+            sender, is_refused = command.inviter, _lacks(tx, command.inviter, "", Role.ADMIN)
+        case c.RetryRun() if run := tx.db.execute(_RETRIED, (command.retry_of,)).fetchone():
+            project, starter, is_submitted = run
+            is_orphan = is_submitted and _lacks(tx, starter, project, Role.RUNNER)
+            if is_orphan and _lacks(tx, command.owner, project, Role.EDITOR):
+                message = f"this run is of {starter}, who has lost their role, so only an editor may retry it"
+                raise PistageError(Code.FORBIDDEN, message, hint="ask an editor to read its definition first")
+            sender, is_refused = command.owner, _lacks(tx, command.owner, project, Role.RUNNER)
+        case _:
+            return
+    if is_refused:
+        raise PistageError(Code.FORBIDDEN, f"{sender} has lost their role just now", hint="see pistage whoami")
+
+
+def _lacks(tx: Transaction, owner: str, project: str, role: Role) -> bool:
+    if owner in RESERVED_NAMES or owners.has_role(tx, owner, project, role):
+        return False
+    return command_version(tx.db) >= versions.DEPARTURES_SINCE
 
 
 def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:

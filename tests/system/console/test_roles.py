@@ -240,6 +240,26 @@ async def test_an_operator_invites_a_user_and_makes_them_a_member(cluster: Serve
     await expect(page.get_by_role("heading", name="There are no users yet")).to_be_visible()
 
 
+async def test_a_removal_lists_what_stops_and_hands_it_over(cluster: Served, page: Page) -> None:
+    for name in ("ada", "bob", "eve"):
+        await ask(cluster, "PUT", f"/users/{name}", {})
+        await ask(cluster, "PUT", f"/members/{name}", {"role": "editor"})
+        token = (await ask(cluster, "POST", "/tokens", {"user": name}))["token"]
+        await ask(cluster, "PUT", f"/webhooks/of-{name}", {"definition": "name: Hook\nrun: echo\n"}, token=token)
+    await ask(cluster, "DELETE", "/users/eve")
+    await page.goto("/users")
+    await page.get_by_role("button", name="Remove: ada").click()
+    await expect(page.get_by_role("dialog").get_by_role("listitem")).to_contain_text("of-ada")
+    assert await barriers_of(page) == []
+    await page.get_by_label("Hand it over to").fill("bob")
+    await page.get_by_role("button", name="Remove the user").click()
+    await expect(page.locator(".once")).to_have_count(1)
+
+    await page.goto("/triggers")
+    await expect(page.get_by_role("row").filter(has_text="of-eve")).to_contain_text("pistage webhook add of-eve")
+    await expect(page.get_by_role("row").filter(has_text="of-ada")).not_to_contain_text("Stopped")
+
+
 async def test_a_token_is_shown_once_works_and_is_revoked(browser: Browser, cluster: Served) -> None:
     async with a_page_of(browser, cluster, "ada") as page:
         await ask(cluster, "PUT", "/members/ada", {"role": "editor"})

@@ -152,3 +152,31 @@ def test_an_heir_who_cannot_take_over_changes_nothing(cluster: Cluster, heir: st
     error = cluster.apply(c.RemoveUser(name="ada", heir=heir)).error
     assert error is not None and error.code is code
     assert list(cluster.db.execute("SELECT * FROM user, token, receiver, run")) == before
+
+
+@pytest.mark.parametrize("loss", ["removed", "no member"])
+def test_a_request_that_was_on_its_way_is_refused(cluster: Cluster, loss: str) -> None:
+    set_up(cluster)
+    done(cluster, LOSSES[loss])
+    retry = c.RetryRun(run_id="again", retry_of="hers", owner="ada")
+    invitation = c.MakeLoginLink(digest="d", owner="bob", age_ms=1, inviter="ada")
+    for late in (a_run("late", "ada"), a_token("late", "ada"), retry, invitation):
+        error = cluster.apply(late).error
+        assert error is not None and error.code is Code.FORBIDDEN
+
+
+def test_a_renamed_user_is_no_leaver(cluster: Cluster) -> None:
+    set_up(cluster)
+    add_user(cluster, "eve", Role.RUNNER)
+    done(cluster, c.CancelRun(run_id="hers", owner="ada", reason="to end it"), c.RenameUser(name="ada", new_name="ida"))
+    done(cluster, c.RetryRun(run_id="again", retry_of="hers", owner="eve"), c.RemoveUser(name="ida"))
+    assert column(cluster, "SELECT id FROM token") == ["of-bob"]
+
+
+def test_only_an_editor_runs_the_definition_of_a_leaver_again(cluster: Cluster) -> None:
+    set_up(cluster)
+    add_user(cluster, "eve", Role.RUNNER)
+    done(cluster, LOSSES["removed"])
+    error = cluster.apply(c.RetryRun(run_id="again", retry_of="hers", owner="eve")).error
+    assert error is not None and "only an editor" in error.message
+    done(cluster, c.RetryRun(run_id="again", retry_of="hers", owner="bob"))

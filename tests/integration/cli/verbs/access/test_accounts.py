@@ -1,6 +1,8 @@
 """The verbs for users, tokens and members against a master, and other verbs with the tokens of users."""
 
+import io
 import json
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -250,3 +252,15 @@ def test_a_removal_lists_what_stops_and_a_transfer_prints_new_secrets(served: Se
     assert verb(f"{noun} rm eve").code == 0  # nobody is asked without a terminal
     *_, note = verb("webhook ls").out.splitlines()
     assert note.startswith("of-eve has stopped") and note.endswith("pistage webhook add of-eve FILE")
+
+
+@pytest.mark.parametrize(("typed", "options", "left"), [("n\n", "", "ada\n"), ("y\n", "", ""), ("", "--yes", "")])
+def test_a_terminal_asks_before_something_stops(
+    served: Served, verb: Verb, monkeypatch: pytest.MonkeyPatch, *, typed: str, options: str, left: str
+) -> None:
+    served.do(deliveries.put(served.do(a_user(served.api, "ada", default="editor"))))
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    for stream in (sys.stdin, sys.stderr):
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+    assert ("[y/N]" in verb(f"user rm ada {options}").err) == bool(typed)
+    assert verb("user ls -o name").out == left

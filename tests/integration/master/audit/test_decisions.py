@@ -97,3 +97,18 @@ async def test_an_agent_has_a_row_when_it_joins_or_claims_other_labels(api: Api)
         agent_id,
     )
     assert sides(changed, "labels") == ('{"zone":"a"}', '{"zone":"prod"}')
+
+
+async def test_a_rename_shows_both_names(api: Api) -> None:
+    await a_user(api, "ada")
+    assert (await api.call("POST", "/api/v1/users/ada/rename", json={"name": "ida"}))[0] == 200
+    assert [sides(row, "name") for row in await rows_of(api)] == [("ada", "ida")]
+
+
+async def test_an_action_shows_its_versions_and_their_acceptance(api: Api) -> None:
+    await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
+    await (await a_user(api, "ada", default="editor")).call("PUT", "/api/v1/actions/Hello", data=f"{HELLO_YAML}# new\n")
+    changed = (await rows_of(api))[-1]
+    assert (sides(changed, "version"), sides(changed, "is_accepted")) == ((1, 2), (True, False))
+    await api.call("POST", "/api/v1/actions/Hello/accept", json={"sha256": changed["details"]["after.sha256"]})
+    assert sides((await rows_of(api))[-1], "is_accepted") == (False, True)

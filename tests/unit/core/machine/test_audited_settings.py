@@ -58,9 +58,8 @@ OTHER = {
     "webhook": "id",
     "after_rule": "id definition",
     "receiver": "spec.kept_as",
-    "forge": "owner spec.authority",
-    "repository": """forge default_branch has_heads problem is_lost is_restored status_scope standing spec.hook_id
-        spec.authority""",
+    "forge": "owner",
+    "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id",
     "suspension": "secret repository_id branch",
     "agent": """id incarnation epoch state reason drain_until cpus_milli memory_bytes gpus slots info.id info.name
         info.incarnation info.version info.capacity info.languages info.installs info.is_ephemeral info.features

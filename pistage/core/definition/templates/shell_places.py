@@ -59,7 +59,8 @@ class ShellReader:
         """The place of a value that begins at this offset."""
         self._read(offset)
         opener, _, begin = self._open[-1] if self._open else ("", "", 0)
-        if self._at > offset or opener == "${":  # in a comment or a here-document, or after a backslash
+        is_unread = self._at > offset  # in a comment or a here-document, or after a backslash
+        if is_unread or opener == "${" or self._script.endswith("$", 0, offset):
             return ScriptPlace(SYNTAX)
         if any(_EVALUATES.search(one) for one in (self._command, *(outer for _, outer, _ in self._open[-3:]))):
             inner = self._script[begin:offset] if opener in _IN_QUOTES else self._command.rpartition(" ")[2]

@@ -107,7 +107,7 @@ def accept_action(*, name: str, sha256: str | None, config: Config[ClientConfig]
     if sha256 is None and (action := signals.run(fetch())).get("is_accepted", True):
         stdio.say(f"{name}: is accepted already")
         return
-    signals.run(accept(sha256 or _confirmed(action)))
+    signals.run(accept(_confirmed(action) if sha256 is None else sha256))
     stdio.say(f"{name}: accepted")
 
 

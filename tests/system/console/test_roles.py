@@ -284,3 +284,20 @@ async def test_a_token_is_shown_once_works_and_is_revoked(browser: Browser, clus
         await page.get_by_role("button", name="Revoke it").click()
         await expect(page.get_by_role("heading", name="You have no token")).to_be_visible()
         assert (await page.request.get("/api/v1/runs", headers={"Authorization": f"Bearer {token}"})).status == 401
+
+
+async def test_an_admin_accepts_what_an_editor_has_registered(browser: Browser, cluster: Served, page: Page) -> None:
+    async with a_page_of(browser, cluster, "eve") as of_editor:
+        await ask(cluster, "PUT", "/members/eve", {"role": "editor"})
+        await of_editor.goto("/actions?new=1")
+        await of_editor.get_by_role("textbox", name="Text of the action").fill("name: Lint\nrun: lint\n")
+        await of_editor.get_by_role("button", name="Register").click()
+        await expect(of_editor.get_by_text("until an admin accepts it")).to_be_visible()
+        await expect(of_editor.get_by_role("button", name="Accept")).to_have_count(0)
+        await page.goto("/actions")
+        await (
+            page.get_by_role("row").filter(has_text="not accepted").get_by_role("link", name="Lint", exact=True).click()
+        )
+        await page.get_by_role("button", name="Accept").click()
+        await page.get_by_role("dialog").get_by_role("button", name="Accept it").click()
+        await expect(of_editor.get_by_text("until an admin accepts it")).to_have_count(0)

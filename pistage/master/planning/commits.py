@@ -125,10 +125,7 @@ async def plan_of(planner: Planner, submission: Submission, project: str) -> Pla
         return made[0].plan
     git, found = submission.commit.git, made.details.get("findings")
     errors = [Finding(**one) for one in found if one["severity"] == "error"] if isinstance(found, list) else []
-    refusal = _refusal_of(errors, git.file) if errors else f"{git.file}: {made}"
-    if git.is_untrusted and any(one.code == "unknown-action" for one in errors):
-        refusal += "; an untrusted run finds only actions that were registered with --untrusted"
-    return await _refused(git, submission.text, refusal)
+    return await _refused(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
 
 
 async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:

@@ -478,10 +478,11 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Action
 
 def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Actions:
     """To a stranger, an action that is not open does not exist."""
-    whole, names = _catalogue(opened, project), action_queries.open_names(opened(), project)
+    whole, names = _catalogue(opened, project), cache(lambda: action_queries.open_names(opened(), project))
     return Catalogue(
-        lambda name: whole(name) if name in names else predefined_action(name),
-        lambda: [*predefined_actions(), *names[:_NAMES_MAX]],
+        lambda name: whole(name) if name in names() else predefined_action(name),
+        lambda: [*predefined_actions(), *names()[:_NAMES_MAX]],
+        advice="an untrusted run finds only actions of `pistage action put FILE --untrusted`",
     )
 
 

@@ -43,7 +43,7 @@ MUTANTS = (
         "a-shell-is-relied-on",
         "paths relies on a run that was fixed in a shell",
         _RESULTS,
-        "run.debugged IS NULL AND COALESCE",
+        "{_COUNTS} AND COALESCE",
         "COALESCE",
     ),
     _mutant(

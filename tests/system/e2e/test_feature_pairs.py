@@ -122,7 +122,7 @@ async def check(api: Api, pipeline: Pipeline) -> None:
         assert status < 300, answer
         return answer
 
-    await call("PUT", f"actions/{pipeline.action}", data=pipeline.text_of_action().encode())
+    await call("PUT", f"actions/{pipeline.action}?untrusted=1", data=pipeline.text_of_action().encode())
     rule = {"value": SECRET, "actions": [pipeline.action] * pipeline.has("dep")}
     await call("PUT", f"secrets/{pipeline.secret}", json=rule)
     body = {"definition": pipeline.text(), "untrusted": pipeline.has("untrusted")}

@@ -223,5 +223,6 @@ async def a_fork(team: Team, text: str) -> str:
     await team.open_pull_request("bob:main", "bob")
     await team.status(commit, "pending", words="approval")
     await team.pistage("approve", (await team.runs())[-1]["id"])
-    await team.status(commit, "failure", words="deploy-key")
+    assert "deploy-key" not in (await team.status(commit, "failure"))["description"]
+    assert "deploy-key" in (await team.runs())[-1]["reason"]
     return commit

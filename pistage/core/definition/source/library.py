@@ -42,6 +42,7 @@ class Catalogue:
 
     look_up: Actions
     names: Callable[[], Iterable[str]]
+    advice: str = ""  # for a name that it does not have
 
     def __call__(self, name: str) -> ActionText | None:
         return self.look_up(name)
@@ -215,7 +216,7 @@ class Library:
             return
         via = f" (needed by {_chained(chain)})" if chain else ""
         near = meant_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
-        known = hint_for_action(name)
+        known = hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")
         if self.is_of_repository and name.endswith(ENDINGS):
             known = f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"
         hint = (

@@ -35,7 +35,7 @@ async def test_a_fork_finds_only_open_actions_and_its_status_names_nothing(tmp_p
         assert await from_fork(ci, "dep: Migrate Biling") == await from_fork(ci, "dep: Migrate Billing") == []
         assert await ci.status() == "failure #2 failed: .pistage/ci.yaml:2: `pistage lint` checks this file"
         (misspelt,), (closed,) = await ci.watched.rows("SELECT reason FROM run ORDER BY number")
-        assert "Billing" not in misspelt and "registered with --untrusted" in closed
+        assert "Billing" not in misspelt and "action put FILE --untrusted" in closed
         await api.call("PUT", f"{path}?untrusted=1", data=ACTION)
         await api.call("PUT", path, data=f"{ACTION}retry: 0\n")
         assert await from_fork(ci, "dep: Migrate Billing\nname: Open") == ["main"]

@@ -141,3 +141,11 @@ async def test_untrusted_runs_are_counted_apart_in_statistics_and_retention(api:
     await until(lambda: numbers("runs", "items"), 60, is_there=lambda left: left == [4, 3, 2])
     await until(lambda: api.run(runs[2]["id"]), 60, is_there=lambda run: run["output_dropped_at"])
     assert (await api.run(runs[1]["id"]))["output_dropped_at"] is None
+
+
+async def test_a_submitted_untrusted_definition_is_told_how_an_action_is_opened(api: Api) -> None:
+    await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
+    body = {"definition": "name: CI\ndep: Hello\n", "untrusted": True}
+    status, said = await api.call("POST", "/api/v1/runs", json=body)
+    assert (status, "--untrusted" in str(said)) == (422, True)
+    assert (await api.call("POST", "/api/v1/runs", json={"action": "Hello", "untrusted": True}))[0] == 201

@@ -9,6 +9,7 @@ import asyncio
 import logging
 import os
 from bisect import insort
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from pathlib import Path
 from pistage import wire
 from pistage.background import run_in_thread
 from pistage.core import ids, limits
+from pistage.core.shares import share_of
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.state.directories import sync_directory
 
@@ -33,6 +35,8 @@ class Inbox:
         self._directory = directory
         self._waiting = sorted(path.name for path in directory.glob("*") if ids.is_id(path.name))
         self._size = sum((directory / name).stat().st_size for name in self._waiting)
+        self._project_of: dict[str, str] = {}  # of deliveries since the start; the files do not say
+        self._size_of = Counter[str]()
         self._has_new = asyncio.Event()
         self._is_empty = asyncio.Event()
         if not self._waiting:
@@ -43,23 +47,25 @@ class Inbox:
         """How many deliveries wait here."""
         return len(self._waiting)
 
-    async def keep(self, accepted: wire.AcceptedDelivery) -> None:
-        """Store a delivery durably. PistageError `storage` if the disk or the inbox is full."""
-        raw = wire.pack_accepted(accepted)
-        if self._size + len(raw) > limits.DELIVERIES_KEPT_BYTES_MAX:
+    async def keep(self, accepted: wire.AcceptedDelivery, project: str = "") -> None:
+        """Store a delivery durably. PistageError `storage` if the disk or the project's share of the inbox is full."""
+        raw, own = wire.pack_accepted(accepted), self._size_of[project]
+        if own + len(raw) > share_of(limits.DELIVERIES_KEPT_BYTES_MAX, of_others=self._size - own):
             raise PistageError(Code.STORAGE, f"{self.count} deliveries wait here, and no more are kept")
         try:
             await run_in_thread(self._write, accepted.id, raw)
         except OSError as error:
             raise PistageError(Code.STORAGE, f"the delivery cannot be kept: {error.strerror}") from None
         except asyncio.CancelledError:  # the sender hung up, but the file is written
-            self._add(accepted.id, len(raw))
+            self._add(accepted.id, len(raw), project)
             raise
-        self._add(accepted.id, len(raw))
+        self._add(accepted.id, len(raw), project)
         log.info("delivery=%s waits in the inbox for a leader", accepted.id)
 
-    def _add(self, name: str, size: int) -> None:
+    def _add(self, name: str, size: int, project: str) -> None:
         insort(self._waiting, name)
+        self._project_of[name] = project
+        self._size_of[project] += size
         self._size += size
         self._has_new.set()
         self._is_empty.clear()
@@ -99,7 +105,10 @@ class Inbox:
 
     async def _remove(self, name: str, *, is_kept: bool = False) -> None:
         """Remove a delivery. With `is_kept` its file stays as NAME.failed: rename it back once the bug is fixed."""
-        self._size -= await run_in_thread(_remove_file, self._directory / name, is_kept)
+        size = await run_in_thread(_remove_file, self._directory / name, is_kept)
+        self._size -= size
+        if name in self._project_of:
+            self._size_of[self._project_of.pop(name)] -= size
         self._waiting.remove(name)
         if not self._waiting:
             self._is_empty.set()

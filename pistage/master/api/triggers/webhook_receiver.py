@@ -78,7 +78,7 @@ class HookHandlers:
     @summary("Receive a delivery, signed with the webhook's secret instead of the token: makes a run, or says why not.")
     async def receive(self, request: web.Request) -> web.StreamResponse:
         try:
-            answer = await self._make_run(*await self._accept(request))
+            answer = await self._make_run(_project_in(request), *await self._accept(request))
         except _SkippedError as skipped:
             return http.answer({"skipped": str(skipped)}, status=202)
         except PistageError as error:
@@ -161,7 +161,7 @@ class HookHandlers:
         return accepted.proven(secret)
 
     async def _make_run(
-        self, accepted: wire.AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
+        self, project: str, accepted: wire.AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
     ) -> DeliveryAnswer:
         """The leader's answer. If there is none in time, the delivery goes to the inbox."""
         inbox = self.inbox
@@ -179,9 +179,9 @@ class HookHandlers:
         except TimeoutError:
             pass
         except asyncio.CancelledError:  # the sender hung up, and may not send it again
-            await inbox.keep(accepted)
+            await inbox.keep(accepted, project)
             raise
-        await inbox.keep(accepted)
+        await inbox.keep(accepted, project)
         return DeliveryAnswer(202, {"kept": accepted.id})
 
 

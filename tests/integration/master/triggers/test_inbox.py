@@ -95,6 +95,22 @@ async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatc
     assert Inbox(tmp_path).count == 1
 
 
+async def test_a_project_that_fills_the_inbox_leaves_room_for_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "DELIVERIES_KEPT_BYTES_MAX", 8 * len(wire.pack_accepted(a_delivery(1))))
+    inbox = Inbox(tmp_path)
+    for number in range(6):
+        await inbox.keep(a_delivery(number), "busy")
+    with pytest.raises(PistageError, match="no more are kept"):
+        await inbox.keep(a_delivery(6), "busy")
+    await inbox.keep(a_delivery(7), "quiet")
+    async with running(inbox.serve(lambda _: asyncio.sleep(0))):
+        await inbox.until_empty(60)
+    await inbox.keep(a_delivery(6), "busy")
+    assert inbox.count == 1
+
+
 async def test_a_delivery_without_a_leader_is_accepted_and_makes_its_run_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -110,24 +110,27 @@ class Looker:
     ) -> CommitReader:
         """Find out who moved the heads. Runs do not wait for the API: without it, their secrets do."""
         assert sight.at_forge is not None
-        async with self._parts.replica.reader.single() as snapshot:
+        async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
-        moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
-        moved = moved if repository.has_heads else {}
-        is_delivered = None not in (await self._pushers_of(repository, moved)).values()
-        if is_confirmed and not (is_delivered and repository.has_heads):
+            moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
+            moved = moved if repository.has_heads else {}
+            # Only a push from the known commit shows that no delivery before it was lost, such as that of a deletion.
+            next_pushers = [
+                await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit, known.get(ref, ""))
+                for ref, head in moved.items()
+            ]
+        if is_confirmed and (None in next_pushers or not repository.has_heads):
             authors = [replace(one, after=moved[one.ref].commit) for one in sight.authors if one.ref in moved]
             await self._witness.hear(repository.id, sight.at_forge, beside=authors)
-        elif not is_delivered and repository.forge_id:
-            await self._witness.doubt(repository)
-        return replace(reader, sender="", senders=await self._pushers_of(repository, moved))
-
-    async def _pushers_of(self, repository: StoredRepository, heads: Mapping[str, SeenHead]) -> dict[str, str | None]:
         async with self._parts.replica.reader.snapshot() as snapshot:
-            return {
+            senders = {
                 ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)
-                for ref, head in heads.items()
+                for ref, head in moved.items()
             }
+        is_delivered = all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
+        if not (is_confirmed or is_delivered) and repository.forge_id:
+            await self._witness.doubt(repository)
+        return replace(reader, sender="", senders=senders)
 
     async def _sight_of(self, repository: StoredRepository) -> _Sight:
         try:

@@ -121,6 +121,30 @@ async def test_a_branch_that_is_made_again_gets_nothing_until_an_admin_renews_it
         assert "older than its renewal" in await retry(ci, foreign["id"])
 
 
+async def test_a_delivery_for_a_branch_vouches_for_its_pull_request(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci:
+        await ci.set_secret(branches=["topic"])
+        await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
+        assert await ci.given() == VALUE
+        ci.forge.interfere = down
+        await ci.push("topic")
+        with pytest.raises(PistageError, match="503"):
+            await ci.look()
+        assert await ci.given() == VALUE
+
+
+async def test_a_deletion_whose_delivery_is_lost_is_found_before_the_next_run(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci:
+        await ci.set_secret(branches=["live"])
+        assert await ci.deploy("live") == VALUE
+        await ci.look()  # which reads the history once more
+        ci.forge.delivers = False
+        await ci.forge.delete_branch(PATH, "live")
+        ci.forge.delivers = True
+        await ci.push("live")
+        assert "is suspended" in await ci.given()
+
+
 async def test_a_pattern_is_for_whichever_branches_fit_it(tmp_path: Path) -> None:
     async with some_deploys(tmp_path) as ci:
         await ci.set_secret(branches=["main", "release/*"])

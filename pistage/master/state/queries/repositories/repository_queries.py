@@ -16,7 +16,8 @@ SELECT ref, commit_id, pull_request FROM head WHERE repository_id = ? AND pull_r
 """
 _PUSHER: Final = """
 SELECT json_extract(account, '$.login') FROM push
-WHERE repository_id = ? AND ref = ? AND commit_id = ? AND NOT is_author ORDER BY at DESC, account LIMIT 1
+WHERE repository_id = ? AND ref = ? AND commit_id = ? AND former_id = COALESCE(?, former_id) AND NOT is_author
+ORDER BY at DESC, account LIMIT 1
 """
 
 
@@ -48,9 +49,11 @@ async def commits_of_heads(snapshot: Snapshot, repository_id: str) -> dict[str, 
     return {row["ref"]: row["commit_id"] for row in rows}
 
 
-async def pusher_of(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> str | None:
-    """The login of who pushed or merged a commit to a ref; None while that is not known."""
-    login: str | None = await snapshot.value(_PUSHER, (repository_id, ref, commit))
+async def pusher_of(
+    snapshot: Snapshot, repository_id: str, ref: str, commit: str, before: str | None = None
+) -> str | None:
+    """The login of who pushed or merged a commit to a ref that was at `before`, or at any; None while not known."""
+    login: str | None = await snapshot.value(_PUSHER, (repository_id, ref, commit, before))
     return login
 
 

@@ -25,6 +25,10 @@ UNION SELECT user FROM (
 WHERE :login != '' AND (name = :login OR instr(name, :login || '@') = 1
   OR (kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-'))
 """
+_HAS_OTHER: Final = """
+SELECT MAX(account_id != '') AND NOT MAX(account_id = :id OR (account_id = '' AND login = :login)) FROM linked_account
+WHERE user = :user AND provider IN ('https://' || :place, 'http://' || :place) AND :id != ''
+"""
 _LINK: Final = "INSERT OR IGNORE INTO linked_account (user, provider, account_id, login, at) VALUES (?, ?, ?, ?, ?)"
 _UNLINK: Final = """
 DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account_id) AND ? IN ('', login)
@@ -41,6 +45,13 @@ def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | 
     place, known_id = provider_of(forge_url).partition("://")[2], str(account_id or "")
     asked = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
     return frozenset(name for (name,) in db.execute(_MAY_BE, asked))
+
+
+def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, account_id: str, login: str) -> bool:
+    """Whether a user is linked to other ids of this forge alone. Then an equal name does not make it theirs."""
+    place = provider_of(forge_url).partition("://")[2]
+    asked = {"user": user, "place": place, "id": account_id, "login": login.lower()}
+    return bool(db.execute(_HAS_OTHER, asked).fetchone()[0])
 
 
 def provider_of(url: str) -> str:

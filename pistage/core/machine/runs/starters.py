@@ -10,7 +10,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core.commands import versions
 from pistage.core.machine import causes as pushes
-from pistage.core.machine.access.linked_accounts import users_of
+from pistage.core.machine.access.linked_accounts import has_other_account, users_of
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import Starter
@@ -61,8 +61,13 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, is_of_fork: bool = False
     found = frozenset(names - {""}).union(*users.values(), *guessed)
     if is_of_fork:
         return Starters(found)
-    known_ids = {one.id for one in accounts if users[one] and one.id}
-    strangers = sorted({one.login or "(deleted)" for one in accounts if not users[one] and one.id not in known_ids})
+    known = {
+        one.id or one
+        for one in accounts
+        for user in users[one]
+        if not has_other_account(db, user, forge_url=causes.forge_url, account_id=one.id, login=one.login)
+    }
+    strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
     return Starters(found, _unknown_text(causes, strangers), causes.awaited_until)
 
 

@@ -58,7 +58,7 @@ class _Wake:
     repository_id: str
     cause: str
     sender: str
-    push: Push | None = None
+    pushes: tuple[Push, ...] = ()
 
 
 @dataclass
@@ -144,8 +144,8 @@ class ForgeDeliveryHandlers:
     async def _wake(self, wake: _Wake) -> None:
         """What the delivery tells is noted first, so that the look finds it."""
         try:
-            if wake.push is not None and self.replica.command_version >= versions.PUSHES_SINCE:
-                await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=(wake.push,)))
+            if wake.pushes and self.replica.command_version >= versions.PUSHES_SINCE:
+                await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=wake.pushes))
         finally:
             self.delivery_signals.wake(wake.repository_id)
             self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
@@ -164,7 +164,7 @@ def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
         repository_id=repository.id,
         cause=f"delivery: {event}" if event else "delivery",
         sender=_word(payload.account.login) if event in PUSH_EVENTS else "",
-        push=payload.push_of(event) if payload.is_about(repository.forge_id) else None,
+        pushes=tuple(payload.pushes_of(event)) if payload.is_about(repository.forge_id) else (),
     )
 
 

@@ -42,8 +42,8 @@ class _Base(BaseModel):
     ref: str
 
 
-class _Closed(BaseModel):
-    """A pull request, with the names of all three kinds of forges. GitHub does not list who merged it."""
+class ClosedPull(BaseModel):
+    """A pull request, with the names of all three kinds of forges. GitHub tells who merged it only in a delivery."""
 
     merged_at: str | None = None
     merge_commit_sha: str | None = None
@@ -93,7 +93,7 @@ class RestRepository:
         return str((await self._http.fetch(ForgeItem, self._path, await self._token())).id)
 
     async def fetch_merges(self) -> Sequence[Push]:
-        closed = await self._fetch_newest(_Closed, f"{self._CLOSED}&", 1, _MERGES)
+        closed = await self._fetch_newest(ClosedPull, f"{self._CLOSED}&", 1, _MERGES)
         return [push for one in closed for push in one.pushes]
 
     async def fetch_hooks(self) -> Mapping[str, str]:

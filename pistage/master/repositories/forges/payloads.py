@@ -8,7 +8,7 @@ from pydantic import AliasChoices, BaseModel, Field
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.pushes import ForgeAccount, Push
-from pistage.master.repositories.forges.common import ForgeUser, commit_in
+from pistage.master.repositories.forges.common import ClosedPull, ForgeUser, commit_in
 
 PUSH_EVENTS: Final = frozenset({"push", "tag_push"})
 
@@ -21,7 +21,7 @@ class _Head(BaseModel):
     sha: str = ""
 
 
-class _Pull(BaseModel):
+class _Pull(ClosedPull):
     number: int = 0
     head: _Head = _Head()
 
@@ -50,15 +50,16 @@ class ForgePayload(BaseModel):
         """False if it names another repository than the one with this id."""
         return not (forge_id and self.repository and self.repository.id) or str(self.repository.id) == forge_id
 
-    def push_of(self, event: str) -> Push | None:
-        """None unless a ref has moved. The `after` of an annotated tag is not its commit."""
+    def pushes_of(self, event: str) -> list[Push]:
+        """Empty unless a ref has moved. The `after` of an annotated tag is not its commit."""
         if event == "delete" and self.ref_type == "branch":
-            return Push(ref=BRANCHES + self.ref.removeprefix(BRANCHES), after="", account=self.account)
-        if event == "pull_request" and self.action.startswith("synchronize") and (pull := self.pull_request):
-            return Push(ref=f"{PULL_REQUESTS}{pull.number}", after=pull.head.sha, account=self.account)
+            return [Push(ref=BRANCHES + self.ref.removeprefix(BRANCHES), after="", account=self.account)]
+        if event == "pull_request" and (pull := self.pull_request):
+            pushed = Push(ref=f"{PULL_REQUESTS}{pull.number}", after=pull.head.sha, account=self.account)
+            return [pushed] if self.action.startswith("synchronize") else pull.pushes
         if event not in PUSH_EVENTS or not self.after or self.before == self.after:  # Gitea's test moves nothing
-            return None
+            return []
         after = commit_in(self.after)
         if after and self.ref.startswith(TAGS):
             after = self.checkout_sha or str((self.head_commit and self.head_commit.id) or after)
-        return Push(ref=self.ref, before=commit_in(self.before), after=after, account=self.account)
+        return [Push(ref=self.ref, before=commit_in(self.before), after=after, account=self.account)]

@@ -1,6 +1,7 @@
 """Whoever caused a run is no second person for it, however and whenever the masters learn of that."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,12 +11,14 @@ from aiohttp import web
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import Role
+from pistage.core.plans.git import PULL_REQUESTS
+from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import PistageError
 from tests.support.chaos.group import until
 from tests.support.forges.deploys import DEPLOY, FILE, PATH, VALUE, Deploys, some_deploys
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab
-from tests.support.forges.servers import be_patient
+from tests.support.forges.servers import add_repository, be_patient, route_of
 from tests.support.forges.site import FakeForge, Moved
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fakes import Api, a_master
@@ -94,6 +97,45 @@ async def test_the_run_of_a_pull_request_is_of_its_author_and_of_who_pushed_to_i
         run = await ci.run_of(await ci.push("topic", by="ada"))
         assert (await waiting(ada, run["id"]))["unknown_starter"] == ""
         assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_a_delivery_tells_who_opened_and_who_merged_what_a_merge_queue_pushes(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        run = await ci.run_of(commit := await ci.push(by="github-merge-queue[bot]"))
+        pull = {"number": 1, "base": {"ref": "main"}, "merge_commit_sha": commit, "merged_by": None}
+        merged = {"merged_at": "2026-01-01T00:00:00Z", "user": {"login": "ada"}, "merged_by": {"login": "bob"}}
+        [config] = (hook["config"] for hook in ci.forge.repositories[PATH].hooks.values())
+        for one in (pull | merged, pull | {"merged_at": None, "user": {"login": "cy"}}):
+            payload = {"action": "closed", "pull_request": one}
+            await ci.forge.deliver(config["url"], payload, {"X-GitHub-Event": "pull_request"}, config["secret"])
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_the_author_of_a_pull_request_that_is_older_than_the_first_look_is_known(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED.replace("on: push", "on: pull_request")) as ci:
+        ada, *_ = await people(ci.api)
+        await ci.api.call("DELETE", route_of(PATH))
+        _, before = await ci.forge.open_pull_request(PATH, "topic")
+        await add_repository(ci.api, PATH, poll_s=3600)
+        async with ci.api.master.context.replica.reader.single() as snapshot:
+            ci.id = await snapshot.value("SELECT id FROM repository")
+        await ci.look()
+        pushed = Push(ref=f"{PULL_REQUESTS}1", after=await ci.push("topic"), account=ForgeAccount(login="ada"))
+        delivered = (pushed, replace(pushed, ref="refs/heads/topic", before=before))
+        await propose(ci.api, c.NotePushes(repository_id=ci.id, pushes=delivered))
+        assert (await waiting(ada, (await ci.run_of(pushed.after))["id"]))["unknown_starter"] == ""
+
+
+async def test_the_name_of_a_user_with_another_account_does_not_make_a_pusher_known(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, account_id="7", login="bob"))
+        run_id = (await ci.run_of(await ci.push(by="bob")))["id"]
+        assert "which user has the account bob" in (await waiting(ada, run_id))["unknown_starter"]
+        assert await answers(run_id, bob) == [403]
+        await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, login="bob"))
+        assert (await waiting(ada, (await ci.run_of(await ci.push(by="bob")))["id"]))["unknown_starter"] == ""
 
 
 async def test_no_approval_comes_before_a_late_delivery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,6 +45,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
         before = None if audited is None else audit.settings_before(tx, command)
         value = departures.around(tx, command, _carry_out)
         tx.write_events()
+        audit.record_decisions(tx)
         if audited is not None:
             audit.record_change(tx, command, value, audited, before)
     except (PistageError, OverflowError) as error:

@@ -12,7 +12,7 @@ from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import audited_settings
 from pistage.core.machine.audited_settings import Settings
-from pistage.core.machine.departures import LOST
+from pistage.core.machine.departures import LOST, names_of
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 
@@ -58,11 +58,18 @@ def record_change(
         if isinstance(command, c.RegisterAgent) and not changes:
             return  # it has only connected again
         if lost := cast("list[list[Any]]", value.get(LOST)):
-            changes["dependents"] = audited_settings.detail_of([" ".join(filter(None, one[:3])) for one in lost])
+            changes["dependents"] = names_of(lost)
         entry = replace(entry, details={**entry.details, **changes})
     if isinstance(found := value.get("audited"), dict):  # what only the state knows
         entry = replace(entry, details={**entry.details, **found})
     _put(tx, entry, entry.user or str(value.get("owner", "")), 0)  # only the state knows whose link logs in
+
+
+def record_decisions(tx: Transaction) -> None:
+    """Write the rows of what the cluster has decided by itself. The first id is left to the command's own row."""
+    if tx.decisions and command_version(tx.db) >= versions.DECISIONS_SINCE:
+        for number, entry in enumerate(tx.decisions, 1):
+            _put(tx, entry, "", number)
 
 
 def _put(tx: Transaction, entry: c.AuditEntry, user: str, number: int) -> None:

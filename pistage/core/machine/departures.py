@@ -5,9 +5,9 @@ Triggers and receivers need no change to stop: each use checks the role of their
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import astuple
-from typing import Final, assert_never
+from typing import Any, Final
 
 from pistage.core import commands as c
 from pistage.core.access import RESERVED_NAMES, Account, Role
@@ -15,6 +15,7 @@ from pistage.core.commands import versions
 from pistage.core.machine import notices
 from pistage.core.machine.access import accounts, group_lapse, owners, rows
 from pistage.core.machine.access.owners import Dependent, DependentKind
+from pistage.core.machine.audited_settings import detail_of
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation
@@ -24,6 +25,9 @@ from pistage.errors import Code, PistageError
 
 #: The key in an answer for the fields of each `Dependent` that was stopped or handed over.
 LOST: Final = "lost"
+_FOR_OTHERS: Final = """
+SELECT id, user, COALESCE(project, ''), owner FROM token WHERE owner != user AND ends_at > ? ORDER BY id
+"""
 _RETRIED: Final = """
 SELECT project, COALESCE((SELECT user FROM former_user WHERE former_user.name = run.owner), owner),
   repository_id IS NULL
@@ -36,6 +40,10 @@ def around(
 ) -> dict[str, object]:
     """Carry out any command. If that lowers the role of a user, deal with all that depends on it."""
     _refuse_for_leaver(tx, command)
+    if isinstance(command, c.RaiseVersion) and (
+        command_version(tx.db) < versions.DEPARTURES_SINCE <= command.command_version
+    ):
+        _revoke_left_behind(tx)
     before = _accounts_changed_by(tx, command)
     if not before or command_version(tx.db) < versions.DEPARTURES_SINCE:
         return carry_out(tx, command)
@@ -49,6 +57,8 @@ def around(
         if heir:
             _refuse_unfit(tx, heir, account.name, lost)
         every += lost
+        if isinstance(command, c.LapseGroups) and after is not None:
+            _note_lapse(tx, account, after, lost)
         reason = f"{account.name} was removed" if after is None else f"{account.name} has lost their role"
         for one in lost:
             if heir and one.is_transferable:
@@ -56,6 +66,28 @@ def around(
             else:
                 _end(tx, one, reason)
     return value | ({LOST: [list(astuple(one)) for one in every]} if every or heir else {})
+
+
+def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
+    """The fields of each `Dependent`, as a detail of the audit trail."""
+    return detail_of([" ".join(filter(None, one[:3])) for one in lost])
+
+
+def _revoke_left_behind(tx: Transaction) -> None:
+    """Revoke the tokens for others whose makers lost their role while masters did not revoke them."""
+    for token_id, user, project, maker in tx.db.execute(_FOR_OTHERS, (tx.at,)).fetchall():
+        if not owners.has_role(tx, maker, project, Role.ADMIN):
+            rows.remove_tokens(tx, "id = ?", (token_id,))
+            tx.decide("tokens.remove", project, token_id, user=user, reason=f"its maker {maker} has lost their role")
+
+
+def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dependent]) -> None:
+    if before.is_operator != after.is_operator:
+        tx.decide("members.lapse", "", before.name, role=owners.OPERATOR, dependents=names_of(map(astuple, lost)))
+    for project, role in before.roles.items():
+        if after.roles.get(project) != role:
+            stopped = names_of(astuple(one) for one in lost if one.project == project)
+            tx.decide("members.lapse", project, before.name, role=role.value, dependents=stopped)
 
 
 def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
@@ -94,13 +126,9 @@ def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
         case c.LinkAccount() | c.UnlinkAccount():
             names = [command.user]
         case c.LapseGroups():
-            names = [name for (name,) in tx.db.execute(group_lapse.DUE, (None, tx.at))]
+            names = group_lapse.due(tx)
         case c.SyncSsoUser():
             names = [name for (name,) in tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,))]
-        case c.UnlinkAccount(user=name):
-            names = [name]
-        case c.LapseGroups():
-            names = group_lapse.due(tx)
         case _:
             return []
     return [account for name in names if (account := rows.account_of(tx.db, name)) is not None]
@@ -141,12 +169,7 @@ def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
         case DependentKind.AFTER:
             tx.db.execute("UPDATE after_rule SET owner = ? WHERE id = ?", (heir, one.id))
             tx.subjects.append(Subject("after", one.project, one.name))
-        case DependentKind.RECEIVER:
-            tx.db.execute("UPDATE receiver SET owner = ? WHERE project = ? AND name = ?", (heir, one.project, one.name))
-            tx.subjects.append(Subject("notice", one.project, one.name))
         case DependentKind.RUN:
             pass  # a trigger made it, which is handed over
-        case DependentKind.WEBHOOK | DependentKind.TOKEN | DependentKind.JOIN_TOKEN | DependentKind.INVITATION:
-            _end(tx, one, reason)  # only a new credential revives it, and the leader makes that
         case _:
-            assert_never(one.kind)
+            _end(tx, one, reason)  # only a new credential revives it, and the leader makes that

@@ -10,6 +10,7 @@ from typing import Literal
 from pistage.core import codec
 from pistage.core.access import Account, Project, Session, Token
 from pistage.core.changes import Change, TaskId
+from pistage.core.commands import AuditEntry
 from pistage.core.machine.subjects import Subject
 from pistage.core.model import HoldOutcome
 from pistage.errors import PistageError
@@ -127,6 +128,7 @@ class Transaction:
         "at",
         "changes",
         "db",
+        "decisions",
         "deliveries",
         "dropped",
         "effects",
@@ -147,6 +149,7 @@ class Transaction:
         self.effects: list[Effect] = []
         self.changes: list[Change] = []
         self.access: list[AccessChange] = []
+        self.decisions: list[AuditEntry] = []
         self.dropped: list[str] = []
         self.schedules: list[str] = []
         self.subjects: list[Subject] = []
@@ -158,6 +161,10 @@ class Transaction:
         self.written: WrittenRun | None = None
         self._events = 0
         self._rows: list[tuple[int, str, int, str, str]] = []
+
+    def decide(self, action: str, project: str, target: str, **details: str | int | bool) -> None:
+        """Add a row to the audit trail, for a right that ends although nobody asked for that."""
+        self.decisions.append(AuditEntry(action=action, project=project, target=target, details=details))
 
     def record(self, run_id: str, kind: str, **fields: object) -> None:
         """Add an event to the history of a run; `write_events` stores it."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from pistage.core.machine.audited_settings import detail_of
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.git import BRANCHES
 
@@ -18,13 +19,22 @@ WHERE project = (SELECT project FROM repository WHERE id = :id) AND json_valid(r
   AND (:branch = '' OR :branch IN (SELECT value FROM json_each(rule, '$.branches')))
 ON CONFLICT (project, secret, repository_id, branch) DO UPDATE SET reason = :reason, renewed_at = NULL
 """
+_SUSPENDED: Final = """
+SELECT project, secret FROM suspension
+WHERE project = (SELECT project FROM repository WHERE id = :id)
+  AND repository_id = :id AND branch = :branch AND renewed_at IS NULL
+"""
 _RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secret = ? AND renewed_at IS NULL"
 
 
 def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
     """Suspend the bindings to a branch, or with "" those to all of the repository."""
     if not ref or ref.startswith(BRANCHES):
-        tx.db.execute(_SUSPEND, {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason})
+        given = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
+        before = set(tx.db.execute(_SUSPENDED, given))
+        tx.db.execute(_SUSPEND, given)
+        for project, secret in sorted(set(tx.db.execute(_SUSPENDED, given)) - before):
+            tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
 
 
 def renew(tx: Transaction, project: str, secret: str) -> None:

@@ -20,7 +20,7 @@ def departure_options(verb: Callable[..., Any]) -> Callable[..., Any]:
     """Adds the parameters `heir`, `is_dry_run` and `is_sure`."""
     verb = click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask on a terminal.")(verb)
     verb = click.option("--dry-run", "is_dry_run", is_flag=True, help="Only list what would stop.")(verb)
-    text = "Hand it to this user, and print the new secrets of webhooks, receivers and tokens."
+    text = "Hand it to this user, and print the new secrets of webhooks and tokens."
     return click.option("--transfer-to", "heir", metavar="USER", shell_complete=completion.complete_user, help=text)(
         verb
     )
@@ -40,7 +40,7 @@ async def announce(
         fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
         stdio.say(f"{name}: {_described(one)} {fate}", fg="yellow")
     if heir is None and any(one["is_transferable"] for one in dependents):
-        stdio.say("--transfer-to USER hands over triggers, receivers and the tokens of service accounts")
+        stdio.say("--transfer-to USER hands over triggers and the tokens of service accounts")
     if is_dry_run:
         stdio.say(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
     elif dependents and not is_sure and all(one is not None and one.isatty() for one in (sys.stdin, sys.stderr)):

@@ -64,12 +64,13 @@ _TAKEOVERS: Final = {
 #: Whether the user ?1 has seen the credential in a row of the table {0}.
 HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.known_by)))"
 #: The fields of each `Dependent` of the user ?1 at the time ?2. The schedules of a repository are a part of that.
+#: A receiver is not handed over: its URL may be the leaver's own, and only a person can give another.
 DEPENDENTS: Final = f"""
 SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE owner = ?1
 UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE owner = ?1 AND repository_id IS NULL
 UNION ALL SELECT 'webhook', project, name, id, 'editor', 1 FROM webhook WHERE {HAS_SEEN.format("webhook")}
 UNION ALL SELECT 'after', project, definition, id, 'editor', 1 FROM after_rule WHERE owner = ?1
-UNION ALL SELECT 'receiver', project, name, name, 'editor', 1 FROM receiver WHERE owner = ?1
+UNION ALL SELECT 'receiver', project, name, name, 'editor', 0 FROM receiver WHERE owner = ?1
 UNION ALL SELECT 'run', project, name || '#' || number, id, 'editor',
     IIF(json_valid(started_by), json_extract(started_by, '$.kind') NOT IN ('api', 'retry'), 0)
   FROM run WHERE state IN ('pending', 'queued', 'running') AND owner = ?1

@@ -33,11 +33,7 @@ from pistage.master.web.caller import CALLER, digest_of_token, new_token
 
 _SECRET_BYTES: Final = 32
 #: The kinds that get a new credential, with the action of that in the audit trail.
-_RENEWED: Final = {
-    DependentKind.WEBHOOK: "webhooks.set",
-    DependentKind.RECEIVER: "notices.set",
-    DependentKind.TOKEN: "tokens.create",
-}
+_RENEWED: Final = {DependentKind.WEBHOOK: "webhooks.set", DependentKind.TOKEN: "tokens.create"}
 
 
 async def answer_dependents(replica: Replica, before: Account, after: Account | None) -> web.Response:
@@ -86,8 +82,6 @@ class DependentTransfer:
             with self.replica.witnessed_by(ChangeRow(lambda _: entry)):
                 if one.kind is DependentKind.WEBHOOK:
                     return await self._renew_webhook(one, heir, known_by)
-                if one.kind is DependentKind.RECEIVER:
-                    return await self._renew_receiver(one, heir)
                 return await self._renew_token(tokens.get(one.id), heir, known_by)
         except PistageError as error:
             return {"problem": error.message}
@@ -110,18 +104,6 @@ class DependentTransfer:
         )
         await self.credentials.put_webhook(command)
         return {"secret": secret}
-
-    async def _renew_receiver(self, one: Dependent, heir: str) -> UserDependent:
-        async with self.replica.reader.single() as snapshot:
-            row = await notification_queries.receiver(snapshot, one.project, one.name)
-        receiver: Receiver = codec.from_json(Receiver, row["spec"])
-        if not receiver.secret:
-            return {}
-        receiver = replace(await self.credentials.revealed(receiver), secret=secrets.token_urlsafe(_SECRET_BYTES))
-        await self.credentials.put_receiver(
-            c.PutReceiver(project=one.project, owner=heir, name=one.name, receiver=receiver)
-        )
-        return {"secret": receiver.secret}
 
     async def _renew_token(self, former: Row | None, heir: str, known_by: tuple[str, ...]) -> UserDependent:
         if former is None:

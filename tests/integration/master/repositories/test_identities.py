@@ -110,6 +110,8 @@ async def test_a_branch_that_is_made_again_gets_nothing_until_an_admin_renews_it
         await ci.forge.delete_branch(PATH, "live")
         foreign = await ci.run_of(await ci.push("live"))
         assert "is suspended, since branch live was deleted or renamed" in await ci.given()
+        [row] = (await ci.api.call("GET", "/api/v1/audit?action=secrets.suspend"))[1]["items"]
+        assert row["details"]["reason"] == "branch live was deleted or renamed"
 
         await ci.set_secret(await a_user(ci.api, "eve", default="editor"), value=VALUE, **rule)
         await ci.set_secret(value=VALUE)

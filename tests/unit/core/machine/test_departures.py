@@ -113,8 +113,24 @@ def test_a_role_that_lapses_stops_the_same(cluster: Cluster) -> None:
     set_up(cluster)
     login = c.SyncSsoUser(subject="s", name="eve", groups=("dev",), roles={"default": Role.EDITOR}, is_operator=False)
     done(cluster, c.PutProject(name="default", is_strict=True, owner="cluster"), login, a_run("of-eve", "eve"))
-    done(cluster, c.LapseGroups(at=limits.GROUPS_AGE_MS))
+    done(cluster, c.LapseGroups(at=limits.GROUPS_AGE_MS), c.LapseGroups(at=limits.GROUPS_AGE_MS))
     assert cluster.run("of-eve")[0] == "cancelled"
+    ((*named, details),) = cluster.db.execute("SELECT action, project, target, details FROM audit")
+    assert named == ["members.lapse", "default", "eve"] and '"editor"' in details and "run default" in details
+
+
+def test_a_transfer_sends_no_notice_to_the_address_that_the_leaver_chose(cluster: Cluster) -> None:
+    set_up(cluster)
+    done(cluster, c.RemoveUser(name="ada", heir="bob"), c.CancelRun(run_id="his", owner="bob", reason="for a notice"))
+    assert set(column(cluster, "SELECT state FROM delivery")) == {"given_up"}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_the_upgrade_revokes_the_tokens_of_makers_who_left_before(cluster: Cluster, loss: str) -> None:
+    set_up(cluster, version=4)
+    done(cluster, a_token("of-cluster", "cluster"), LOSSES[loss], c.RaiseVersion(command_version=5))
+    assert column(cluster, "SELECT id FROM token ORDER BY id") == ["made-with-it", "of-bob", "of-cluster"]
+    assert column(cluster, "SELECT action || ' ' || target FROM audit") == ["tokens.remove of-ada"]
 
 
 def test_the_address_in_the_definition_of_a_removed_user_gets_no_notice(cluster: Cluster) -> None:

@@ -128,15 +128,17 @@ async def test_a_transfer_keeps_everything_going_with_new_credentials(api: Api, 
     assert await deliver(api, deliveries.SECRET) == 201
     status, answer = await api.call("DELETE", f"{path}?transfer_to=bob")
     new = {one["kind"]: one["secret"] for one in answer["items"] if "secret" in one}
-    assert (status, set(new)) == (200, {"webhook", "receiver", "token"})
-    assert {(one["owner"], one["stopped"]) for one in await listed(api)} == {("bob", "")}
+    assert (status, set(new)) == (200, {"webhook", "token"})
+    *triggers, receiver = await listed(api)
+    assert {(one["owner"], one["stopped"]) for one in triggers} == {("bob", "")}
+    assert "pistage notice add chat URL" in receiver["stopped"]  # its URL was her choice
     assert [await deliver(api, secret, "again") for secret in (deliveries.SECRET, new["webhook"])] == [403, 201]
     assert [(await one.call("GET", "/api/v1/runs"))[0] for one in (ci, UserApi(api, "", new["token"]))] == [401, 200]
     runs = [await newest(api, name, number) for name, number in (("Hello", 1), ("Build", 1), ("Build", 2))]
     assert [run["state"] for run in runs] == ["cancelled", "queued", "queued"]
     assert (await api.call("POST", "/api/v1/schedules/night/run"))[0] == 201
     rows = await rows_of(api, user="cluster")
-    assert [row["action"] for row in rows[1:4]] == ["notices.set", "tokens.create", "webhooks.set"]
+    assert [row["action"] for row in rows[1:3]] == ["tokens.create", "webhooks.set"]
     assert [secret for secret in new.values() if secret in json.dumps(rows)] == []
 
 

@@ -26,7 +26,7 @@ async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefau
     found += _of_agents(await queries.agents_of(snapshot, project), rules)
     for name in await queries.members_by_group(snapshot, project):
         risk = "keeps the role from a group, and their tokens, after leaving that group"
-        effect = "the role and its tokens lapse without a recent login; scripts need a service account"
+        effect = "a role from a group and its tokens lapse without a recent login; scripts need a service account"
         found.append(OpenDefault(kind="member", name=name, risk=risk, effect=effect))
     return found
 
@@ -41,7 +41,8 @@ def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[
             yield OpenDefault(kind="secret", name=name, risk="any branch of any repository can use it", effect=effect)
         if rule.approved_by:
             risk = "if the forge does not say who pushed, the pusher can approve its use"
-            yield OpenDefault(kind="secret", name=name, risk=risk, effect="such a run needs two approvers")
+            effect = "a run whose starter is unknown needs two approvers"
+            yield OpenDefault(kind="secret", name=name, risk=risk, effect=effect)
 
 
 def _of_forges(rows: Sequence[Row]) -> Iterator[OpenDefault]:
@@ -49,10 +50,11 @@ def _of_forges(rows: Sequence[Row]) -> Iterator[OpenDefault]:
         forge: Forge = codec.from_json(Forge, spec)
         if not forge.has_clone_token and not forge.app_id:
             risk = "agents get its token, which can push and set statuses, to check out a private repository"
-            effect = f"such checkouts fail until you repeat `pistage forge add {name}` with --clone-token-file"
+            effect = f"private repositories fail until you repeat `pistage forge add {name}` with --clone-token-file"
             yield OpenDefault(kind="forge", name=name, risk=risk, effect=effect)
         risk = "branches of Dependabot and Renovate are trusted"
-        yield OpenDefault(kind="forge", name=name, risk=risk, effect="their runs are untrusted, as those of forks are")
+        effect = "runs of Dependabot and Renovate are untrusted, as those of forks are"
+        yield OpenDefault(kind="forge", name=name, risk=risk, effect=effect)
 
 
 def _of_agents(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator[OpenDefault]:
@@ -68,5 +70,5 @@ def _of_agents(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator
         ]
         if matched and not is_invited:
             risk = f"labels that it gave itself get it the secrets {', '.join(matched)}"
-            effect = "they are refused until it joins with `pistage agent token --label …`"
+            effect = f"it is refused {', '.join(matched)} until it joins with `pistage agent token --label …`"
             yield OpenDefault(kind="agent", name=name, risk=risk, effect=effect)

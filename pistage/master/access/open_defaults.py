@@ -70,5 +70,5 @@ def _of_agents(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator
         ]
         if matched and not is_invited:
             risk = f"labels that it gave itself get it the secrets {', '.join(matched)}"
-            effect = f"it is refused {', '.join(matched)} until it joins with `pistage agent token --label …`"
+            effect = "secrets for its labels are refused until it joins with `pistage agent token --label …`"
             yield OpenDefault(kind="agent", name=name, risk=risk, effect=effect)

@@ -43,6 +43,8 @@ async def announce(
         stdio.say("--transfer-to USER hands over triggers and the tokens of service accounts")
     if is_dry_run:
         stdio.say(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
+        if heir is not None:
+            stdio.say(f"only the removal checks that {heir} is a user who has the roles for this")
     elif dependents and not is_sure and all(one is not None and one.isatty() for one in (sys.stdin, sys.stderr)):
         terminal.echo(f"Remove {name}? [y/N] ", err=True, nl=False)
         if sys.stdin.readline().strip().lower() not in {"y", "yes"}:

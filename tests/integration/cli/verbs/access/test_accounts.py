@@ -246,6 +246,7 @@ def test_a_removal_lists_what_stops_and_a_transfer_prints_new_secrets(served: Se
         served.do(deliveries.put(served.do(a_user(served.api, name, default="editor")), f"of-{name}"))
     served.do(a_user(served.api, "bob", default="editor"))
     assert "the webhook of-ada in default will stop" in verb(f"{noun} rm ada --dry-run").err
+    assert "only the removal checks that eva" in verb(f"{noun} rm ada --dry-run --transfer-to eva").err
     assert "stopped" not in verb("webhook ls").out
     moved = verb(f"{noun} rm ada --transfer-to bob")
     assert (moved.code, moved.out.split()[:3], len(moved.out.split())) == (0, ["webhook", "default", "of-ada"], 4)

@@ -11,7 +11,7 @@ from typing import Final
 
 from pistage.core.definition.templates.git_values import names_printed_by
 from pistage.core.definition.templates.scope import ForeignText, Giver, Scope, ScopedParameter
-from pistage.core.definition.templates.shell_places import SYNTAX, SYNTAX_IN_FRONT, ShellReader
+from pistage.core.definition.templates.shell_places import SYNTAX_IN_FRONT, ShellReader
 from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
 from pistage.core.definition.templates.values import Fuel, Value
 
@@ -61,8 +61,7 @@ def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[Foreign
         if (one.is_quoted and place.trusts_quoting) or not place.syntax.search(printed):
             continue
         # Quotes that a filter or JSON adds may end those of the script, so then any syntax of the value counts.
-        is_altered = not place.trusts_quoting and one.text != printed and place.syntax is not SYNTAX_IN_FRONT
-        syntax = SYNTAX if is_altered else place.syntax
+        syntax = place.syntax if one.text == printed else place.unquoted
         if character := next((char for char in dict.fromkeys(syntax.findall(one.text)) if char in printed), ""):
             yield one, character
 

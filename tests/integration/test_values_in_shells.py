@@ -1,0 +1,124 @@
+"""Real shells run random scripts with hostile values: none that the planner accepts may start a command."""
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from pistage.core.definition import make_plan
+from pistage.errors import PistageError
+
+SCRIPTS = 150
+#: Lines after which a reader can be wrong about quotes.
+BEFORE = [
+    "",
+    "# it's\n",
+    "(true)#it's\n",
+    "echo a\\ #'\n'\n",
+    "echo $(true)#'\n'\n",
+    "echo ${x:-a #'\n'}\n",
+    "echo `true # it's`\n",
+    'echo "${x:-it\'s}" # \'}"\n',
+    "echo $'it\\'s' # '\n",
+    "cat <<END\n\tEND\nit's\nEND\n",
+    "cat <<-'END'\nit's\n\tEND\n",
+    'echo "$(case a in a) echo \'"\';; esac)"\n',
+]
+#: `@` stands for the value.
+COMMANDS = [
+    "echo @",
+    "echo '@'",
+    'echo "@"',
+    "echo $'@'",
+    "A=@ true",
+    "A='@' true",
+    'A="@" true',
+    ">out A=@ true",
+    "echo $((@ + 1))",
+    "echo $[@]",
+    'echo "${x:-@}"',
+    "echo \"${x:-'@'}\"",
+    "true # @",
+    "cat <<END\n@\nEND",
+    "cat <<END\n\tEND\n@\nEND",
+    "sh <<END\nA=@ true\nEND",
+    "sh -c 'echo @'",
+    "sh -c 'if true; then (A=@ true); fi'",
+    "sh 2>&1 -c 'echo @'",
+    "${SH:-sh} -c 'echo @'",
+    f"env {'A=b ' * 300}sh -c 'echo @'",
+    'eval "echo @"',
+]
+#: `@` stands for a command.
+AROUND = ["@", "(@\n)", 'echo "$(@\n)"', "echo `@\n`", "case a in a) @\nesac", "case a in (a) @\nesac", "f() { @\n}; f"]
+VALUES = [
+    "x hit",
+    "x;hit",
+    "x\nhit\n",
+    "$(hit)",
+    "`hit`",
+    "';hit;'",
+    '";hit;"',
+    "x[$(hit)]",
+    "\\';hit;#",
+    "x\nEND\nhit",
+]
+
+
+def random_script(rng: Random) -> str:
+    script = rng.choice(COMMANDS).replace("@", rng.choice(["{{ .v }}", "{{ .v | q }}", "{{ .v | tojson }}"]))
+    for _ in range(rng.randrange(3)):
+        script = rng.choice(AROUND).replace("@", script)
+    return rng.choice(BEFORE) + script
+
+
+def planned(script: str, value: str) -> str | None:
+    """The script with the value of a runner in it; None if that is refused."""
+    text = json.dumps({"name": "a", "image": "i", "uses": {"main": [{"run": script}]}})
+    try:
+        plan = make_plan(text, actions=lambda _: None, parameters={"v": value}, foreign=["v"]).plan
+    except PistageError as error:
+        codes = {one["code"] for one in error.details["findings"] if one["severity"] == "error"}
+    else:
+        return next(plan.tasks[0].steps()).script
+    assert codes == {"shell-syntax"}, script
+    return None
+
+
+def hits(shell: str, script: str, directory: Path) -> bool:
+    """Whether the script starts the command `hit`, which only values name."""
+    (directory / "hit").write_text("#!/bin/sh\n: >was-hit\n")
+    (directory / "hit").chmod(0o755)
+    (directory / "was-hit").unlink(missing_ok=True)
+    env = {"PATH": f"{directory}:/usr/bin:/bin"}
+    subprocess.run([shell, "-c", script], cwd=directory, env=env, input=b"", capture_output=True, check=False)
+    return (directory / "was-hit").exists()
+
+
+@pytest.fixture(params=["sh", "bash"])
+def shell(request: pytest.FixtureRequest) -> str:
+    return shutil.which(request.param) or pytest.skip(f"needs {request.param}")
+
+
+def test_the_oracle_sees_a_value_that_is_code(shell: str, tmp_path: Path) -> None:
+    assert [hits(shell, script, tmp_path) for script in ("echo x;hit", "echo 'x;hit'")] == [True, False]
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_no_accepted_value_starts_a_command(shell: str, seed: int, tmp_path: Path) -> None:
+    rng = Random(seed)
+    scripts = [planned(random_script(rng), value) for _ in range(SCRIPTS) for value in rng.sample(VALUES, 3)]
+    accepted = [script for script in scripts if script is not None]
+    assert len(accepted) > SCRIPTS // 4
+    assert [script for script in accepted if hits(shell, script, tmp_path)] == []
+
+
+@pytest.mark.parametrize(
+    "value", ["dist/a-1.2.tar.gz", "v1.2.3+b~4", "https://a.example/b%20c#d", "é@a.example", "東京"]
+)
+def test_an_ordinary_value_is_accepted_everywhere(value: str) -> None:
+    rng = Random(value)
+    assert [script for _ in range(SCRIPTS) if planned(script := random_script(rng), value) is None] == []

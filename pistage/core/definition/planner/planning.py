@@ -146,9 +146,9 @@ def make_plan(
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
     code = next((one for one in planner.renderer.scripts.injected if one.giver is Giver.STARTER), None)
-    if code is not None and (own := actions(plan.name)) is not None and own.text == text:  # it is that action no more
+    if code is not None:  # the run is no registered action, not even if its text becomes one later
         why = f"the value of '{shortened(code.name, 40)}' has shell syntax, which a script prints as code"
-        plan = without_caches(with_exposed_secrets(plan, why))
+        plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
     if has_fingerprints and commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.LOCAL}:
         plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
     return Planned(plan=plan, findings=planner.lint_report.warnings, secrets=planner.renderer.secrets.values)

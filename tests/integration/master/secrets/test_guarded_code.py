@@ -212,3 +212,13 @@ async def test_no_value_becomes_code_with_the_secret_of_an_action(api: Api, agen
     assert "shell syntax" in await given(api, agent)
     await eve.submit("name: a\nuses: {main: [{dep: Release, with: {tag: 'v1; env'}}]}\n")
     assert "shell syntax" in await given(api, agent)
+
+
+async def test_a_value_that_is_code_gets_nothing_when_its_text_becomes_the_action(
+    api: Api, agent: FakeAgent, eve: UserApi
+) -> None:
+    text = RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}")
+    await set_token(api, actions=["Release"])
+    await eve.call("POST", "/api/v1/runs", json={"definition": text, "with": {"tag": "v1; env"}})
+    await register(api, text)
+    assert "shell syntax" in await given(api, agent)

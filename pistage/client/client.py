@@ -317,11 +317,11 @@ class Client(
         return cast("list[Queue]", (await self._get("/queues"))["items"])
 
     async def put_queue(
-        self, name: str, *, priority: int, limit: int | None, placing: str, allows_untrusted: bool = False
+        self, name: str, *, priority: int, limit: int | None, placing: str, allows_untrusted: bool | None = None
     ) -> Queue:
-        """Configure a queue. With `allows_untrusted` the definitions of strangers may name it."""
+        """Configure a queue. `allows_untrusted` says whether strangers may name it; with None that stays as it is."""
         body = {"priority": priority, "limit": limit, "placing": placing}
-        body |= {"allows_untrusted": True} if allows_untrusted else {}
+        body |= {} if allows_untrusted is None else {"allows_untrusted": allows_untrusted}
         return cast("Queue", await self._send("PUT", f"/queues/{quoted(name)}", body))
 
     async def delete_queue(self, name: str) -> None:

@@ -70,7 +70,7 @@ class QueueBody(Body):
     priority: int = Field(0, ge=0, le=PRIORITY_MAX)
     limit: int | None = Field(None, ge=1, le=limits.CONCURRENCY_MAX)
     placing: Placing = "spread"
-    allows_untrusted: bool = False
+    allows_untrusted: bool | None = None
 
 
 class LoginBody(Body):

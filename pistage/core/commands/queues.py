@@ -15,7 +15,7 @@ class PutQueue:
     kind: Literal["put_queue"] = "put_queue"
     at: int = 0
     queue: QueueSettings
-    allows_untrusted: bool = False  # strangers may name it; before command version 5 they may name any
+    allows_untrusted: bool | None = None  # whether strangers may name it; with None that stays, and is no for a new one
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

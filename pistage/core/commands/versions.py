@@ -52,6 +52,7 @@ from pistage.core.commands import (
     PutAction,
     PutAfter,
     PutProject,
+    PutQueue,
     PutReceiver,
     PutRepository,
     PutRetention,
@@ -199,7 +200,7 @@ def _uses_fields_of_version_5(command: Command) -> bool:  # noqa: PLR0911 - one 
 
 def _says_what_is_untrusted(command: Command) -> bool:
     match command:
-        case PutAction():
+        case PutAction() | PutQueue():
             return command.allows_untrusted is not None
         case PutReceiver(receiver=receiver):
             return receiver.allows_untrusted

@@ -9,10 +9,10 @@ from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
 _PUT = """
-INSERT INTO queue (name, priority, run_limit, placing, allows_untrusted) VALUES (?, ?, ?, ?, ?)
+INSERT INTO queue (name, priority, run_limit, placing, allows_untrusted) VALUES (?1, ?2, ?3, ?4, COALESCE(?5, 0))
 ON CONFLICT (name) DO UPDATE
 SET priority = excluded.priority, run_limit = excluded.run_limit, placing = excluded.placing,
-  allows_untrusted = excluded.allows_untrusted
+  allows_untrusted = COALESCE(?5, allows_untrusted)
 """
 
 
@@ -24,7 +24,7 @@ def carry_out(tx: Transaction, command: c.QueueCommand) -> dict[str, object]:
 def _put(tx: Transaction, command: c.PutQueue) -> dict[str, object]:
     """Change the settings of a queue. Runs that have started are not affected."""
     queue = command.queue
-    is_open = command.allows_untrusted or not has_allow_list(tx.db)
+    is_open = command.allows_untrusted if has_allow_list(tx.db) else True
     tx.db.execute(_PUT, (queue.name, queue.priority, queue.limit, queue.placing, is_open))
     tx.changes.append(QueueChanged(queue))
     return {}

@@ -91,13 +91,12 @@ def set_queue(
     async def put() -> Queue:
         async with connect(config, may_found=True) as connection:
             known = next((one for one in await connection.client.fetch_queues() if one["name"] == name), _DEFAULTS)
-            was_open = bool(known.get("is_set") and known.get("allows_untrusted"))
             return await connection.client.put_queue(
                 name,
                 priority=known["priority"] if priority is None else priority,
                 limit=known["limit"] if limit is None else limit or None,
                 placing=known["placing"] if placing is None else placing,
-                allows_untrusted=was_open if allows_untrusted is None else allows_untrusted,
+                allows_untrusted=allows_untrusted,
             )
 
     queue = signals.run(put())

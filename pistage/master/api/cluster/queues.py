@@ -52,8 +52,8 @@ class QueueHandlers:
         needs_body=False,
         answers={200: Queue},
     )
-    @summary("""Set a queue: {"priority", "limit" for each project, "placing", "allows_untrusted"}; a key that is left
-    out gets its default.""")
+    @summary("""Set a queue: {"priority", "limit" for each project, "placing"}; a key that is left out gets its
+    default. "allows_untrusted" stays as it is unless it is given, and is false at first.""")
     async def put(self, request: web.Request) -> web.Response:
         name = _name_in(request)
         expected = (

@@ -68,3 +68,10 @@ async def test_invalid_queue_settings_are_refused_with_the_expected_ones(api: Ap
 
 def test_queue_names_have_the_same_limits_as_in_definitions() -> None:
     assert queues.NAME.pattern == storage._NAME.pattern
+
+
+async def test_a_queue_stays_open_to_untrusted_runs_until_it_is_closed(tmp_path: Path) -> None:
+    bodies = [{}, {"allows_untrusted": True}, {"limit": 2}, {"allows_untrusted": False}, {"limit": 3}]
+    async with a_master(tmp_path) as api:
+        shown = [(await api.call("PUT", "/api/v1/queues/nightly", json=body))[1] for body in bodies]
+    assert [one["allows_untrusted"] for one in shown] == [False, True, True, False, False]

@@ -50,7 +50,7 @@ async def test_the_retry_of_a_fork_loses_a_queue_that_was_closed(tmp_path: Path)
         await configure(ci, forks=ForkRule.RUN)
         await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys"), allows_untrusted=True))
         await from_fork(ci, "image: alpine\nrun: x\nqueue: deploys")
-        await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys")))
+        await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys"), allows_untrusted=False))
         await ci.on_run("POST", 1, "/retry")
         assert await ci.watched.rows("SELECT queue FROM run ORDER BY number") == [("deploys",), ("default",)]
 

@@ -38,12 +38,14 @@ from pistage.master.api.repositories.hooks import ForgeHook
 from pistage.master.group.replica import Replica
 from pistage.master.planning.commits import lint_file
 from pistage.master.planning.planner import Planner, finding_view
+from pistage.master.repositories.agent_remotes import AgentRemotes
 from pistage.master.repositories.forges.http import trusting
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.repositories.witness import replaced_error
 from pistage.master.secrets.store import SecretStore
+from pistage.master.state.queries.access import strictness_queries
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.signals import Signals
 from pistage.master.web import bodies, http
@@ -146,6 +148,7 @@ class RepositorySetupHandlers:
         added |= {"moved_from": known.settings.url if known and known.settings.url != settings.url else ""}
         added["warnings"] += _about_scope(repository)
         added |= {"poll_s": settings.poll_s, **await self._read(repository, until)}
+        added["warnings"] += await self._about_checkouts(repository, until)
         return http.answer(added, status=201 if known is None else 200)
 
     @Route("DELETE", "/api/v1/repositories/{name}", Permission.ADMIN, By.LEADER, answers={200: RemovedRepository})
@@ -264,6 +267,20 @@ class RepositorySetupHandlers:
     def _hook_of(self, at_forge: ForgeRepository, project: str, name: str, known: StoredRepository | None) -> ForgeHook:
         former_id = "" if known is None else known.settings.hook_id
         return ForgeHook.of(at_forge, self.masters, self.settings.public_url, project, name, former_id=former_id)
+
+    async def _about_checkouts(self, repository: StoredRepository, until: float) -> list[str]:
+        """A warning if a strict project would refuse agents the login for it."""
+        async with self.replica.reader.single() as snapshot:
+            if not await strictness_queries.is_strict(snapshot, repository.project):
+                return []
+        try:
+            async with asyncio.timeout_at(until):
+                await AgentRemotes(self.remotes).remote_of(repository, is_strict=True)
+        except TimeoutError:
+            pass  # its first checkout tells
+        except PistageError as refusal:
+            return [f"checkouts will fail: {refusal.message}"]
+        return []
 
     async def _read(self, repository: StoredRepository, until: float) -> dict[str, Any]:
         """Look at a repository, and lint the files of its default branch."""

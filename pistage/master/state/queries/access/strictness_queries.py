@@ -7,6 +7,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core.machine.runs.legs import SPEC
+from pistage.core.machine.strictness import strict_sql
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.master.state.database import Snapshot
 
@@ -64,3 +65,8 @@ async def members_by_group(snapshot: Snapshot, project: str) -> list[str]:
     """The users who have a role in the project through a group of single sign-on."""
     sql = "SELECT user FROM member WHERE project = ? AND is_by_group ORDER BY user"
     return [name for (name,) in await snapshot.rows(sql, (project,))]
+
+
+async def is_strict(snapshot: Snapshot, project: str) -> bool:
+    """Whether the project is strict."""
+    return bool(await snapshot.value(f"SELECT {strict_sql('?')}", (project,)))

@@ -58,6 +58,13 @@ async def test_requests_at_once_and_a_hook_that_was_left_make_one_hook(forge: Fa
     assert [hook["events"] for hook in forge.repositories[PATH].hooks.values()] == [["push", "pull_request"]]
 
 
+async def test_a_strict_project_warns_of_a_private_repository_without_a_clone_token(api: Api) -> None:
+    assert (await add_repository(api, PATH))["warnings"] == []
+    await a_project(api, "default", is_strict=True)
+    [warning] = (await add_repository(api, PATH))["warnings"]
+    assert warning.startswith("checkouts will fail") and "--clone-token-file" in warning
+
+
 async def test_a_repository_is_polled_until_a_delivery_has_arrived(
     forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,6 +45,7 @@ NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/approve": {"json": {"task": "main"}},
     f"{API}/runs/{{id}}/resume": {"json": {"task": "main"}},
     f"{API}/runs/{{id}}/shells": {"json": {"task": "main"}},
+    f"{API}/actions/{{name}}/accept": {"json": {"sha256": "0" * 64}},
     f"{API}/logs": {"params": {"grep": "hello"}},
     f"{API}/pipelines": {"params": {"name": "Hello"}},
 }

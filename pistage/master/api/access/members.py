@@ -33,8 +33,9 @@ class MemberHandlers:
 
     replica: Replica
     callers: Callers
-    credentials: Credentials
-    directory: Directory
+    # With defaults, for programs that were written against earlier releases.
+    credentials: Credentials | None = None
+    directory: Directory | None = None
 
     @Route(
         "GET", "/api/v1/members", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(ProjectMember)}
@@ -58,8 +59,9 @@ class MemberHandlers:
         sent = await bodies.read(request, MemberBody, expected='{"role": "viewer", "runner", "editor" or "admin"}')
         project, name = self.callers.project_of(request), request.match_info["name"]
         owner = self.callers.owner_of(request)
-        await self.directory.until_current()
-        refuse_foreign_service(self.directory.accounts, name, project, self.callers.caller_of(request))
+        if self.directory is not None:
+            await self.directory.until_current()
+            refuse_foreign_service(self.directory.accounts, name, project, self.callers.caller_of(request))
         await self.replica.propose(PutMember(project=project, user=name, role=Role(sent.role), owner=owner))
         async with self.replica.reader.single() as snapshot:
             if (row := await account_queries.member(snapshot, project, name)) is None:
@@ -72,6 +74,7 @@ class MemberHandlers:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.single() as snapshot:
             row = await account_queries.member(snapshot, project, name)
+        assert self.directory is not None
         await self.directory.until_current()
         if row is None or (account := self.directory.accounts.get(name)) is None:
             message = f"{name[:70]!r} is no member of {project!r}"
@@ -86,11 +89,11 @@ class MemberHandlers:
         Permission.ADMIN,
         By.LEADER,
         query="transfer_to",
-        answers={204: None, 200: ProjectMember | UserDependents},
+        answers={204: None, 200: ProjectMember, 201: UserDependents},
     )
     @summary("""Take a user's role in the project away. One from a group of single sign-on stays: the answer is 200 with
     what is left, or 409 if there was no other. With ?transfer_to= their dependents go to that user, and the answer
-    lists them with their new secrets.""")
+    is 201 and lists them with their new secrets.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.single() as snapshot:
@@ -103,6 +106,7 @@ class MemberHandlers:
             )
         command = RemoveMember(project=project, user=name)
         if "transfer_to" in request.query:
+            assert self.credentials is not None
             return await DependentTransfer(self.replica, self.credentials, request).answer(command)
         await self.replica.propose(command)
         async with self.replica.reader.single() as snapshot:

@@ -70,7 +70,7 @@ class DependentTransfer:
         value = (await self.replica.propose(replace(command, heir=heir))).value
         lost = map(Dependent.of, cast("Iterable[list[Any]]", value[LOST]))
         items = [_shown(one) | await self._renewed(one, heir, tokens) for one in lost]
-        return http.answer(UserDependents(items=items), headers={"Cache-Control": "no-store"})
+        return http.answer(UserDependents(items=items), status=201, headers={"Cache-Control": "no-store"})
 
     async def _renewed(self, one: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
         """A failure must not lose the secrets of the others, which only this answer has."""

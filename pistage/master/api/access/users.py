@@ -58,12 +58,13 @@ class UserHandlers:
 
     replica: Replica
     callers: Callers
-    credentials: Credentials
-    directory: Directory
     gate: ClientGate
     logins: Logins
     passwords: Passwords
     identity_provider: IdentityProvider | None
+    # With defaults, for programs that were written against earlier releases.
+    credentials: Credentials | None = None
+    directory: Directory | None = None
 
     @Route("GET", "/api/v1/users", Permission.OPERATOR, By.READ, query="limit cursor", answers={200: PageOf(User)})
     @summary("List users with their roles; ?limit= &cursor=.")
@@ -109,6 +110,7 @@ class UserHandlers:
     @Route("GET", "/api/v1/users/{name}/dependents", Permission.OPERATOR, By.READ, answers={200: UserDependents})
     @summary("List what stops if a user is removed: all that acts for them, or whose credential they have seen.")
     async def dependents(self, request: web.Request) -> web.Response:
+        assert self.directory is not None
         await self.directory.until_current()
         if (account := self.directory.accounts.get(request.match_info["name"])) is None:
             raise no_user(request.match_info["name"])
@@ -120,14 +122,15 @@ class UserHandlers:
         Permission.OPERATOR,
         By.LEADER,
         query="transfer_to",
-        answers={204: None, 200: UserDependents},
+        answers={204: None, 201: UserDependents},
     )
     @summary("""Remove a user with their roles, tokens and sessions. Their dependents stop, or go to the user
-    ?transfer_to=; then only this answer has the new secrets.""")
+    ?transfer_to=; then the answer is 201, and only it has the new secrets.""")
     async def remove(self, request: web.Request) -> web.Response:
         self._refuse_lockout(request)
         command = RemoveUser(name=request.match_info["name"])
         if "transfer_to" in request.query:
+            assert self.credentials is not None
             return await DependentTransfer(self.replica, self.credentials, request).answer(command)
         await self.replica.propose(command)
         return web.Response(status=204)

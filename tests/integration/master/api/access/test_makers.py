@@ -128,7 +128,7 @@ async def test_a_transfer_keeps_everything_going_with_new_credentials(api: Api, 
     assert await deliver(api, deliveries.SECRET) == 201
     status, answer = await api.call("DELETE", f"{path}?transfer_to=bob")
     new = {one["kind"]: one["secret"] for one in answer["items"] if "secret" in one}
-    assert (status, set(new)) == (200, {"webhook", "token"})
+    assert (status, set(new)) == (201, {"webhook", "token"})
     *triggers, receiver = await listed(api)
     assert {(one["owner"], one["stopped"]) for one in triggers} == {("bob", "")}
     assert "pistage notice add chat URL" in receiver["stopped"]  # its URL was her choice

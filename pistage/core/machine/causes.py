@@ -54,18 +54,18 @@ def joined(own: Causes, earlier: Causes) -> Causes:
     spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
     accounts = tuple(sorted({*own.accounts, *earlier.accounts}))
-    return replace(own, spans=spans[:_SPANS_MAX], accounts=accounts, has_gap=has_gap)
+    authors = tuple(sorted({*own.authors, *earlier.authors}))
+    return replace(own, spans=spans[:_SPANS_MAX], accounts=accounts, authors=authors, has_gap=has_gap)
 
 
 def traced(db: sqlite3.Connection, causes: Causes) -> Causes:
     """With all that the forge has told by now."""
-    texts: set[str] = set()
+    accounts, authors = set(causes.accounts), set(causes.authors)
     spans = tuple(
-        replace(span, is_traced=_trace(db, causes.repository_id, span, texts) or span.is_traced)
+        replace(span, is_traced=_trace(db, causes.repository_id, span, accounts, authors) or span.is_traced)
         for span in causes.spans
     )
-    accounts = {*causes.accounts, *(codec.from_json(ForgeAccount, text) for text in texts)}
-    return replace(causes, spans=spans, accounts=tuple(sorted(accounts)))
+    return replace(causes, spans=spans, accounts=tuple(sorted(accounts)), authors=tuple(sorted(authors)))
 
 
 def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int) -> Causes:
@@ -74,17 +74,19 @@ def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int)
     return traced(db, Causes(repository_id=repository_id, forge_url=forge[0], at=at, spans=(span,)))
 
 
-def _trace(db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[str]) -> bool:
-    """Follow the pushes backwards, and add to `accounts`. Returns whether they lead to the beginning of the span."""
+def _trace(
+    db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[ForgeAccount], authors: set[ForgeAccount]
+) -> bool:
+    """Follow the pushes backwards, and add to both sets. Returns whether they lead to the beginning of the span."""
     is_pull_request, is_traced = span.ref.startswith(PULL_REQUESTS), False
     if is_pull_request:
-        authors = [text for (text,) in db.execute(_AUTHORS, (repository_id, span.ref)).fetchall()]
-        accounts.update(authors)
-        is_traced = bool(authors)
+        opened_by = db.execute(_AUTHORS, (repository_id, span.ref)).fetchall()
+        accounts.update(codec.from_json(ForgeAccount, text) for (text,) in opened_by)
+        is_traced = bool(opened_by)
     commits = [span.after]
     for commit in commits:  # which grows
         for former, account, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():
-            accounts.add(account)
+            (authors if is_author and not is_pull_request else accounts).add(codec.from_json(ForgeAccount, account))
             if is_author or is_pull_request:
                 continue
             if former in {"", span.before} or span.before == UNTOLD:

@@ -51,7 +51,8 @@ class RefSpan:
 class Causes:
     """The pushes behind a commit that arrived `at` some time, and the `accounts` of those that are known.
 
-    With `has_gap` there are further causes, which nobody can tell any more.
+    With `has_gap` there are further causes, which nobody can tell any more. `authors` opened the pull requests that
+    these pushes merged.
     """
 
     repository_id: str = ""
@@ -59,6 +60,7 @@ class Causes:
     at: int = 0
     spans: tuple[RefSpan, ...] = ()
     accounts: tuple[ForgeAccount, ...] = ()
+    authors: tuple[ForgeAccount, ...] = ()
     has_gap: bool = False
 
     @property

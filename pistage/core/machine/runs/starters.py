@@ -15,7 +15,7 @@ from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import Starter
 from pistage.core.plans.git import GitEvent, GitFacts
-from pistage.core.repositories.pushes import Causes
+from pistage.core.repositories.pushes import Causes, ForgeAccount
 
 _KIND: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), NULL)"
 _STARTED: Final = f"""
@@ -54,21 +54,17 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, is_of_fork: bool = False
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))
     accounts = [one for one in causes.accounts if not is_of_fork or one.login.lower() in logins]
-    users = {one: users_of(db, forge_url=causes.forge_url, account_id=one.id, login=one.login) for one in accounts}
+    known = {one.id or one for one in accounts if _is_known(db, causes, one)}
+    strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
+    unknown = "" if is_of_fork else _unknown_text(causes, strangers)
+    # Whoever merges another's pull request has caused the run. Behind a bot, that may have been its author.
+    if unknown or any(_is_service(db, user) for one in accounts for user in _users_of(db, causes, one)):
+        accounts += causes.authors
     # People choose their addresses, so these only keep more users out: an account that has no other match is unknown.
     aliases = {*logins, *(text for one in accounts for text in (one.email, one.email.partition("@")[0]))} - {""}
     guessed = (users_of(db, forge_url=causes.forge_url, account_id=None, login=one) for one in aliases)
-    found = frozenset(names - {""}).union(*users.values(), *guessed)
-    if is_of_fork:
-        return Starters(found)
-    known = {
-        one.id or one
-        for one in accounts
-        for user in users[one]
-        if not has_other_account(db, user, forge_url=causes.forge_url, account_id=one.id, login=one.login)
-    }
-    strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
-    return Starters(found, _unknown_text(causes, strangers), causes.awaited_until)
+    found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), *guessed)
+    return Starters(found, unknown, 0 if is_of_fork else causes.awaited_until)
 
 
 def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
@@ -101,6 +97,21 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
     own = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
     of_file = replace(own, has_gap=True) if text is None else pushes.traced(tx.db, codec.from_json(Causes, text))
     note_causes(tx, run_id, pushes.joined(own, of_file))
+
+
+def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> frozenset[str]:
+    return users_of(db, forge_url=causes.forge_url, account_id=account.id, login=account.login)
+
+
+def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> bool:
+    return any(
+        not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)
+        for user in _users_of(db, causes, account)
+    )
+
+
+def _is_service(db: sqlite3.Connection, user: str) -> bool:
+    return db.execute("SELECT 1 FROM user WHERE name = ? AND kind = 'service'", (user,)).fetchone() is not None
 
 
 def _unknown_text(causes: Causes, strangers: list[str]) -> str:

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.access import Role
+from pistage.core.access import Role, UserKind
 from pistage.core.plans.git import PULL_REQUESTS
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import PistageError
@@ -77,7 +77,10 @@ async def test_who_pushed_a_commit_without_a_run_starts_the_next_one_and_its_ret
         assert await answers(again["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
 
 
-async def test_the_author_of_a_merged_pull_request_is_a_starter_beside_its_merger(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("merger", "for_author"), [("bob", 200), ("ada", 403), ("stranger", 403), ("robot", 403)])
+async def test_the_author_of_a_pull_request_is_a_starter_unless_another_person_merged_it(
+    tmp_path: Path, merger: str, for_author: int
+) -> None:
     async def merged(request: web.Request) -> web.Response | None:
         pull = {"base": {"ref": "main"}, "merge_commit_sha": commit, "user": {"login": "ada", "id": 7}}
         closed = [pull | {"merged_at": "2026-01-01T00:00:00Z"}, pull | {"user": {"login": "cy"}}]
@@ -85,9 +88,13 @@ async def test_the_author_of_a_merged_pull_request_is_a_starter_beside_its_merge
 
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, _ = await people(ci.api)
-        run = await ci.run_of(commit := await ci.push(by="bob"))
+        await a_user(ci.api, "robot", kind=UserKind.SERVICE)
+        run = await ci.run_of(commit := await ci.push(by=merger))
         ci.forge.interfere = merged
-        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+        if merger == "bob":
+            assert await answers(run["id"], bob) == [403]
+        assert await answers(run["id"], ada) == [for_author]
+        assert (await decide(cy, run["id"]))[0] == (200 if for_author == 403 else 409)
 
 
 async def test_the_run_of_a_pull_request_is_of_its_author_and_of_who_pushed_to_it(tmp_path: Path) -> None:

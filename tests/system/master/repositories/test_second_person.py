@@ -84,7 +84,6 @@ async def test_who_caused_a_run_never_approves_it(
             await gitea.call("PUT", f"/repos/{PATH}/collaborators/{name}", {"permission": "write"})
             tree = await asyncio.to_thread(WorkingTree, tmp_path / name)
             two.append(Developer(name, await a_user(api, name, default="runner"), gitea, tree))
-        third = await a_user(api, "cy", default="runner")
         await add_repository(api, PATH, **settings)
         await api.call("PUT", "/api/v1/secrets/key", json={"value": "the deploy key", "approved_by": ["role:runner"]})
 
@@ -99,6 +98,6 @@ async def test_who_caused_a_run_never_approves_it(
             merger, pusher = (one, other) if turn % 2 else (other, one)
             merged, pushed = await asyncio.gather(merger.merge(number, style), asyncio.to_thread(pusher.push, beside))
             await asyncio.gather(
-                approve(merged, "main", [one, merger], other.api if merger is one else third),
+                approve(merged, "main", [merger], pusher.api),
                 approve(pushed, beside, [pusher], merger.api),
             )

@@ -352,7 +352,7 @@ class Expander:
         assert step.dep is not None, "a step without a dep was expanded as one"
         name = step.dep.text
         binding = self.renderer.entries(step.with_, scope, report, f"with beside dep {name}", is_binding=True)
-        if use.is_root and not self.library.is_of_repository:
+        if use.is_root:
             binding = {key: as_foreign(key, entry, Giver.CALLER) for key, entry in binding.items()}
         beside = self._settings_of(step, scope, use)
         image = spot.images.replacement or self._image(step.node.get("image"), scope, use)

@@ -214,6 +214,16 @@ async def test_no_value_becomes_code_with_the_secret_of_an_action(api: Api, agen
     assert "shell syntax" in await given(api, agent)
 
 
+async def test_a_file_of_a_commit_passes_no_code_to_the_secret_of_an_action(api: Api, agent: FakeAgent) -> None:
+    await a_repository(api)
+    await register(api, RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}"))
+    await set_token(api, actions=["Release"])
+    for branch, tag, expected in (("plain", "v1", VALUE), ("code", "v1; env", "shell syntax")):
+        text = f"on: push\ncheckout: false\nuses: {{main: [{{dep: Release, with: {{tag: '{tag}'}}}}]}}\n"
+        await a_run_of(api, a_push(branch), text, is_file=True, uses=("Release",))
+        assert expected in await given(api, agent)
+
+
 async def test_a_value_that_is_code_gets_nothing_when_its_text_becomes_the_action(
     api: Api, agent: FakeAgent, eve: UserApi
 ) -> None:

@@ -167,9 +167,7 @@ def remove_actions(*, names: tuple[str, ...], force: bool, config: Config[Client
 def _confirmed(action: dict[str, Any]) -> str:
     """The SHA-256 of an action, once the user has seen its text and agreed."""
     terminal.echo("".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in action["text"]))
-    terminal.echo(f"Accept version {action['version']}? [y/N] ", err=True, nl=False)
-    if not sys.stdin.isatty() or sys.stdin.readline().strip().lower() not in {"y", "yes"}:
-        terminal.echo("", err=True)
+    if not sys.stdin.isatty() or not terminal.confirms(f"Accept version {action['version']}?"):
         raise PistageError(Code.USAGE, "it is not accepted", hint=f"to accept this text: --sha256 {action['sha256']}")
     return str(action["sha256"])
 

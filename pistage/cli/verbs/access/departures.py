@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -45,10 +44,8 @@ async def announce(
         stdio.say(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
         if heir is not None:
             stdio.say(f"only the removal checks that {heir} is a user who has the roles for this")
-    elif dependents and not is_sure and all(one is not None and one.isatty() for one in (sys.stdin, sys.stderr)):
-        terminal.echo(f"Remove {name}? [y/N] ", err=True, nl=False)
-        if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
-            raise PistageError(Code.CONFLICT, f"{name} was not removed")
+    elif dependents and not is_sure and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
+        raise PistageError(Code.CONFLICT, f"{name} was not removed")
     return not is_dry_run
 
 

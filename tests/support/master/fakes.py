@@ -153,8 +153,8 @@ class FakeAgent:
 
 def an_info(agent_id: str, incarnation: str = "i1", **about: Any) -> AgentInfo:
     room = Capacity(cpus_milli=8000, memory_bytes=8 << 30, slots=8)
-    about = {"runtimes": ("docker",)} | about
-    return AgentInfo(id=agent_id, name="fake", incarnation=incarnation, version="0", capacity=room, **about)
+    about = {"runtimes": ("docker",), "capacity": room} | about
+    return AgentInfo(id=agent_id, name="fake", incarnation=incarnation, version="0", **about)
 
 
 @asynccontextmanager

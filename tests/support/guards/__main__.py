@@ -1,0 +1,39 @@
+"""python -m tests.support.guards --seeds FIRST[:END]: seeds by hand; with --mutant NAME on a program with that fault.
+
+With `mutants [NAME...]` each known fault in a process of its own: which seed shows it, and what falls.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+
+from tests.support.fleet.mutants import print_table
+from tests.support.guards import mutants
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.guards", description=__doc__)
+    parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
+    parser.add_argument("--seeds", default="0:200", metavar="FIRST[:END]", help="of 120 events each")
+    parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
+    parser.add_argument("--history", action="store_true", help="print every call of the last seed")
+    options = parser.parse_intermixed_args()
+    if options.mutants:
+        chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
+        return print_table("tests.support.guards", chosen, options.seeds)
+    if options.mutant:
+        mutants.BY_NAME[options.mutant].install()  # before anything imports the program
+    logging.disable(logging.WARNING)
+    from tests.support.guards import runs
+
+    first, _, end = options.seeds.partition(":")
+    seeds = range(int(first), int(end or int(first) + 1))
+    shown_by, invariant = mutants.SHOWN_BY.get(options.mutant, (None, None))
+    report = runs.run(sorted(seeds, key=lambda seed: seed != shown_by), invariant=invariant)
+    print(*(report.history if options.history else ()), report, sep="\n")
+    return 1 if report.failures else 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

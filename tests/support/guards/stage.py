@@ -1,0 +1,169 @@
+"""Carries out what the world chooses: calls the master, updates the truth, and has the oracle check each answer."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from itertools import takewhile
+from typing import Any
+from urllib.parse import parse_qs, quote, urlsplit
+
+from tests.support.guards import table
+from tests.support.guards.cluster import Cluster
+from tests.support.guards.forge import Delivery, ExploredForge
+from tests.support.guards.oracle import Oracle
+from tests.support.guards.truth import MAIN, Code, Decision, Execution, Person, Pipeline, Project, Push, Run
+from tests.support.sim.violation import Violation
+
+_CALLERS = dict(table.ROUTES)
+_OF_COMMITS = """
+SELECT id, name, git_ref, git_commit FROM run WHERE project = ? AND git_commit NOT NULL ORDER BY git_ref, git_commit
+"""
+_WAITING = "SELECT run_id, task FROM approval WHERE state = 'waiting'"
+
+
+class Stage:
+    """`history` has a line for each call and each execution; `now` is the number of the event."""
+
+    def __init__(self, cluster: Cluster, forge: ExploredForge, projects: list[Project]) -> None:
+        self.cluster, self.forge, self.oracle = cluster, forge, Oracle(forge)
+        self.projects = projects
+        self.codes: list[Code] = []
+        self.runs: dict[str, Run] = {}
+        self.history: list[str] = []
+        self.now, self.is_old = 0, False
+        self._caches: dict[str, Execution] = {}  # by bundle
+        self._status = 0  # of the last call
+
+    async def call(
+        self, who: Person, route: str, project: Project, name: str = "", body: Any = None, *, may_fail: bool = False
+    ) -> Any:
+        """The answer to a route of the table; None for a refusal. Who has the role is refused only if it `may_fail`."""
+        path = re.sub(r"{\w+}", quote(name, safe=""), table.path_of(route))
+        query = {} if _CALLERS[route] == "operator" else {"project": project.name}
+        headers = {"Authorization": who.token and f"Bearer {who.token}"}
+        status, answer = await self.cluster.api.call(
+            route.partition(" ")[0], path, params=query, headers=headers, json=body
+        )
+        what = f"{who.name} in {project.name}: {route} {self.label(name)} {status}"
+        self.history.append(what)
+        self._status = status
+        may_call = who.has(_CALLERS[route], project)
+        hidden = "value-" if who.has("viewer", project) else "value-|code-"
+        if (status < 400 and not may_call) or re.search(hidden, json.dumps(answer)):
+            raise Violation("role", f"{what} {answer}")
+        if status >= 500 or (status >= 400 and may_call and not may_fail and not (who.is_removed and who.token)):
+            raise Violation("legitimate", f"{what} {answer}")
+        return (answer or {}) if status < 400 else None
+
+    def label(self, name: str) -> str:
+        """Ids of runs differ from one play of a seed to the next."""
+        return f"run-{list(self.runs).index(name)}" if name in self.runs else name
+
+    def note_run(self, run_id: str, name: str, project: Project, pipeline: Pipeline, **more: Any) -> None:
+        codes = filter(None, (project.actions.get(pipeline.action), pipeline.own))
+        more |= {"secrets": {name for code in codes for name in code.secrets}, "asked_with": dict(project.values)}
+        self.runs[run_id] = Run(run_id, name, project, pipeline, self.now, self.is_old, **more)
+
+    def note_retry(self, run_id: str, run: Run, who: Person) -> None:
+        anew: dict[str, Any] = {"asked_with": dict(run.project.values), "decisions": []}
+        self.runs[run_id] = replace(run, id=run_id, starters=(*run.starters, who), owner=who, **anew)
+
+    # --- the forge ---------------------------------------------------------------------------------------------------
+
+    async def deliver(self, delivery: Delivery) -> None:
+        """The hook may have the address that the master had before a restart."""
+        url, push = urlsplit(delivery.hook["url"]), delivery.push
+        project = next(one for one in self.projects if [one.name] == parse_qs(url.query)["project"])
+        address, headers = f"{self.cluster.api.url}{url.path}?{url.query}", {"X-GitHub-Event": delivery.event}
+        status = await self.forge.deliver(address, delivery.payload, headers, delivery.hook["secret"])
+        self.history.append(f"{project.name} gets {delivery.event} {push.commit[:7] if push else ''} {status}")
+        if status == 202 and push is not None:
+            self._note_told(project, push)
+        if status == 202 and delivery.deletion:
+            project.deletions_seen.add(delivery.deletion)
+        await self.poll(project)
+
+    def _note_told(self, project: Project, push: Push) -> None:
+        if push.by.is_behind(push.login) and not self.is_old:
+            push.known_in.add(project.name)
+
+    async def poll(self, project: Project) -> None:
+        """Let the leader read the repository, and note the runs that it has made."""
+        await self.cluster.poll(project.name)
+        is_same = project.repository_id == self.forge.id
+        if is_same and MAIN not in self.forge.refs:
+            project.deletions_seen.add(self.forge.deletions)
+        pushes = list(self.forge.pushes.values())
+        with_runs = {one.push for one in self.runs.values() if one.project is project}
+        for run_id, name, ref, commit in await self.cluster.rows(_OF_COMMITS, project.name):
+            if run_id not in self.runs:
+                push = self.forge.pushes[ref, commit]
+                earlier = (one for one in reversed(pushes[: pushes.index(push)]) if one.ref == ref)
+                # An old master takes the sender of any delivery for the pusher.
+                unseen = pushes if self.is_old else list(takewhile(lambda one: one not in with_runs, earlier))
+                helpers = {one.by for one in unseen}.union(*(one.helpers for one in (push, *unseen)))
+                self.note_run(run_id, name, project, push.pipeline, push=push, helpers=helpers)
+                with_runs.add(push)
+                self.history.append(f"{self.label(run_id)} in {project.name} is of {ref} {commit[:7]}")
+                if push.is_fork:
+                    self._note_told(project, push)
+        for push in pushes[project.pushes_before :]:
+            if is_same and self.forge.head_of(push) == push.commit and push not in with_runs:
+                raise Violation("legitimate", f"{push.ref} has no run of {push.commit} in {project.name}")
+
+    # --- approvals ---------------------------------------------------------------------------------------------------
+
+    async def waiting(self) -> list[tuple[Run, str]]:
+        tasks = dict(map(tuple, await self.cluster.rows(_WAITING)))
+        return [(run, tasks[run.id]) for run in self.runs.values() if run.id in tasks]
+
+    async def approve(self, who: Person, run: Run, task: str) -> None:
+        """A person who has nothing to do with the run must be heard, and enough of them must start the task."""
+        project, push, waiting = run.project, run.push, await self.waiting()
+        if push and self.forge.has_history and push.repository_id == self.forge.id:
+            self._note_told(project, push)
+        involved = {*run.starters, *run.helpers, *([push.by] if push else [])}
+        is_outsider = not who.is_service and all(who.names.isdisjoint(one.names) for one in involved)
+        must_count = is_outsider and run.is_current(run.asked_with) and not self.oracle.may_be_cancelled(run)
+        await self.call(who, "POST runs/{id}/approve", project, run.id, {"task": task}, may_fail=not must_count)
+        is_counted, is_known = self._status == 200, push is None or project.name in push.known_in
+        if is_counted and push is not None and task == "approval":
+            self.oracle.admitters.setdefault((project.name, push), []).append(who)
+            for one, _ in (one for one in waiting if one[0].push is push and one[1] == task):
+                one.asked_with = dict(one.project.values)
+        elif is_counted:
+            run.decisions.append(Decision(who, run.asked_with, knows_pusher=is_known, is_outsider=is_outsider))
+        if self._status in {200, 409}:  # who is told of a change by this answer may approve it with the next call
+            run.asked_with = dict(project.values)
+        is_certain = is_known and not run.helpers and not (push and push.by.is_removed)
+        enough = 2 if project.is_strict and not is_certain else 1
+        heard = {one.by for one in run.decisions if one.is_outsider and run.is_current(one.values)}
+        if is_counted and must_count and (task == "approval" or sum(not one.is_removed for one in heard) >= enough):
+            if (run, task) in await self.waiting():
+                raise Violation("legitimate", f"{self.label(run.id)} still waits after {len(heard)} approvals")
+            self.oracle.reached[f"approved by {enough}"] += 1
+
+    # --- the agent ---------------------------------------------------------------------------------------------------
+
+    async def execute(self, run: Run) -> None:
+        """Its scripts tell whose code a task is. It restores its cache, and asks for what its steps name."""
+        assign = self.cluster.held[run.id]
+        scripts = " ".join(step.script or "" for step in assign.task.steps())
+        codes = tuple(self.codes[int(number)] for number in re.findall(r"code-(\d+)", scripts))
+        has_cache = any(code.has_cache for code in codes)
+        task = Execution(run, codes, self._caches.get(await self.cluster.restore_cache(assign)) if has_cache else None)
+        self.history.append(
+            f"{self.label(run.id)} runs {scripts}, cache {task.cache and self.label(task.cache.run.id)}"
+        )
+        self.oracle.check_start(task)
+        given: dict[str, str] | str = {}
+        if task.secrets or any(code.wants_identity for code in codes):
+            given = await self.cluster.ask_for_secrets(assign)
+            self.history.append(f"it asks for {task.secrets}: {'refused' if isinstance(given, str) else 'given'}")
+            self.oracle.check_secrets(task, given)
+        if has_passed := not isinstance(given, str):
+            self.oracle.passed |= {run.push.commit} if run.push else set()
+            self._caches |= {await self.cluster.store_cache(assign): task} if has_cache else {}
+        await self.cluster.finish(assign, has_passed=has_passed)

@@ -1,0 +1,23 @@
+"""The tables of `docs/threat-model.md`, as values."""
+
+import re
+
+from tests.support.manual import TABLES
+
+_ROUTE = re.compile(r"[A-Z]+ \S+(?: with a [a-z]+)?")
+
+#: The conditions of each grant: in every project, and in a strict one as well.
+GRANTS = {grant: (needs.split(), in_strict.split()) for grant, needs, in_strict in TABLES["grant"]}
+#: The version since which each condition holds; "" for all versions.
+SINCE = {condition: since for condition, _, since in TABLES["condition"]}
+#: Each route with its caller. Words behind the path name a kind of body that needs a higher role.
+ROUTES = [(route, caller) for caller, _, routes in TABLES["caller"] for route in _ROUTE.findall(routes)]
+KEYS = [key for _, _, keys in TABLES["kind of key"] for key in keys.split()]
+#: The conditions that routes and keys are said to affect.
+AFFECTED = {name for _, names, _ in TABLES["caller"] + TABLES["kind of key"] for name in names.split()} - {"all"}
+
+
+def path_of(route: str) -> str:
+    """The whole path of a route of the table."""
+    path = route.split()[1]
+    return path if path.startswith("/") else f"/api/v1/{path}"

@@ -1,5 +1,9 @@
 """The tables of the threat model are whole: the explorer can evaluate them, and they classify every route and key."""
 
+import re
+
+from pistage.core.definition.keys.table import KEYS
+from pistage.master.api.routes import declared_routes
 from tests.support.guards import table
 from tests.support.guards.oracle import Conditions
 
@@ -9,3 +13,14 @@ def test_every_condition_is_explained_evaluated_and_needed_by_a_grant() -> None:
     evaluated = {name.replace("_", "-") for name, one in vars(Conditions).items() if callable(one) and name[0] != "_"}
     assert needed == table.SINCE.keys() == evaluated | {"passed"}  # that is of a commit: `Oracle.check_statuses`
     assert table.AFFECTED - needed == set()
+
+
+def test_every_route_is_classified_once() -> None:
+    """`test_roles.py` calls each of them with every role."""
+    declared = [f"{one.method} {path}" for one in declared_routes() for path in (one.path, *one.aliases)]
+    templates = sorted(re.sub(r":[^}]+}", "}", route) for route in declared)
+    assert sorted(route for route, _ in table.LOWEST_CALLERS) == templates, "see docs/threat-model.md#routes"
+
+
+def test_every_key_of_a_definition_is_classified_once() -> None:
+    assert sorted(table.KEYS) == sorted({key.name for key in KEYS}), "see docs/threat-model.md#keys-of-definitions"

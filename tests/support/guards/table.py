@@ -21,3 +21,7 @@ def path_of(route: str) -> str:
     """The whole path of a route of the table."""
     path = route.split()[1]
     return path if path.startswith("/") else f"/api/v1/{path}"
+
+
+#: Each route once, by method and whole path, with the lowest caller that it lets in.
+LOWEST_CALLERS = [(f"{route.split()[0]} {path_of(route)}", caller) for route, caller in ROUTES if " with " not in route]

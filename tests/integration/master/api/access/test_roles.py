@@ -1,4 +1,4 @@
-"""Every route and method with every role. The expectations are written here, apart from the declarations."""
+"""Every route and method with every role. The expectations come from the threat model, not from the declarations."""
 
 import re
 from collections.abc import AsyncIterator
@@ -15,86 +15,11 @@ from pistage.master.api.routes import served
 from pistage.master.web.console import console_routes
 from pistage.master.web.credentials import credential_of
 from tests.support.claims import assert_none
+from tests.support.guards import table
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.invited import a_line, join
 from tests.support.master.people import a_cookie, a_project, a_token, a_user, propose
 
-#: For whom each route is. HEAD goes with GET, and paths without a slash at their beginning are below /api/v1.
-ROUTES = {
-    "anybody": """
-        GET /livez, GET /readyz, GET /.well-known/openid-configuration, GET /.well-known/jwks.json
-        GET sso/login, GET sso/callback, GET /badges/{name}.svg
-        POST session, DELETE session, GET session/options, POST session/token
-        POST device-logins, POST device-logins/token
-        POST /agent/v1/join, POST /hooks/{name}, POST /hooks/{name}/, GET /files/{ticket}/{path}
-        POST /hooks/repositories/{name}
-    """,
-    "user": """
-        GET session, POST session/links, GET tokens, POST tokens, DELETE tokens/{id}, GET projects
-        GET cluster, GET queues, GET crontab, GET examples, GET schema/definition, GET /openapi.json
-    """,
-    "browser": """
-        PUT session/password, GET device-logins/{code}, POST device-logins/{code}/confirm
-    """,
-    "visitor": """
-        GET runs, GET pipelines, GET runs/{id}, GET runs/{id}/events, GET runs/{id}/logs, GET logs, GET events
-        GET statistics, GET statistics/{name}
-        GET runs/{id}/tests, GET runs/{id}/artifacts, GET runs/{id}/artifacts/{task}/{artifact}
-        GET runs/{id}/artifacts/{task}/{artifact}/{path}
-    """,
-    "viewer": """
-        GET runs/{id}/plan, GET runs/{id}/source, GET runs/{id}/why, GET runs/{id}/notices, POST lint, POST plan
-        GET actions, GET actions/{name}, GET actions/{name}/versions, GET actions/{name}/schema
-        GET actions/{name}/dependents
-        GET schedules, GET schedules/{name}, GET schedules/{name}/fires, GET schedules/{name}/source
-        GET webhooks, GET webhooks/{name}, GET webhooks/{name}/source
-        GET afters, GET afters/{name}, GET notices, GET forges
-        GET repositories, GET repositories/{name}, GET repositories/{name}/heads, GET repositories/{name}/deliveries
-        GET secrets, GET secrets/{name}, GET registries, GET caches, GET retention, GET members, GET approvals
-    """,
-    "runner": """
-        POST runs, POST runs/batch, POST runs/{id}/cancel, POST runs/{id}/retry, POST schedules/{name}/run
-        POST runs/{id}/approve
-    """,
-    "editor": """
-        POST scripts, POST runs/{id}/priority, POST runs/{id}/pin, POST runs/{id}/unpin, POST runs/{id}/resume
-        POST runs/{id}/shells, GET runs/{id}/shells/{shell}
-        DELETE runs/{id}/artifacts/{task}/{artifact}, DELETE caches/{name}, PUT actions/{name}, DELETE actions/{name}
-        PUT schedules/{name}, DELETE schedules/{name}, POST schedules/{name}/pause, POST schedules/{name}/resume
-        PUT webhooks/{name}, DELETE webhooks/{name}, DELETE afters/{name}
-        PUT notices/{name}, DELETE notices/{name}, POST notices/{name}/test
-        PUT secrets/{name}, DELETE secrets/{name}, PUT registries/{name}, DELETE registries/{name}
-    """,
-    "admin": """
-        DELETE runs/{id}, PUT retention/{name}, DELETE retention/{name}
-        PUT members/{name}, DELETE members/{name}, GET members/{name}/dependents, GET audit, GET strictness
-        POST actions/{name}/accept
-        PUT repositories/{name}, DELETE repositories/{name}
-    """,
-    "operator": """
-        GET agents, DELETE agents/{id}, POST agents/{id}/drain, POST agents/{id}/resume, POST agents/{id}/revoke
-        GET agents/invitations, POST agents/invitations, DELETE agents/invitations/{id}
-        GET cluster/snapshot, GET cluster/backup/output/{id}, GET cluster/backup/blocks/{digest}
-        POST cluster/confirm, POST cluster/transfer, POST cluster/remove
-        PUT queues/{name}, DELETE queues/{name}, POST secrets/rotate, GET /metrics
-        GET users, PUT users/{name}, DELETE users/{name}, POST users/{name}/invitation, GET users/{name}/dependents
-        PUT users/{name}/operator, DELETE users/{name}/operator
-        POST users/{name}/link, POST users/{name}/unlink, POST users/{name}/rename
-        PUT projects/{name}, DELETE projects/{name}, PUT agents/{id}/projects
-        PUT forges/{name}, DELETE forges/{name}
-    """,
-    "agent": """
-        GET /agent/v1/session, GET /agent/v1/restore, POST /agent/v1/uploads, POST /agent/v1/caches/find
-        GET /agent/v1/shells/{shell}
-        GET /agent/v1/blocks/{digest}, PUT /agent/v1/blocks/{digest}, POST /agent/v1/blocks/missing
-        POST /agent/v1/secrets, POST /agent/v1/secrets/many, POST /agent/v1/registries, POST /agent/v1/checkouts
-    """,
-    "master": """
-        GET /raft/v1/hello, GET /raft/v1/stream, POST /raft/v1/join, POST /raft/v1/output, POST /raft/v1/delivery
-        GET /raft/v1/snapshot, GET /raft/v1/snapshot/{index}, POST /raft/v1/logins, POST /raft/v1/audit
-        POST /raft/v1/blocks, GET /raft/v1/blocks/{digest}, PUT /raft/v1/blocks/{digest}, POST /raft/v1/wake
-    """,
-}
 #: What each caller is answered at those routes: `in` if it is let in. It asks in `shop`, a guest in the public `open`.
 ANSWERS = """
                      anybody user browser visitor viewer runner editor admin operator agent master
@@ -188,14 +113,8 @@ def answers_for(kind: str) -> dict[str, str]:
 
 
 def kinds_of_routes() -> dict[str, str]:
-    """`ROUTES` by method and path, with the pages and files of the console."""
-    kinds = {name_of(method, path): "anybody" for method, path, _ in console_routes()}
-    for kind, text in ROUTES.items():
-        for method, path in re.findall(r"([A-Z]+) ([^\s,]+)", text):
-            route = f"{method} {path if path.startswith('/') else '/api/v1/' + path}"
-            assert route not in kinds, route
-            kinds[route] = kind
-    return kinds
+    """The caller of each route by method and path, with the pages and files of the console. HEAD goes with GET."""
+    return {name_of(method, path): "anybody" for method, path, _ in console_routes()} | dict(table.LOWEST_CALLERS)
 
 
 def name_of(method: str, path: str) -> str:

@@ -63,6 +63,8 @@ async def secrets_for(
     there is none of, `forbidden` for one that is not for this run, step or agent.
     """
     row = await attempt_queries.asking_attempt(snapshot, request, agent_id)
+    if row["cleanup_until"] is not None and row["cleanup_until"] <= wire.now_ms():  # as after its owner's removal
+        raise PistageError(Code.STALE_FENCE, "this task was cancelled, and has no time left for cleanup")
     values: dict[str, str] = {}
     places: dict[str, str] = {}
     task = json.loads(row["spec"])

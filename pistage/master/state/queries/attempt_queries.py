@@ -127,7 +127,7 @@ WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY a
 """
 _ASKING: Final = f"""
 SELECT attempt.state, run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name,
-  agent.info, agent.name AS agent_name, attempt.id AS attempt_id, run.debugged,
+  agent.info, agent.name AS agent_name, attempt.id AS attempt_id, run.debugged, task.cleanup_until,
   {strict_sql("run.project")} AS is_strict, ?4 AS asker,
   run.repository_id, run.repository, run.git_ref AS ref, run.git_commit AS "commit",
   EXISTS (SELECT 1 FROM repository WHERE id = run.repository_id) AS has_repository,

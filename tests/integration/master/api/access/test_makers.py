@@ -8,13 +8,15 @@ from typing import Any
 
 import pytest
 
+from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import Role, UserKind
 from pistage.core.repositories.settings import Repository
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.master.audit import rows_of
-from tests.support.master.fakes import HELLO_YAML, Api, a_master
+from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.people import UserApi, a_user, propose
+from tests.support.master.secrets.asking import FEATURES, RELEASE, asked
 from tests.support.master.triggers import deliveries
 
 LOWERED = c.PutMember(project="default", user="ada", role=Role.RUNNER, owner="cluster")
@@ -157,3 +159,16 @@ async def test_a_credential_does_not_escape_by_passing_through_somebody_else(api
     assert (await child.call("GET", "/api/v1/runs"))[0] == 401
     await deliver(api, deliveries.SECRET, "later")
     assert (await newest(api, "Build", 2))["state"] == "failed"
+
+
+async def test_a_task_of_a_leaver_gets_no_secret_while_its_agent_has_not_stopped_it(api: Api) -> None:
+    ada = await a_user(api, "ada", default="editor")
+    await api.call("PUT", "/api/v1/secrets/token", json={"value": "known to ada"})
+    async with an_agent(api, **FEATURES) as (agent, _):
+        run = await ada.submit(RELEASE)
+        assign = await agent.receive(wire.Assign)
+        await api.call("POST", f"/api/v1/runs/{run['id']}/cancel")
+        assert await asked(api, assign) == {"token": "known to ada"}  # for its cleanup
+        await api.call("DELETE", "/api/v1/users/ada")
+        await api.call("PUT", "/api/v1/secrets/token", json={"value": "rotated"})
+        assert await asked(api, assign) == "stale_fence"

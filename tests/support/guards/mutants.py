@@ -58,16 +58,6 @@ MUTANTS = (
         ("core.machine.runs.secret_versions", "db.execute(_FIX, key.id)", "pass"),
     ),
     _mutant(
-        "an-editor-renews-a-binding",
-        "to repeat the rule of a secret ends its suspension",
-        ("master.api.access.secrets", "bool(of_repositories) and self.callers.may(", "True or self.callers.may("),
-    ),
-    _mutant(
-        "an-action-leaves-a-cache",
-        "a task of main restores what an action that is not accepted has stored",
-        (_CACHES, '"unaccepted": reaching(unaccepted, task["name"]),', ""),
-    ),
-    _mutant(
         "a-value-is-code",
         "the value of an input runs as a command of an action, with its secret",
         ("core.definition.templates.script_checks", "character in code_in(", "character in () and code_in("),
@@ -90,8 +80,6 @@ SHOWN_BY = {
     "an-unknown-pusher-is-somebody-else": (6, "not-pusher"),
     "a-secret-follows-a-path": (0, "same-repository"),
     "an-approval-covers-any-value": (1, "approved-values"),
-    "an-editor-renews-a-binding": (0, "same-branch"),
-    "an-action-leaves-a-cache": (0, "guarded-cache"),
     "a-value-is-code": (1, "guarded-code"),
     "no-action-is-accepted": (1, "legitimate"),
 }

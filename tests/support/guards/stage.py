@@ -152,7 +152,7 @@ class Stage:
         assign = self.cluster.held[run.id]
         scripts = " ".join(step.script or "" for step in assign.task.steps())
         codes = tuple(self.codes[int(number)] for number in re.findall(r"code-(\d+)", scripts))
-        has_cache = any(code.has_cache for code in codes)
+        has_cache = any(step.cache for step in assign.task.steps())
         task = Execution(run, codes, self._caches.get(await self.cluster.restore_cache(assign)) if has_cache else None)
         self.history.append(
             f"{self.label(run.id)} runs {scripts}, cache {task.cache and self.label(task.cache.run.id)}"

@@ -93,8 +93,9 @@ class Stage:
         """Let the leader read the repository, and note the runs that it has made."""
         await self.cluster.poll(project.name)
         is_same = project.repository_id == self.forge.id
-        if is_same and MAIN not in self.forge.refs:
+        if is_same and project.has_seen_main and MAIN not in self.forge.refs:
             project.deletions_seen.add(self.forge.deletions)
+        project.has_seen_main = MAIN in self.forge.refs
         pushes = list(self.forge.pushes.values())
         with_runs = {one.push for one in self.runs.values() if one.project is project}
         for run_id, name, ref, commit in await self.cluster.rows(_OF_COMMITS, project.name):

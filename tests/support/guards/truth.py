@@ -110,6 +110,7 @@ class Project:
     is_strict: bool = False
     repository_id: int = 0
     pushes_before: int = 0  # how many there were when the repository was added
+    has_seen_main: bool = False  # at its last poll
     deletions_seen: set[int] = field(default_factory=set)
     values: dict[str, str] = field(default_factory=dict)
     bound: dict[str, tuple[int, int, int]] = field(default_factory=dict)

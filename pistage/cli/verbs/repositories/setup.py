@@ -102,14 +102,14 @@ def add_repository(
         stdio.say(f"the masters look for changes every {added['poll_s']:g} s{until}")
     for warning in added["warnings"]:
         stdio.say(warning, fg="yellow")
-    if risks:
-        stdio.say("the project is not strict, so this is open:", fg="yellow")
-        for line in (*risks, HOW_TO_CLOSE):
-            stdio.say(f"  {terminal.one_line(line)}")
     if added["problem"]:
         message = f"the repository is kept, but was not read: {added['problem']}"
         raise PistageError(Code.CONFLICT, message, hint="the masters go on trying")
     _say_files(added)
+    if risks:
+        stdio.say("the project is not strict, so this is open:", fg="yellow")
+        for line in (*risks, HOW_TO_CLOSE):
+            stdio.say(f"  {terminal.one_line(line)}")
 
 
 def _forge_and_path(target: str) -> tuple[str, str]:

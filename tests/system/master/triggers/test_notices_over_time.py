@@ -13,6 +13,7 @@ import pytest
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.notices import End, NoticeState, Notify, Receiver, state_after_answer
+from pistage.core.shares import share_of
 from pistage.master.triggers.notifier import Notifier
 from pistage.master.web.outbound import PostResult
 from tests.support import nightly
@@ -171,7 +172,7 @@ def test_notices_in_flight_stay_within_the_limits(group_of: Callable[..., Group]
     for _ in range(20):
         group.end_a_run()
     group.loop.run_until(100.0)
-    assert group.world.most["all"] == limits.NOTICES_AT_ONCE
+    assert group.world.most["all"] == share_of(limits.NOTICES_AT_ONCE, of_others=0)  # all are of one project
 
 
 def test_a_notice_older_than_a_day_is_given_up_unsent(group_of: Callable[..., Group]) -> None:

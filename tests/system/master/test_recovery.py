@@ -77,6 +77,8 @@ def cluster(used: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def test_a_recovered_master_goes_on_with_all_that_it_had(cluster: Cluster) -> None:
+    for files in cluster.directory.glob("m[0-9]/files"):  # a block is on two masters of three, maybe not on the leader
+        shutil.copytree(files, cluster.directory / "master/files", dirs_exist_ok=True)
     repair(cluster, "master", cluster.url, "recover", "--force-new", aside="before-recovery-*")
     cluster.start()
     assert_at_work(cluster)

@@ -152,7 +152,7 @@ def review(tx: Transaction, key: TaskKey) -> Review:
     project, state, text, first = tx.db.execute(_ASKED, key.id).fetchone()
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
     note_causes(tx, key.run_id, causes_of(tx.db, key.run_id))
-    starters = starters_of(tx.db, key.run_id, is_of_fork=terms.is_of_fork)
+    starters = starters_of(tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork)
     terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
     demands, are_there_people = load_demands(tx.db, project, terms), has_people(tx.db)
     if not (are_there_people and needs_second_person(terms, demands)):
@@ -192,7 +192,7 @@ def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
     if command_version(tx.db) < versions.APPROVALS_SINCE:  # every master must store the same rows
         return
     if tx.db.execute(_RUN, (earlier_id,)).fetchone() is not None:
-        owners = codec.canonical_json(sorted(starters_of(tx.db, earlier_id).names))
+        owners = codec.canonical_json(sorted(starters_of(tx.db, earlier_id, at=tx.at).names))
         tx.db.execute("UPDATE run SET earlier_owners = ? WHERE id = ?", (owners, run_id))
         note_causes(tx, run_id, causes_of(tx.db, earlier_id))
 

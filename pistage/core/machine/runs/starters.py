@@ -40,7 +40,7 @@ class Starters:
     awaited_until: int = 0  # the forge may still tell of them before this time
 
 
-def starters_of(db: sqlite3.Connection, run_id: str, *, is_of_fork: bool = False) -> Starters:
+def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: bool = False) -> Starters:
     """Who started a run. For the approval of a fork's commit only the author of its pull request counts.
 
     Who added a repository owns its runs, but starts none.
@@ -58,7 +58,9 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, is_of_fork: bool = False
     strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
     unknown = "" if is_of_fork else _unknown_text(causes, strangers)
     # Whoever merges another's pull request has caused the run. Behind a bot, that may have been its author.
-    if unknown or any(_is_service(db, user) for one in accounts for user in _users_of(db, causes, one)):
+    # A starter stays one, so authors are not added while approvals still wait for the forge.
+    is_of_bot = any(_is_service(db, user) for one in accounts for user in _users_of(db, causes, one))
+    if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
     # People choose their addresses, so these only keep more users out: an account that has no other match is unknown.
     aliases = {*logins, *(text for one in accounts for text in (one.email, one.email.partition("@")[0]))} - {""}

@@ -97,6 +97,21 @@ async def test_the_author_of_a_pull_request_is_a_starter_unless_another_person_m
         assert (await decide(cy, run["id"]))[0] == (200 if for_author == 403 else 409)
 
 
+async def test_an_author_stays_an_approver_if_the_merge_is_told_before_its_push(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, _, _ = await people(ci.api)
+        run_id, moved = await untold(ci, "bob")
+        commit = (await ada.call("GET", f"/api/v1/runs/{run_id}"))[1]["git"]["commit"]
+        await waiting(ada, run_id)
+        pull = {"number": 1, "base": {"ref": "main"}, "merge_commit_sha": commit, "merged_at": "2026-01-01T00:00:00Z"}
+        payload = {"action": "closed", "pull_request": pull | {"user": {"login": "ada"}, "merged_by": {"login": "bob"}}}
+        [config] = (hook["config"] for hook in ci.forge.repositories[PATH].hooks.values())
+        await ci.forge.deliver(config["url"], payload, {"X-GitHub-Event": "pull_request"}, config["secret"])
+        await ci.look()
+        ci.forge.repositories[PATH].history.append(moved)
+        assert await answers(run_id, bob, ada) == [403, 200]
+
+
 async def test_the_run_of_a_pull_request_is_of_its_author_and_of_who_pushed_to_it(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED.replace("on: push", "on: pull_request")) as ci:
         ada, bob, cy, _ = await people(ci.api)

@@ -117,6 +117,21 @@ def test_no_accepted_value_starts_a_command(shell: str, seed: int, tmp_path: Pat
 
 
 @pytest.mark.parametrize(
+    "script", ['echo "true @" | sh', "echo true @ |\n/bin/sh -e", "printf 'true %s' '@' | cat | sh"]
+)
+def test_no_value_starts_a_command_through_a_pipe_into_a_shell(script: str, tmp_path: Path) -> None:
+    texts = [script.replace("@", printed) for printed in ("{{ .v }}", "{{ .v | q }}")]
+    accepted = [one for text in texts for value in VALUES if (one := planned(text, value)) is not None]
+    assert [one for one in accepted if hits("sh", one, tmp_path)] == []
+    assert all(planned(text, "v1.2") for text in texts)
+
+
+@pytest.mark.parametrize("script", ['echo "@" | sha256sum', 'echo "@" || sh', 'echo "@"\ntrue | sh', 'curl "@" | sh'])
+def test_a_quoted_value_that_no_shell_reads_is_accepted(script: str) -> None:
+    assert planned(script.replace("@", "{{ .v }}"), "a&b;c") is not None
+
+
+@pytest.mark.parametrize(
     "value", ["dist/a-1.2.tar.gz", "v1.2.3+b~4", "https://a.example/b%20c#d", "é@a.example", "東京"]
 )
 def test_an_ordinary_value_is_accepted_everywhere(value: str) -> None:

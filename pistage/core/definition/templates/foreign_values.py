@@ -57,7 +57,8 @@ def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[Foreign
     """Those of the texts in a script that a shell would read as code, each with a character that does it."""
     reader = ShellReader(script)
     for one in sorted(texts, key=lambda one: one.at):
-        place, printed = reader.place_at(one.at), one.printed or ""
+        printed = one.printed or ""
+        place = reader.place_at(one.at, len(printed))
         if (one.is_quoted and place.trusts_quoting) or not place.syntax.search(printed):
             continue
         # Quotes that a filter or JSON adds may end those of the script, so then any syntax of the value counts.

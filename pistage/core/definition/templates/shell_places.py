@@ -32,6 +32,9 @@ _EVALUATES: Final = re.compile(
     rf"""(?:-[A-Za-z]*[ce]|--eval|--command|-Command)\s+\S*$)|^{_LEADING}(?:(?:\$\w+|"")\s+)?-c\s+\S*$"""
 )
 _RUNS_INPUT: Final = re.compile(rf"(?:^|[\s/|])(?:ssh|{_SHELLS})\s")
+_PRINTS: Final = re.compile(_LEADING + r"(?:echo|printf)\s")
+_PIPE_INTO_SHELL: Final = re.compile(rf"(?<!\|)\|&?\s*(?:sudo\s+)?(?:[\w.]*/){{0,5}}(?:ssh|{_SHELLS})(?![\w.-])")
+_END_OF_PIPELINE: Final = re.compile(r"(?<![\\|])\n")
 _HAS_PROGRAM: Final = re.compile(r"(?:^|[\s/])(?:awk|sed)\s")
 _UNKNOWN_PLACE: Final = "<<'~'\n"  # a here-document, in which no quotes count
 _COMMAND_CHARS_MAX: Final = 400  # that are looked at, at each end of a command
@@ -64,13 +67,13 @@ class ShellReader:
         self._ends: list[str] = []  # patterns for the ends of the here-documents that begin with the next line
         self._skips_code = False  # whether a shell runs what was skipped last
 
-    def place_at(self, offset: int) -> ScriptPlace:
+    def place_at(self, offset: int, length: int) -> ScriptPlace:
         """The place of a value that begins at this offset."""
         self._read(offset)
         is_skipped, near = self._at > offset, self._open[-3:]
         opener, _, begin = near[-1] if near else ("", "", 0)
         is_evaluated = any(_EVALUATES.search(one) for one in (self._command, *(outer for _, outer, _ in near)))
-        if is_evaluated or (is_skipped and self._skips_code):
+        if is_evaluated or (is_skipped and self._skips_code) or self._is_piped_into_shell(offset + length):
             is_word = opener not in _IN_QUOTES and not is_skipped
             inner = self._command.rpartition(" ")[2] if is_word else self._script[begin:offset][-_COMMAND_CHARS_MAX:]
             syntax = _bare_syntax(re.split(r"[;&|\n`]|(?<!\w)\(|\)(?=\s+\w+=)", inner)[-1])
@@ -84,6 +87,13 @@ class ShellReader:
         if opener in _IN_QUOTES:
             return ScriptPlace(SYNTAX if _HAS_PROGRAM.search(self._command) else _IN_QUOTES[opener], bare)
         return ScriptPlace(bare, bare, trusts_quoting=True)
+
+    def _is_piped_into_shell(self, offset: int) -> bool:
+        """Whether the present command prints its words, and a shell after this offset may read them."""
+        if not _PRINTS.match(self._command):
+            return False
+        end = _END_OF_PIPELINE.search(self._script, offset)
+        return _PIPE_INTO_SHELL.search(self._script, offset, end.start() if end else len(self._script)) is not None
 
     def _is_in_arithmetic(self) -> bool:
         """There, quotes protect nothing, and `<<` is a shift."""

@@ -1,53 +1,134 @@
-"""What `scripts/test` says before pytest's last line: how each folder of the tests fared, and what was cut off."""
+"""What the tests cost and how they fared, by folder. `scripts/test` prints it, and keeps it in a file (`--parts`).
+
+A test's CPU time is that of its worker and of the child processes that ended meanwhile. So a shared server counts for
+the test that stops it, and the Docker engine, Kubernetes and the browser count only in the machine's total.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import Any
+import os
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 from _pytest.terminal import TerminalReporter
 
+from tests.support import program
 
-class Parts:
-    """Counts tests by their folder, wherever they run."""
+_SLOWEST_PRINTED: Final = 10
+_SLOWEST_KEPT: Final = 300
+_HEADING: Final = f"{'wall s':>7} {'CPU s':>7} {'servers':>7} {'tests':>6}"
+
+#: Amounts by their name: `wall_s`, `cpu_s`, `servers`, `tests` and `failed`.
+Cost = Counter[str]
+
+
+class Meter:
+    """Adds to each report what its phase used, in the process that runs the test."""
 
     def __init__(self) -> None:
-        self._all: Counter[str] = Counter()
-        self._over: Counter[str] = Counter()
-        self._failed: Counter[str] = Counter()
-        self._took_s: Counter[str] = Counter()
+        self._before = _used()
+
+    def pytest_collection_finish(self) -> None:
+        self._before = _used()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self) -> Generator[None, Any, Any]:
+        report = yield
+        before, self._before = self._before, _used()
+        report.used = {name: amount - before[name] for name, amount in self._before.items()}
+        return report
+
+
+class Parts:
+    """Adds up the reports of all workers."""
+
+    def __init__(self, kept_in: Path | None) -> None:
+        self._kept_in = kept_in
+        self._collected: Counter[str] = Counter()
+        self._costs: defaultdict[str, Cost] = defaultdict(Counter)
+        self._began = time.monotonic()
+        self._busy_before_s = _busy_s()
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         if session.items:  # where workers run them, they have them
-            self._all = Counter(_part_of(item.nodeid) for item in session.items)
+            self._collected = Counter(_part_of(item.nodeid) for item in session.items)
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_xdist_node_collection_finished(self, node: Any, ids: list[str]) -> None:
-        self._all = Counter(map(_part_of, ids))
+        self._collected = Counter(map(_part_of, ids))
 
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        part = _part_of(report.nodeid)
-        self._took_s[part] += report.duration  # type: ignore[assignment]
-        self._over[part] += report.when == "teardown"
-        self._failed[part] += report.failed
+    def pytest_runtest_logreport(self, report: Any) -> None:
+        cost = self._costs[report.nodeid]
+        cost.update(getattr(report, "used", {}))  # the report of a crashed worker has none
+        cost.update(wall_s=report.duration, tests=report.when == "teardown", failed=report.failed)
 
     def pytest_terminal_summary(self, terminalreporter: TerminalReporter) -> None:
         terminalreporter.section("parts")
-        for part, seconds in self._took_s.most_common():
-            cut = self._all[part] - self._over[part]
-            terminalreporter.line(
-                f"{part:26} {self._over[part]:5} tests in {seconds:5.0f} s, {self._failed[part]} failed"
-                + (f", {cut} NOT RUN" if cut else "")
-            )
-        for part in self._all.keys() - self._took_s.keys():
-            terminalreporter.line(f"{part:26} NOT RUN: {self._all[part]} tests")
+        for line in [*self._slowest(self._costs, _SLOWEST_PRINTED), "", *self._folders()]:
+            terminalreporter.line(line)
+        if self._kept_in:
+            files = self._summed(lambda nodeid: nodeid.partition("::")[0])
+            lines = [*self._folders(), "", *self._slowest(files, len(files)), ""]
+            with self._kept_in.open("a") as kept:
+                print("", *lines, *self._slowest(self._costs, _SLOWEST_KEPT), sep="\n", file=kept)
+            terminalreporter.line(f"with each file and the slowest tests: {self._kept_in}")
+
+    def _folders(self) -> Iterator[str]:
+        parts = self._summed(_part_of)
+        yield _HEADING
+        for part, cost in _by_wall_time(parts):
+            cut = self._collected[part] - cost["tests"]
+            yield _line(part, cost) + (f", {cut} NOT RUN" if cut else "")
+        for part in self._collected.keys() - parts.keys():
+            yield f"{_line(part, Counter())}, {self._collected[part]} NOT RUN"
+        yield _line("all", sum(parts.values(), Counter()))
+        yield f"{time.monotonic() - self._began:7.1f} {_busy_s() - self._busy_before_s:7.1f} {'':14}  the whole machine"
+
+    def _slowest(self, costs: dict[str, Cost], count: int) -> list[str]:
+        return [_HEADING, *(_line(name, cost) for name, cost in _by_wall_time(costs)[:count])]
+
+    def _summed(self, group_of: Callable[[str], str]) -> dict[str, Cost]:
+        groups: defaultdict[str, Cost] = defaultdict(Counter)
+        for nodeid, cost in self._costs.items():
+            groups[group_of(nodeid)].update(cost)
+        return groups
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--parts", type=Path, metavar="FILE", help="append the costs of folders, files and tests")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Meter())
+    if not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Parts(config.getoption("--parts")))
 
 
 def _part_of(nodeid: str) -> str:
     return "/".join(nodeid.partition("::")[0].split("/")[:-1][:3])
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    if not hasattr(config, "workerinput"):
-        config.pluginmanager.register(Parts())
+def _by_wall_time(costs: dict[str, Cost]) -> list[tuple[str, Cost]]:
+    return sorted(costs.items(), key=lambda item: -item[1]["wall_s"])
+
+
+def _line(name: str, cost: Cost) -> str:
+    failed = f", {cost['failed']} FAILED" if cost["failed"] else ""
+    return f"{cost['wall_s']:7.1f} {cost['cpu_s']:7.1f} {cost['servers']:7} {cost['tests']:6}  {name}{failed}"
+
+
+def _used() -> dict[str, float]:
+    return {"cpu_s": sum(os.times()[:4]), "servers": program.started["serve"] + program.started["dev"]}
+
+
+def _busy_s() -> float:
+    """The CPU time of all processes since the machine booted; 0 without Linux."""
+    try:
+        user, nice, system, _idle, _waiting, *interrupts = Path("/proc/stat").read_text().split()[1:8]
+    except OSError:
+        return 0
+    return sum(map(int, (user, nice, system, *interrupts))) / os.sysconf("SC_CLK_TCK")

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -11,12 +12,15 @@ from typing import BinaryIO, Final
 from tests.support.paths import ROOT
 
 PISTAGE: Final = (sys.executable, "-m", "pistage")
+#: How often this process has called `start`, by the command.
+started: Final[Counter[str]] = Counter()
 
 
 def start(
     words: Sequence[str], environ: Mapping[str, str], log: BinaryIO | None = None, *, prefix: Sequence[str] = ()
 ) -> subprocess.Popen[bytes]:
     """Start `pistage WORDS` in a session of its own, with both streams in `log`. The caller must end it."""
+    started.update(words[:1])
     return subprocess.Popen(
         [*prefix, *PISTAGE, *words],
         env=_with_bytecode(environ),

@@ -1,0 +1,77 @@
+"""`scripts/test --changed` chooses the tests that are nearest to a diff."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.changed import Suite, changed_files
+from tests.support.paths import ROOT
+
+FILES = {
+    "tests/support/fakes.py": "from pistage.master.output import store",
+    "tests/support/fixtures.py": "from tests.support import fakes",
+    "tests/unit/test_errors.py": "",
+    "tests/unit/test_manual.py": 'PAGES = ROOT / "docs"',
+    "tests/unit/master/output/test_store.py": "",
+    "tests/integration/master/output/test_archive.py": "",
+    "tests/integration/master/output/reading/test_reading.py": "",
+    "tests/integration/cli/test_logs.py": "def test_it():\n    from pistage.master.output.store import Store",
+    "tests/system/e2e/conftest.py": "import tests.support.fixtures",
+    "tests/system/e2e/test_group.py": "",
+}
+
+
+def write(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ("pistage/master/output/store.py", {"store": "mirrors", "archive": "mirrors", "logs": "imports"}),
+        ("pistage/master/output/untested/schema.sql", {"store": "mirrors", "archive": "mirrors"}),
+        ("pistage/errors.py", {"errors": "mirrors"}),
+        ("tests/integration/cli/test_logs.py", {"logs": "has"}),
+        ("tests/integration/cli/test_removed.py", {}),
+        ("tests/support/fakes.py", {"group": "imports"}),
+        ("tests/system/e2e/conftest.py", {"group": "imports"}),
+        ("docs/sso.md", {"manual": "names"}),
+        ("SECURITY.md", {}),
+    ],
+)
+def test_the_nearest_tests_are_chosen_with_a_reason(tmp_path: Path, changed: str, expected: dict[str, str]) -> None:
+    write(tmp_path, FILES)
+    nearest = Suite(tmp_path).nearest(changed)
+    assert {Path(test).stem.removeprefix("test_"): why.split()[1] for test, why in nearest.items()} == expected
+
+
+def test_changes_are_those_of_the_branch_whether_committed_or_not(tmp_path: Path) -> None:
+    def git(*words: str) -> None:
+        author = ("-c", "user.name=Ada", "-c", "user.email=ada@example.invalid")
+        subprocess.run(["git", *author, *words], cwd=tmp_path, check=True, capture_output=True)
+
+    def commit(files: dict[str, str]) -> None:
+        write(tmp_path, files)
+        git("add", ".")
+        git("commit", "-m", "Change")
+
+    git("init", "--initial-branch=main")
+    commit({"same": "1", "edited": "2", "moved": "3", ".gitignore": "ignored"})
+    git("branch", "topic")
+    commit({"later on main": "4"})
+    git("switch", "topic")
+    git("mv", "moved", "moved here")
+    commit({"committed": "5"})
+    write(tmp_path, {"edited": "6", "new": "7", "ignored": "8"})
+    assert changed_files(tmp_path, "main") == ["committed", "edited", "moved", "moved here", "new"]
+
+
+def test_only_the_servers_that_the_tests_need_are_named(tmp_path: Path) -> None:
+    write(tmp_path, {"test_some.py": "import pytest\n@pytest.mark.engine\ndef test_it(): ..."})
+    program = "from tests.support.changed import servers_for; import sys; print(servers_for(sys.argv[1:]))"
+    said = subprocess.check_output([sys.executable, "-c", program, tmp_path / "test_some.py"], cwd=ROOT, text=True)
+    assert said == "['engine']\n"

@@ -1,15 +1,18 @@
-"""`connect`: a client for the configured masters, for a running `pistage dev`, or for an embedded cluster."""
+"""Connects verbs to the configured masters, to a running `pistage dev`, or to an embedded cluster."""
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, TypeVar
 
+from pistage.cli.arguments.options import client_options
 from pistage.cli.local.home import POLL_S, Home
+from pistage.cli.process import signals
 from pistage.cli.screen.approvals import awaited_approvals
 from pistage.cli.screen.stdio import say
 from pistage.cli.screen.terminal import one_line
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
     from pistage.api_types.runs import RunHead
     from pistage.cli.local.home import Endpoint
     from pistage.config import ClientConfig, Config
+
+T = TypeVar("T")
 
 #: Waiting for guests is mentioned only if it takes longer than this.
 _QUIET_S: Final = 1.0
@@ -52,6 +57,43 @@ class Connection:
                 f"{what}, but the cluster of this command ends with it",
                 hint="start `pistage dev`, which keeps running, or name a cluster with --server",
             )
+
+
+def connected(
+    *, may_found: bool = False
+) -> Callable[[Callable[Concatenate[Client, ...], Awaitable[T]]], Callable[..., T]]:
+    """Make a verb of `async def verb(client, ...)`: add the options of a client, and run it while it is connected.
+
+    A verb calls `ask` instead if it first checks its options or reads input, or if it may print more than a pipe holds:
+    a usage error must not need a cluster, and neither a prompt nor a pager may keep the data directory locked.
+    """
+
+    def decorate(verb: Callable[Concatenate[Client, ...], Awaitable[T]]) -> Callable[..., T]:
+        @functools.wraps(verb)
+        def run(*, config: Config[ClientConfig], **given: Any) -> T:
+            return ask(config, lambda client: verb(client, **given), may_found=may_found)
+
+        return client_options(run)
+
+    return decorate
+
+
+def ask(
+    config: Config[ClientConfig],
+    question: Callable[[Client], Awaitable[T]],
+    *,
+    may_found: bool = False,
+    lasting: str = "",
+) -> T:
+    """Connect, wait for the answer, and disconnect. `lasting` says why an embedded cluster will not do."""
+
+    async def answer() -> T:
+        async with connect(config, may_found=may_found) as connection:
+            if lasting:
+                connection.require_lasting_cluster(lasting)
+            return await question(connection.client)
+
+    return signals.run(answer())
 
 
 @asynccontextmanager
@@ -166,7 +208,7 @@ async def _owned(
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if kind is None and needs_agent:
             await _finish_runs(client)
-        if kind is None:
+        if kind is None or (kind is BrokenPipeError and not needs_agent):  # `pistage queue ls | head` is no failure
             await _wait_for_guests(leaving, home)
 
     stack.push_async_exit(leave)

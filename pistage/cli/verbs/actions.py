@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import findings, stdio, terminal
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
-
-if TYPE_CHECKING:
-    from pistage.client import Page
-    from pistage.config import ClientConfig, Config
-
 
 action_verb = click.Group(
     "action", help="List, register, accept, show and remove actions: definitions that other definitions use with `dep`."
@@ -27,12 +23,8 @@ action_verb = click.Group(
 
 @action_verb.command("ls", help="List actions. A registered action hides a predefined one of the same name.")
 @stdio.format_option()
-@options.client_options
-def list_actions(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> Page:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.fetch_actions()
-
+@connected(may_found=True)
+async def list_actions(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "NAME": lambda action: str(action["name"]),
         "KIND": lambda action: "predefined" if action.get("is_predefined") else "registered",
@@ -42,7 +34,7 @@ def list_actions(*, fmt: str, config: Config[ClientConfig]) -> None:
         "UNTRUSTED": lambda action: "yes" if action.get("allows_untrusted", action.get("is_predefined")) else "-",
         "ACCEPTED": lambda action: "yes" if action.get("is_accepted", True) else "no",
     }
-    stdio.print_items(signals.run(fetch())["items"], columns, fmt=fmt, name="name")
+    stdio.print_items((await client.fetch_actions())["items"], columns, fmt=fmt, name="name")
 
 
 @action_verb.command(
@@ -66,15 +58,14 @@ def put_actions(
 ) -> None:
     texts = [(*_named(read_text(file), file), file) for file in files]
 
-    async def put() -> list[dict[str, Any]]:
+    async def put(client: Client) -> list[dict[str, Any]]:
         put_items = []
-        async with connect(config, may_found=True) as connection:
-            for name, text, file in texts:
-                with documents.named(file):
-                    put_items.append(await connection.client.put_action(name, text, allows_untrusted=allows_untrusted))
+        for name, text, file in texts:
+            with documents.named(file):
+                put_items.append(await client.put_action(name, text, allows_untrusted=allows_untrusted))
         return put_items
 
-    for action in (put_items := signals.run(put())):
+    for action in (put_items := ask(config, put, may_found=True)):
         for finding in action.get("warnings") or action.get("findings") or []:
             stdio.say(findings.line(finding, str(action.get("name"))), fg="yellow")
         if fmt == "table":
@@ -96,18 +87,13 @@ def put_actions(
 @click.option("--sha256", metavar="HASH", help="Do not ask: accept the text with this SHA-256, if it is the newest.")
 @options.client_options
 def accept_action(*, name: str, sha256: str | None, config: Config[ClientConfig]) -> None:
-    async def fetch() -> dict[str, Any]:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.fetch_action(name)
-
-    async def accept(read: str) -> None:
-        async with connect(config, may_found=True) as connection:
-            await connection.client.accept_action(name, read)
-
-    if sha256 is None and (action := signals.run(fetch())).get("is_accepted", True):
-        stdio.say(f"{name}: is accepted already")
-        return
-    signals.run(accept(_confirmed(action) if sha256 is None else sha256))
+    if sha256 is None:
+        action = ask(config, lambda client: client.fetch_action(name), may_found=True)
+        if action.get("is_accepted", True):
+            stdio.say(f"{name}: is accepted already")
+            return
+        sha256 = _confirmed(action)
+    ask(config, lambda client: client.accept_action(name, sha256), may_found=True)
     stdio.say(f"{name}: accepted")
 
 
@@ -116,11 +102,7 @@ def accept_action(*, name: str, sha256: str | None, config: Config[ClientConfig]
 @stdio.format_option()
 @options.client_options
 def show_action(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> dict[str, Any]:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.fetch_action(name)
-
-    action = signals.run(fetch())
+    action = ask(config, lambda client: client.fetch_action(name), may_found=True)
     match fmt:
         case "table":
             text = str(action["text"])
@@ -140,13 +122,9 @@ def show_action(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
 )
 @click.argument("name", shell_complete=completion.complete_action)
 @stdio.format_option("json", "yaml")
-@options.client_options
-def show_schema(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> dict[str, Any]:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.fetch_action_schema(name)
-
-    stdio.print_value(signals.run(fetch()), fmt=fmt)
+@connected(may_found=True)
+async def show_schema(client: Client, *, name: str, fmt: str) -> None:
+    stdio.print_value(await client.fetch_action_schema(name), fmt=fmt)
 
 
 @action_verb.command("rm", help="Remove all versions of registered actions. Predefined actions and those in use stay.")
@@ -154,14 +132,10 @@ def show_schema(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
 @click.option(
     "--force", is_flag=True, help="Remove it even if schedules, webhooks, `after` definitions or other actions use it."
 )
-@options.client_options
-def remove_actions(*, names: tuple[str, ...], force: bool, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config, may_found=True) as connection:
-            for name in names:
-                stdio.say_removed(name, await connection.client.delete_action(name, is_forced=force))
-
-    signals.run(remove())
+@connected(may_found=True)
+async def remove_actions(client: Client, *, names: tuple[str, ...], force: bool) -> None:
+    for name in names:
+        stdio.say_removed(name, await client.delete_action(name, is_forced=force))
 
 
 def _confirmed(action: dict[str, Any]) -> str:

@@ -13,7 +13,6 @@ from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.local.home import Home
 from pistage.cli.local.tree_paths import required_top, tree_of
-from pistage.cli.process import signals
 from pistage.cli.screen import findings, kept_files, stdio, terminal
 from pistage.core.values.parameters import read_parameters
 from pistage.errors import PistageError
@@ -201,7 +200,7 @@ def _plan(
     is_there = actions is None and (bool(config.settings.server) or Home(config.settings.data_dir).is_used())
     try:
         with documents.named(file):
-            plan, found = signals.run(_plan_there(config, body)) if is_there else _plan_here(body, actions, commit)
+            plan, found = _plan_there(config, body) if is_there else _plan_here(body, actions, commit)
     except PistageError as error:
         if fmt not in _DATA or not findings.of(error):
             raise
@@ -216,11 +215,10 @@ def _plan(
     return {"plan": plan, "findings": found}
 
 
-async def _plan_there(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
-    from pistage.cli.connection import connect
+def _plan_there(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
+    from pistage.cli.connection import ask
 
-    async with connect(config) as connection:
-        answer = await connection.client.plan(body)
+    answer = ask(config, lambda client: client.plan(body))
     return answer["plan"], answer.get("findings") or []
 
 

@@ -10,9 +10,9 @@ import click
 
 from pistage.cli import references
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask
 from pistage.cli.screen import stdio, terminal
+from pistage.client import Client
 from pistage.client.calls import quoted
 from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
@@ -30,7 +30,8 @@ from pistage.errors import Code, PistageError
 @click.option("--browser/--no-browser", "has_browser", default=None, help="Start a browser, or only print the address.")
 @options.client_options
 def open_verb(*, what: str | None, has_browser: bool | None, config: Config[ClientConfig]) -> None:
-    url = signals.run(_make_link(config, what))
+    project = config.settings.project
+    url = ask(config, lambda client: _make_link(client, what, project), lasting="the console needs a master")
     terminal.echo(url)
     if is_unknown_to_browsers(url, config.settings.tls_ca):
         stdio.say(
@@ -43,25 +44,21 @@ def open_verb(*, what: str | None, has_browser: bool | None, config: Config[Clie
             stdio.say("no browser could be started: open the address in one")
 
 
-async def _make_link(config: Config[ClientConfig], what: str | None) -> str:
-    async with connect(config) as connection:
-        connection.require_lasting_cluster("the console needs a master")
-        path = ""
-        if what is not None:
-            run, task = await references.find_task(connection.client, what)
-            path = f"/runs/{run['id']}" + (f"?task={quoted(task)}" if task else "")
-        if (project := config.settings.project) is not None:
-            path = f"{path or '/'}{'&' if '?' in path else '?'}project={quoted(project)}"
-        try:
-            return (await connection.client.make_login_link(path))["url"]
-        except PistageError as error:
-            if error.code != Code.NOT_FOUND:
-                raise
-            raise PistageError(
-                Code.NOT_FOUND,
-                "these masters have no web console",
-                hint="`pistage cluster status` shows their versions",
-            ) from None
+async def _make_link(client: Client, what: str | None, project: str | None) -> str:
+    path = ""
+    if what is not None:
+        run, task = await references.find_task(client, what)
+        path = f"/runs/{run['id']}" + (f"?task={quoted(task)}" if task else "")
+    if project is not None:
+        path = f"{path or '/'}{'&' if '?' in path else '?'}project={quoted(project)}"
+    try:
+        return (await client.make_login_link(path))["url"]
+    except PistageError as error:
+        if error.code != Code.NOT_FOUND:
+            raise
+        raise PistageError(
+            Code.NOT_FOUND, "these masters have no web console", hint="`pistage cluster status` shows their versions"
+        ) from None
 
 
 def is_unknown_to_browsers(url: str, tls_ca: str) -> bool:

@@ -8,10 +8,9 @@ from typing import Any, Final
 import click
 
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
-from pistage.client import all_items
+from pistage.client import Client, all_items
 from pistage.config import ClientConfig, Config
 from pistage.core.plans.registries import refuse_unless_username, registry_host
 from pistage.errors import Code, PistageError
@@ -27,12 +26,8 @@ registry_verb = click.Group(
 
 @registry_verb.command("ls", help="List the registries for which a login is stored, without passwords.")
 @stdio.format_option()
-@options.client_options
-def list_registries(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(connection.client.fetch_registries)
-
+@connected()
+async def list_registries(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "REGISTRY": lambda one: str(one["name"]),
         "USER": lambda one: str(one["username"] or _UNKNOWN_USER),
@@ -40,7 +35,7 @@ def list_registries(*, fmt: str, config: Config[ClientConfig]) -> None:
         "BY": lambda one: str(one["owner"]),
         "FOR": _users,
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="name")
+    stdio.print_items(await all_items(client.fetch_registries), columns, fmt=fmt, name="name")
 
 
 def _users(login: Any) -> str:
@@ -65,12 +60,7 @@ def log_in(*, host: str, username: str | None, untrusted: bool, config: Config[C
         username = _asked_username(host)
     refuse_unless_username(username)
     body = {"username": username, "password": _password(username, host), "untrusted": untrusted}
-
-    async def put() -> dict[str, Any]:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.put_registry(host, body)
-
-    login = signals.run(put())
+    login = ask(config, lambda client: client.put_registry(host, body), may_found=True)
     stdio.say(f"{login['name']}: images are pulled as {login['username'] or username}, for {_users(login)}")
 
 
@@ -102,10 +92,9 @@ def _password(username: str, host: str) -> str:
 def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig]) -> None:
     registries = [registry_host(host) for host in hosts]
 
-    async def remove() -> None:
-        async with connect(config) as connection:
-            for registry in registries:
-                await connection.client.delete_registry(registry)
-                stdio.say(f"{registry}: its login is forgotten")
+    async def remove(client: Client) -> None:
+        for registry in registries:
+            await client.delete_registry(registry)
+            stdio.say(f"{registry}: its login is forgotten")
 
-    signals.run(remove())
+    ask(config, remove)

@@ -10,10 +10,9 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
-from pistage.client import all_items
+from pistage.client import Client, all_items
 from pistage.config import ClientConfig, Config
 from pistage.core import limits
 from pistage.core.repositories.ref_rules import refs_text
@@ -35,12 +34,8 @@ secret_verb = click.Group(
 
 @secret_verb.command("ls", help="List secrets and who may use them, without their values.")
 @stdio.format_option()
-@options.client_options
-def list_secrets(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(connection.client.fetch_secrets)
-
+@connected()
+async def list_secrets(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "SECRET": lambda one: str(one["name"]),
         "VERSION": lambda one: str(one["version"]),
@@ -49,7 +44,7 @@ def list_secrets(*, fmt: str, config: Config[ClientConfig]) -> None:
         "FOR": _users,
         "FROM": lambda one: str(one.get("source") or "the state"),
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="name")
+    stdio.print_items(await all_items(client.fetch_secrets), columns, fmt=fmt, name="name")
 
 
 def _users(secret: Any) -> str:
@@ -141,17 +136,13 @@ def set_secret(
     body |= {"source": source} if source is not None else {}
     body |= {} if value is None else {"value": value}
 
-    async def put() -> dict[str, Any]:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.put_secret(name, body)
-
     try:
-        secret = signals.run(put())
+        secret = ask(config, lambda client: client.put_secret(name, body), may_found=True)
     except PistageError as error:  # a new secret with a rule: only now is it known that it needs a value
         if error.message != f"no secret {name!r}" or not sys.stdin.isatty():
             raise
         body["value"] = value = _prompted(name)
-        secret = signals.run(put())
+        secret = ask(config, lambda client: client.put_secret(name, body), may_found=True)
     stdio.say(f"{name}: version {secret['version']}, for {_users(secret)}")
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
@@ -208,15 +199,11 @@ def _prompted(name: str) -> str:
 
 @secret_verb.command("rm", help="Remove secrets. Steps that ask for them fail from then on.")
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_secret)
-@options.client_options
-def remove_secrets(*, names: tuple[str, ...], config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            for name in names:
-                await connection.client.delete_secret(name)
-                stdio.say(f"{name}: removed")
-
-    signals.run(remove())
+@connected()
+async def remove_secrets(client: Client, *, names: tuple[str, ...]) -> None:
+    for name in names:
+        await client.delete_secret(name)
+        stdio.say(f"{name}: removed")
 
 
 @secret_verb.command(
@@ -226,10 +213,7 @@ def remove_secrets(*, names: tuple[str, ...], config: Config[ClientConfig]) -> N
     They get a new data key, which is encrypted by the first key in the masters' cluster_key_file.
     """,
 )
-@options.client_options
-def rotate_key(*, config: Config[ClientConfig]) -> None:
-    async def rotate() -> int:
-        async with connect(config) as connection:
-            return await connection.client.rotate_secret_key()
-
-    stdio.say(f"{signals.run(rotate())} secrets are encrypted with a new key")
+@connected()
+async def rotate_key(client: Client) -> None:
+    count = await client.rotate_secret_key()
+    stdio.say(f"{count} secrets are encrypted with a new key")

@@ -9,9 +9,9 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.arguments.moments import moment_option, second_of
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask
 from pistage.cli.screen import stdio
+from pistage.client import Client
 from pistage.config import ClientConfig, Config
 from pistage.core import limits
 
@@ -42,20 +42,19 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
 @options.client_options
 def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **wanted: str | None) -> None:
     most = limit or (math.inf if wanted["since"] else _ROWS_DEFAULT)
-    rows, has_more = signals.run(_fetch(config, wanted, most))
+    rows, has_more = ask(config, lambda client: _fetch(client, wanted, most))
     stdio.print_items(rows, _COLUMNS, fmt=fmt)
     if has_more:
         stdio.say(f"these are the newest {len(rows)} rows; --since or --limit shows more")
 
 
-async def _fetch(config: Config[ClientConfig], wanted: dict[str, str | None], most: float) -> tuple[list[Any], bool]:
+async def _fetch(client: Client, wanted: dict[str, str | None], most: float) -> tuple[list[Any], bool]:
     """Up to `most` rows, and whether there are more."""
     rows: list[Any] = []
     cursor = None
-    async with connect(config) as connection:
-        while True:
-            limit = int(min(most - len(rows), limits.PAGE_MAX))
-            page = await connection.client.fetch_audit(**wanted, limit=limit, cursor=cursor)
-            rows += page["items"]
-            if (cursor := page["next"]) is None or len(rows) >= most:
-                return rows, cursor is not None
+    while True:
+        limit = int(min(most - len(rows), limits.PAGE_MAX))
+        page = await client.fetch_audit(**wanted, limit=limit, cursor=cursor)
+        rows += page["items"]
+        if (cursor := page["next"]) is None or len(rows) >= most:
+            return rows, cursor is not None

@@ -2,30 +2,53 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from pistage.cli import completion
+from pistage.cli.arguments import options
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.verbs.access.requests import ask
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.api_types.access import UserDependent
 
 
-def departure_options(verb: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the parameters `heir`, `is_dry_run` and `is_sure`."""
-    verb = click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask on a terminal.")(verb)
-    verb = click.option("--dry-run", "is_dry_run", is_flag=True, help="Only list what would stop.")(verb)
-    text = "Hand it to this user, and print the new secrets of webhooks and tokens."
-    return click.option("--transfer-to", "heir", metavar="USER", shell_complete=completion.complete_user, help=text)(
-        verb
-    )
+def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence[UserDependent]]]) -> options.Decorator:
+    """Make a verb of `async def remove(client, name, heir)`. It is called for each of `names`, after a preview."""
+
+    def decorate(remove: Callable[..., Awaitable[None]]) -> Callable[..., Any]:
+        @click.option(
+            "--transfer-to",
+            "heir",
+            metavar="USER",
+            shell_complete=completion.complete_user,
+            help="Hand it to this user, and print the new secrets of webhooks and tokens.",
+        )
+        @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only list what would stop.")
+        @click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask on a terminal.")
+        @options.client_options
+        @functools.wraps(remove)
+        def verb(*, names: tuple[str, ...], heir: str | None, config: Config[ClientConfig], **flags: bool) -> None:
+            async def remove_all(client: Client) -> None:
+                for name in names:
+                    if await _announce(name, fetch_dependents(client, name), heir, **flags):
+                        await remove(client, name, heir)
+
+            ask(config, remove_all)
+
+        return verb
+
+    return decorate
 
 
-async def announce(
+async def _announce(
     name: str, fetching: Awaitable[Sequence[UserDependent]], heir: str | None, *, is_dry_run: bool, is_sure: bool
 ) -> bool:
     """List what depends on a user, and return whether to go on. PistageError if a person at a terminal says no."""

@@ -7,7 +7,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.screen import stdio
-from pistage.cli.verbs.access.departures import announce, departure_options, print_renewed
+from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
 from pistage.client import Client, all_items
 from pistage.config import ClientConfig, Config
@@ -54,29 +54,13 @@ def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
     """,
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_member)
-@departure_options
-@options.client_options
-def remove_members(
-    *,
-    names: tuple[str, ...],
-    heir: str | None = None,
-    is_dry_run: bool = False,
-    is_sure: bool = False,
-    config: Config[ClientConfig],
-) -> None:
-    async def remove(client: Client) -> None:
-        for name in names:
-            if not await announce(
-                name, client.fetch_member_dependents(name), heir, is_dry_run=is_dry_run, is_sure=is_sure
-            ):
-                continue
-            if heir is not None:
-                transferred = await client.transfer_member(name, heir)
-                stdio.say(f"{name}: the role that was given by hand is removed")
-                print_renewed(transferred)
-            elif left := await client.remove_member(name):
-                stdio.say(f"{name}: still {left['role']}, by a group of single sign-on", fg="yellow")
-            else:
-                stdio.say(f"{name}: no member any more")
-
-    ask(config, remove)
+@for_each_leaver(Client.fetch_member_dependents)
+async def remove_members(client: Client, name: str, heir: str | None) -> None:
+    if heir is not None:
+        transferred = await client.transfer_member(name, heir)
+        stdio.say(f"{name}: the role that was given by hand is removed")
+        print_renewed(transferred)
+    elif left := await client.remove_member(name):
+        stdio.say(f"{name}: still {left['role']}, by a group of single sign-on", fg="yellow")
+    else:
+        stdio.say(f"{name}: no member any more")

@@ -7,8 +7,7 @@ from typing import Final, TypeVar
 
 import click
 
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli import connection
 from pistage.client import Client
 from pistage.config import ClientConfig, Config
 from pistage.core.access import Role
@@ -20,16 +19,9 @@ ROLE_CHOICE: Final = click.Choice([role.value for role in Role])
 
 
 def ask(config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]], *, lasting: str = "") -> T:
-    """Connect, and wait for the answer. `lasting` says why an embedded cluster will not do."""
-
-    async def answer() -> T:
-        async with connect(config) as connection:
-            if lasting:
-                connection.require_lasting_cluster(lasting)
-            return await question(connection.client)
-
+    """As `connection.ask`, with a clear error if the masters have no such route."""
     try:
-        return signals.run(answer())
+        return connection.ask(config, question, lasting=lasting)
     except PistageError as error:
         if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):  # no such route
             if "//" in error.message or "/: " in error.message:  # a segment of its path is empty

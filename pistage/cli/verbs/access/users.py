@@ -9,7 +9,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
 from pistage.cli.screen import stdio, terminal
-from pistage.cli.verbs.access.departures import announce, departure_options, print_renewed
+from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
 from pistage.cli.verbs.access.requests import ask
 from pistage.client import Client, all_items
 from pistage.config import ClientConfig, Config
@@ -171,29 +171,13 @@ def unlink_account(*, name: str, config: Config[ClientConfig], **account: str) -
     """,
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_user)
-@departure_options
-@options.client_options
-def remove_users(
-    *,
-    names: tuple[str, ...],
-    heir: str | None = None,
-    is_dry_run: bool = False,
-    is_sure: bool = False,
-    config: Config[ClientConfig],
-) -> None:
-    async def remove(client: Client) -> None:
-        for name in names:
-            if not await announce(
-                name, client.fetch_user_dependents(name), heir, is_dry_run=is_dry_run, is_sure=is_sure
-            ):
-                continue
-            if heir is None:
-                await client.remove_user(name)
-            transferred = [] if heir is None else await client.transfer_user(name, heir)
-            stdio.say(f"{name}: removed")
-            print_renewed(transferred)
-
-    ask(config, remove)
+@for_each_leaver(Client.fetch_user_dependents)
+async def remove_users(client: Client, name: str, heir: str | None) -> None:
+    if heir is None:
+        await client.remove_user(name)
+    transferred = [] if heir is None else await client.transfer_user(name, heir)
+    stdio.say(f"{name}: removed")
+    print_renewed(transferred)
 
 
 def _print_invitation(name: str, link: LoginLink) -> None:

@@ -12,15 +12,14 @@ import click
 
 from pistage.cli import completion, group_status
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio, terminal
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.api_types.cluster import AgentToken
-    from pistage.client import Agent, Client
-    from pistage.config import ClientConfig, Config
+    from pistage.client import Agent
 
 _LOOK_EVERY_S: Final = 1.0
 _NAMED_MAX: Final = 10  # agents in a message
@@ -37,12 +36,8 @@ agent_verb = click.Group(
 
 @agent_verb.command("ls", help="List agents.")
 @stdio.format_option()
-@options.client_options
-def list_agents(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[Agent]:
-        async with connect(config) as connection:
-            return list((await connection.client.fetch_agents())["items"])
-
+@connected()
+async def list_agents(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "NAME": lambda agent: str(agent["name"]),
         "STATE": _state,
@@ -60,19 +55,15 @@ def list_agents(*, fmt: str, config: Config[ClientConfig]) -> None:
         "ID": lambda agent: str(agent["id"]),
         "REASON": lambda agent: str(agent.get("reason") or agent.get("refusal") or ""),
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt)
+    stdio.print_items((await client.fetch_agents())["items"], columns, fmt=fmt)
 
 
 @agent_verb.command("show", help="Print everything known about an agent.")
 @click.argument("name", shell_complete=completion.complete_agent)
 @stdio.format_option("yaml", "json")
-@options.client_options
-def show_agent(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> Agent:
-        async with connect(config) as connection:
-            return await _find(connection.client, name)
-
-    stdio.print_value(signals.run(fetch()), fmt=fmt)
+@connected()
+async def show_agent(client: Client, *, name: str, fmt: str) -> None:
+    stdio.print_value(await _find(client, name), fmt=fmt)
 
 
 @agent_verb.command(
@@ -94,20 +85,17 @@ def drain_agent(
 ) -> None:
     if timeout_s is not None and not is_waiting:
         raise click.UsageError("--timeout needs --wait")
-    signals.run(_drain(config, name, deadline_s, is_waiting=is_waiting, timeout_s=timeout_s))
 
-
-async def _drain(
-    config: Config[ClientConfig], name: str, deadline_s: float | None, *, is_waiting: bool, timeout_s: float | None
-) -> None:
-    async with connect(config) as connection:
-        agent = await _find(connection.client, name)
-        await connection.client.drain_agent(agent["id"], deadline_s=deadline_s)
+    async def drain(client: Client) -> None:
+        agent = await _find(client, name)
+        await client.drain_agent(agent["id"], deadline_s=deadline_s)
         until = f"; current work is stopped after {stdio.duration(deadline_s)}" if deadline_s is not None else ""
         stdio.say(f"{agent['name']}: takes no new work{until}")
         if is_waiting:
-            await _until_idle(connection.client, agent, timeout_s)
+            await _until_idle(client, agent, timeout_s)
             stdio.say(f"{agent['name']}: is idle")
+
+    ask(config, drain)
 
 
 async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> None:
@@ -134,14 +122,11 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
 
 @agent_verb.command("resume", help="Let a drained agent take work again.")
 @click.argument("name", shell_complete=completion.complete_agent)
-@options.client_options
-def resume_agent(*, name: str, config: Config[ClientConfig]) -> None:
-    async def resume() -> Agent:
-        async with connect(config) as connection:
-            agent = await _find(connection.client, name)
-            return await connection.client.resume_agent(agent["id"])
-
-    stdio.say(f"{signals.run(resume())['name']}: takes work again")
+@connected()
+async def resume_agent(client: Client, *, name: str) -> None:
+    agent = await _find(client, name)
+    await client.resume_agent(agent["id"])
+    stdio.say(f"{agent['name']}: takes work again")
 
 
 @agent_verb.command(
@@ -159,12 +144,11 @@ def assign_agent(*, name: str, projects: Sequence[str], is_shared: bool, config:
     if is_shared == bool(projects):
         raise click.UsageError("give either projects or --shared")
 
-    async def assign() -> Agent:
-        async with connect(config) as connection:
-            agent = await _find(connection.client, name)
-            return await connection.client.assign_agent(agent["id"], projects or None)
+    async def assign(client: Client) -> Agent:
+        agent = await _find(client, name)
+        return await client.assign_agent(agent["id"], projects or None)
 
-    agent = signals.run(assign())
+    agent = ask(config, assign)
     stdio.say(f"{agent['name']}: {'is shared' if is_shared else f'takes only tasks of {projects_of(agent)}'}")
 
 
@@ -179,14 +163,10 @@ def assign_agent(*, name: str, projects: Sequence[str], is_shared: bool, config:
 @click.option(
     "--force", "is_forced", is_flag=True, help="Remove it even if it is connected or busy, and give up its work."
 )
-@options.client_options
-def remove_agent(*, name: str, is_forced: bool, config: Config[ClientConfig]) -> None:
-    async def remove() -> dict[str, Any]:
-        async with connect(config) as connection:
-            agent = await _find(connection.client, name)
-            return await connection.client.remove_agent(agent["id"], is_forced=is_forced)
-
-    removed = signals.run(remove())
+@connected()
+async def remove_agent(client: Client, *, name: str, is_forced: bool) -> None:
+    agent = await _find(client, name)
+    removed = await client.remove_agent(agent["id"], is_forced=is_forced)
     lost = len(removed["attempts_lost"])
     stdio.say(f"{removed['name']}: removed{f', {_tasks(lost)} given up' if lost else ''}")
     if removed["was_connected"]:
@@ -231,14 +211,12 @@ def make_token(
 ) -> None:
     pairs = (label.partition("=") for label in labels)
     granted = {key.strip(): value.strip() if equals else "true" for key, equals, value in pairs}
-
-    async def make() -> AgentToken:
-        async with connect(config) as connection:
-            return await connection.client.make_agent_token(
-                agents=agents, age_s=age_s, name=name, labels=granted, projects=projects
-            )
-
-    made = signals.run(make())
+    made = ask(
+        config,
+        lambda client: client.make_agent_token(
+            agents=agents, age_s=age_s, name=name, labels=granted, projects=projects
+        ),
+    )
     terminal.echo(made["line"])
     who = "one agent" if agents == 1 else f"{agents} agents"
     stdio.say(f"for {who}, until {made['expires_at']}")
@@ -252,14 +230,11 @@ def make_token(
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
-@options.client_options
-def revoke_agent(*, name: str, config: Config[ClientConfig]) -> None:
-    async def revoke() -> dict[str, Any]:
-        async with connect(config) as connection:
-            agent = await _find(connection.client, name)
-            return await connection.client.revoke_agent(agent["id"])
-
-    stdio.say(f"{signals.run(revoke())['name']}: revoked; the join token with which it joined is invalid")
+@connected()
+async def revoke_agent(client: Client, *, name: str) -> None:
+    agent = await _find(client, name)
+    await client.revoke_agent(agent["id"])
+    stdio.say(f"{agent['name']}: revoked; the join token with which it joined is invalid")
 
 
 async def _find(client: Client, name: str) -> Agent:

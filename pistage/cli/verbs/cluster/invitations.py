@@ -6,12 +6,10 @@ from typing import Any, Final
 
 import click
 
-from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import connected
 from pistage.cli.screen import stdio
 from pistage.cli.verbs.cluster.agents import projects_of
-from pistage.config import ClientConfig, Config
+from pistage.client import Client
 
 _NAMED_MAX: Final = 5  # agents in a row
 
@@ -24,12 +22,8 @@ invitation_verb = click.Group(
 @invitation_verb.command("ls", help="List valid invitations, what they grant, and the agents that joined with them.")
 @click.option("--all", "with_ended", is_flag=True, help="Also invalid ones with which agents have joined.")
 @stdio.format_option()
-@options.client_options
-def list_invitations(*, with_ended: bool, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await connection.client.fetch_invitations(with_ended=with_ended)
-
+@connected()
+async def list_invitations(client: Client, *, with_ended: bool, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "ID": lambda one: str(one["id"]),
         "LEFT": lambda one: f"{one['agents_left']}/{one['agents']}" if one["is_open"] else "-",
@@ -40,7 +34,7 @@ def list_invitations(*, with_ended: bool, fmt: str, config: Config[ClientConfig]
         "JOINED": _joined,
         "BY": lambda one: str(one.get("owner") or "-"),
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt)
+    stdio.print_items(await client.fetch_invitations(with_ended=with_ended), columns, fmt=fmt)
 
 
 @invitation_verb.command(
@@ -48,13 +42,10 @@ def list_invitations(*, with_ended: bool, fmt: str, config: Config[ClientConfig]
 )
 @click.argument("invitation_id", metavar="ID")
 @click.option("--with-agents", is_flag=True, help="Also revoke the agents that joined with it.")
-@options.client_options
-def revoke_invitation(*, invitation_id: str, with_agents: bool, config: Config[ClientConfig]) -> None:
-    async def revoke() -> dict[str, Any]:
-        async with connect(config) as connection:
-            return await connection.client.revoke_invitation(invitation_id, with_agents=with_agents)
-
-    count = len(signals.run(revoke())["revoked"])
+@connected()
+async def revoke_invitation(client: Client, *, invitation_id: str, with_agents: bool) -> None:
+    answer = await client.revoke_invitation(invitation_id, with_agents=with_agents)
+    count = len(answer["revoked"])
     agents = f"{count} agent{'s' * (count != 1)} revoked" if with_agents else "agents that joined with it stay"
     stdio.say(f"{invitation_id}: revoked; {agents}")
 

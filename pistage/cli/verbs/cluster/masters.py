@@ -14,14 +14,14 @@ import click
 
 from pistage.cli import group_status
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
+from pistage.cli.connection import ask, connected
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
-from pistage.config import MasterConfig, load, read_token
+from pistage.client import Client
+from pistage.config import ClientConfig, Config, MasterConfig, load, read_token
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.config import ClientConfig, Config
     from pistage.master.backup.taking import TakenBackup
     from pistage.master.recovery import MasterFiles
 
@@ -45,13 +45,9 @@ cluster_verb = click.Group(
     """,
 )
 @stdio.format_option("table", "json", "yaml")
-@options.client_options
-def cluster_status(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> dict[str, Any]:
-        async with connect(config) as connection:
-            return await group_status.fetch_group_status(connection.client)
-
-    picture = signals.run(fetch())
+@connected()
+async def cluster_status(client: Client, *, fmt: str) -> None:
+    picture = await group_status.fetch_group_status(client)
     if fmt != "table":
         stdio.print_value(picture, fmt=fmt)
         return
@@ -63,13 +59,9 @@ def cluster_status(*, fmt: str, config: Config[ClientConfig]) -> None:
 
 @cluster_verb.command("transfer", help="Transfer leadership to MASTER, or to the most advanced master.")
 @click.argument("master", default="")
-@options.client_options
-def transfer(*, master: str, config: Config[ClientConfig]) -> None:
-    async def ask() -> dict[str, Any]:
-        async with connect(config) as connection:
-            return await connection.client.transfer_leadership(master)
-
-    leads = signals.run(ask())
+@connected()
+async def transfer(client: Client, *, master: str) -> None:
+    leads = await client.transfer_leadership(master)
     stdio.say(f"master {leads['leader']} at {leads['leader_url']} leads")
 
 
@@ -81,13 +73,9 @@ def transfer(*, master: str, config: Config[ClientConfig]) -> None:
     """,
 )
 @click.argument("master")
-@options.client_options
-def remove(*, master: str, config: Config[ClientConfig]) -> None:
-    async def ask() -> dict[str, Any]:
-        async with connect(config) as connection:
-            return await connection.client.remove_master(master)
-
-    answer = signals.run(ask())
+@connected()
+async def remove(client: Client, *, master: str) -> None:
+    answer = await client.remove_master(master)
     gone, left = answer["removed"], sum(one["is_voter"] for one in answer["masters"])
     stdio.say(f"master {gone['id']} at {gone['url'] or 'an unknown address'} is removed; voters left: {left}")
     stdio.say("stop it if it runs; `pistage cluster join` on its machine adds it again as a new member")
@@ -106,20 +94,19 @@ def remove(*, master: str, config: Config[ClientConfig]) -> None:
 def backup(*, directory: Path, config: Config[ClientConfig]) -> None:
     from pistage.master.backup.taking import take_backup
 
-    async def take() -> tuple[TakenBackup, list[str]]:
-        async with connect(config) as connection:
-            cluster = await connection.client.fetch_cluster()
-            if cluster["command_version"] < _BACKUPS_SINCE:
-                raise PistageError(
-                    Code.CONFLICT,
-                    "not every master can give a backup yet",
-                    hint="take `pistage cluster snapshot`, and upgrade them",
-                )
-            return await take_backup(connection.client, directory), cluster["cluster_keys"]
+    async def take(client: Client) -> tuple[TakenBackup, list[str]]:
+        cluster = await client.fetch_cluster()
+        if cluster["command_version"] < _BACKUPS_SINCE:
+            raise PistageError(
+                Code.CONFLICT,
+                "not every master can give a backup yet",
+                hint="take `pistage cluster snapshot`, and upgrade them",
+            )
+        return await take_backup(client, directory), cluster["cluster_keys"]
 
     if not directory.absolute().parent.is_dir():
         raise PistageError(Code.USAGE, f"there is no directory {directory.absolute().parent}")
-    taken, keys = signals.run(take())
+    taken, keys = ask(config, take)
     for one in taken.unreadable:
         terminal.echo(terminal.one_line(f"cannot read {one}"))
     holds = f"the state, the output of {taken.runs} runs, {taken.artifacts} artifacts"
@@ -141,15 +128,12 @@ def backup(*, directory: Path, config: Config[ClientConfig]) -> None:
     pinned since the backup first.
     """,
 )
-@options.client_options
-def confirm(*, config: Config[ClientConfig]) -> None:
+@connected()
+async def confirm(client: Client) -> None:
     from pistage.client.backup import BackupCalls
 
-    async def ask() -> bool:
-        async with connect(config) as connection:
-            return await BackupCalls(connection.client).confirm_restore()
-
-    stdio.say("confirmed: what is old is deleted again" if signals.run(ask()) else "there is no restore to confirm")
+    is_confirmed = await BackupCalls(client).confirm_restore()
+    stdio.say("confirmed: what is old is deleted again" if is_confirmed else "there is no restore to confirm")
 
 
 @cluster_verb.command(
@@ -168,14 +152,13 @@ def confirm(*, config: Config[ClientConfig]) -> None:
 )
 @options.client_options
 def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig]) -> None:
-    async def save() -> tuple[int, list[str]]:
-        async with connect(config) as connection:
-            size = await connection.client.save_snapshot(file, is_stale=stale)
-            return size, (await connection.client.fetch_cluster()).get("cluster_keys") or []
+    async def save(client: Client) -> tuple[int, list[str]]:
+        size = await client.save_snapshot(file, is_stale=stale)
+        return size, (await client.fetch_cluster()).get("cluster_keys") or []
 
     if not file.absolute().parent.is_dir():
         raise PistageError(Code.USAGE, f"there is no directory {file.absolute().parent}")
-    size, keys = signals.run(save())
+    size, keys = ask(config, save)
     stdio.say(f"{file}: {stdio.size(size)}")
     _print_keys(keys)
 

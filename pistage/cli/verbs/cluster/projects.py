@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
-from pistage.cli.connection import connect
+from pistage.cli.connection import ask, connected
 from pistage.cli.open_defaults import lines_of
-from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.api_types.projects import ListedProject, Strictness
-    from pistage.config import ClientConfig, Config
+    from pistage.api_types.projects import ListedProject
 
 _NONE: Final = -1  # `none` as given in an option
 _DIGITS_MAX: Final = 9
@@ -104,12 +104,8 @@ project_verb = click.Group("project", help="List, add and remove projects, and s
 
 @project_verb.command("ls", help="List your projects, with what each uses of its quota.")
 @stdio.format_option()
-@options.client_options
-def list_projects(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[ListedProject]:
-        async with connect(config) as connection:
-            return await connection.client.fetch_projects()
-
+@connected()
+async def list_projects(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "PROJECT": lambda project: str(project["name"]),
         "ROLE": lambda project: str(project["role"]),
@@ -118,22 +114,19 @@ def list_projects(*, fmt: str, config: Config[ClientConfig]) -> None:
         "PUBLIC": lambda project: "yes" if project["is_public"] else "-",
         "STRICT": lambda project: "yes" if project.get("is_strict") else "-",
     }
-    stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
+    stdio.print_items(await client.fetch_projects(), columns, fmt=fmt, name="name")
 
 
 @project_verb.command("add", help="Add a project. By default it is private, has no quota, and uses shared agents.")
 @click.argument("name")
 @_setting_options
-@options.client_options
-def add_project(*, name: str, config: Config[ClientConfig], **settings: int | None) -> None:
-    async def add() -> ListedProject:
-        async with connect(config, may_found=True) as connection:
-            if any(one["name"] == name for one in await connection.client.fetch_projects()):
-                hint = f"`pistage project set {shlex.quote(name)}` changes it"
-                raise PistageError(Code.CONFLICT, f"project {name} exists", hint=hint)
-            return await connection.client.put_project(name, _body_of(settings))
-
-    stdio.say(f"{name}: added; {_describe(signals.run(add()))}")
+@connected(may_found=True)
+async def add_project(client: Client, *, name: str, **settings: int | None) -> None:
+    if any(one["name"] == name for one in await client.fetch_projects()):
+        hint = f"`pistage project set {shlex.quote(name)}` changes it"
+        raise PistageError(Code.CONFLICT, f"project {name} exists", hint=hint)
+    added = await client.put_project(name, _body_of(settings))
+    stdio.say(f"{name}: added; {_describe(added)}")
 
 
 @project_verb.command(
@@ -153,18 +146,13 @@ def set_project(*, name: str, config: Config[ClientConfig], is_dry: bool = False
     if is_dry and not settings.get("is_strict"):
         raise click.UsageError("--dry-run goes with --strict")
 
-    async def preview() -> Strictness:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.fetch_strictness(name)
-
-    async def change() -> ListedProject:
-        async with connect(config, may_found=True) as connection:
-            if all(one["name"] != name for one in await connection.client.fetch_projects()):
-                raise PistageError(Code.NOT_FOUND, f"no project {name}", hint="see `pistage project ls`")
-            return await connection.client.put_project(name, _body_of(settings))
+    async def change(client: Client) -> ListedProject:
+        if all(one["name"] != name for one in await client.fetch_projects()):
+            raise PistageError(Code.NOT_FOUND, f"no project {name}", hint="see `pistage project ls`")
+        return await client.put_project(name, _body_of(settings))
 
     if settings.get("is_strict"):
-        strictness = signals.run(preview())
+        strictness = ask(config, lambda client: client.fetch_strictness(name), may_found=True)
         effects = lines_of(strictness["items"], "effect")
         stdio.say(f"with --strict in {name}:" if effects else f"with --strict, nothing in {name} stops working")
         for line in effects:
@@ -173,7 +161,7 @@ def set_project(*, name: str, config: Config[ClientConfig], is_dry: bool = False
             return 0
         if effects and not strictness["is_strict"] and terminal.is_interactive() and not terminal.confirms("Go on?"):
             return 1
-    stdio.say(f"{name}: {_describe(signals.run(change()))}")
+    stdio.say(f"{name}: {_describe(ask(config, change, may_found=True))}")
     return 0
 
 
@@ -185,13 +173,9 @@ def set_project(*, name: str, config: Config[ClientConfig], is_dry: bool = False
     is_flag=True,
     help="Also remove all that it has: runs (pinned ones too), caches, actions, triggers, secrets, members, tokens.",
 )
-@options.client_options
-def remove_project(*, name: str, is_purged: bool, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            await connection.client.remove_project(name, is_purged=is_purged)
-
-    signals.run(remove())
+@connected()
+async def remove_project(client: Client, *, name: str, is_purged: bool) -> None:
+    await client.remove_project(name, is_purged=is_purged)
     stdio.say(f"{name}: removed")
 
 

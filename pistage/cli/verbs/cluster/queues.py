@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.core import limits
 
 if TYPE_CHECKING:
     from pistage.client import Queue
-    from pistage.config import ClientConfig, Config
 
 _DEFAULTS: Queue = {"priority": 0, "limit": None, "placing": "spread"}
 
@@ -28,12 +28,8 @@ queue_verb = click.Group(
 
 @queue_verb.command("ls", help="List queues that are configured or have runs.")
 @stdio.format_option()
-@options.client_options
-def list_queues(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[Queue]:
-        async with connect(config) as connection:
-            return await connection.client.fetch_queues()
-
+@connected()
+async def list_queues(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "QUEUE": lambda queue: str(queue["name"]),
         "PRIORITY": lambda queue: str(queue["priority"]),
@@ -44,7 +40,7 @@ def list_queues(*, fmt: str, config: Config[ClientConfig]) -> None:
         "SET": lambda queue: "yes" if queue["is_set"] else "-",
         "UNTRUSTED": lambda queue: "yes" if queue.get("allows_untrusted", True) else "-",
     }
-    stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
+    stdio.print_items(await client.fetch_queues(), columns, fmt=fmt, name="name")
 
 
 def _limit(value: str) -> int:
@@ -88,18 +84,17 @@ def set_queue(
     if priority is None and limit is None and placing is None and allows_untrusted is None:
         raise click.UsageError("nothing to set: give --priority, --limit, --placing or --untrusted")
 
-    async def put() -> Queue:
-        async with connect(config, may_found=True) as connection:
-            known = next((one for one in await connection.client.fetch_queues() if one["name"] == name), _DEFAULTS)
-            return await connection.client.put_queue(
-                name,
-                priority=known["priority"] if priority is None else priority,
-                limit=known["limit"] if limit is None else limit or None,
-                placing=known["placing"] if placing is None else placing,
-                allows_untrusted=allows_untrusted,
-            )
+    async def put(client: Client) -> Queue:
+        known = next((one for one in await client.fetch_queues() if one["name"] == name), _DEFAULTS)
+        return await client.put_queue(
+            name,
+            priority=known["priority"] if priority is None else priority,
+            limit=known["limit"] if limit is None else limit or None,
+            placing=known["placing"] if placing is None else placing,
+            allows_untrusted=allows_untrusted,
+        )
 
-    queue = signals.run(put())
+    queue = ask(config, put, may_found=True)
     most = (
         "any number of runs" if queue["limit"] is None else f"{queue['limit']} run{'s' * (queue['limit'] != 1)} at once"
     )
@@ -108,11 +103,7 @@ def set_queue(
 
 @queue_verb.command("rm", help="Reset a queue to its defaults; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_queue)
-@options.client_options
-def remove_queue(*, name: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            await connection.client.delete_queue(name)
-
-    signals.run(remove())
+@connected()
+async def remove_queue(client: Client, *, name: str) -> None:
+    await client.delete_queue(name)
     stdio.say(f"{name}: reset to the defaults")

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
-from pistage.client import all_items
+from pistage.client import Client, all_items
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_token_file
-
-if TYPE_CHECKING:
-    from pistage.api_types.forges import AddedForge
-    from pistage.config import ClientConfig, Config
 
 FILE: Final = click.Path(dir_okay=False, allow_dash=True, path_type=Path)
 
@@ -27,12 +23,8 @@ forge_verb = click.Group("forge", help="Connect Gitea, Forgejo, GitHub or GitLab
 
 @forge_verb.command("ls", help="List forges, without their credentials.")
 @stdio.format_option()
-@options.client_options
-def list_forges(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(connection.client.fetch_forges)
-
+@connected()
+async def list_forges(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "FORGE": lambda one: str(one["name"]),
         "KIND": lambda one: str(one["kind"]),
@@ -42,7 +34,7 @@ def list_forges(*, fmt: str, config: Config[ClientConfig]) -> None:
         "SET": stdio.age_of("at"),
         "BY": lambda one: str(one["owner"]),
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="name")
+    stdio.print_items(await all_items(client.fetch_forges), columns, fmt=fmt, name="name")
 
 
 def _credentials(forge: Any) -> str:
@@ -100,13 +92,7 @@ def add_forge(
         "clone_token": read_token_file(clone_token_file) if clone_token_file else "",
         "authority": read_secret(ca_file) if ca_file else "",
     }
-
-    async def put() -> AddedForge:
-        async with connect(config) as connection:
-            connection.require_lasting_cluster("a forge starts runs at any time")
-            return await connection.client.put_forge(name, body)
-
-    added = signals.run(put())
+    added = ask(config, lambda client: client.put_forge(name, body), lasting="a forge starts runs at any time")
     for warning in added["warnings"]:
         stdio.say(warning, fg="yellow")
     stdio.say(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} takes its credentials")
@@ -116,11 +102,7 @@ def add_forge(
 
 @forge_verb.command("rm", help="Remove a forge that has no repositories, and its credentials.")
 @click.argument("name")
-@options.client_options
-def remove_forge(*, name: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            await connection.client.delete_forge(name)
-
-    signals.run(remove())
+@connected()
+async def remove_forge(client: Client, *, name: str) -> None:
+    await client.delete_forge(name)
     stdio.say(f"{name}: removed")

@@ -9,17 +9,17 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
+from pistage.cli.connection import ask, connected
 from pistage.cli.open_defaults import HOW_TO_CLOSE, fetch_risks
-from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.verbs.repositories.forges import FILE
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_token_file
 
 if TYPE_CHECKING:
-    from pistage.api_types.forges import AddedHook, AddedRepository, RemovedRepository
-    from pistage.config import ClientConfig, Config
+    from pistage.api_types.forges import AddedHook, AddedRepository
 
 
 @click.command(
@@ -86,12 +86,10 @@ def add_repository(
         body["url"] = url
     called = name or body.get("path", target)
 
-    async def put() -> tuple[AddedRepository, list[str]]:
-        async with connect(config) as connection:
-            connection.require_lasting_cluster("a repository starts runs at any time")
-            return await connection.client.put_repository(called, body), await fetch_risks(connection.client)
+    async def put(client: Client) -> tuple[AddedRepository, list[str]]:
+        return await client.put_repository(called, body), await fetch_risks(client)
 
-    added, risks = signals.run(put())
+    added, risks = ask(config, put, lasting="a repository starts runs at any time")
     stdio.say(f"repository {called}: {'added' if added['is_new'] else 'set anew'}, at {added['url']}")
     if former := added.get("moved_from"):
         stdio.say(f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow")
@@ -150,13 +148,9 @@ def _say_files(added: AddedRepository) -> None:
 
 @click.command("rm", help="Remove a repository and its hook, also if its forge does not answer; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_repository)
-@options.client_options
-def remove_repository(*, name: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> RemovedRepository:
-        async with connect(config) as connection:
-            return await connection.client.delete_repository(name)
-
-    removed = signals.run(remove())
+@connected()
+async def remove_repository(client: Client, *, name: str) -> None:
+    removed = await client.delete_repository(name)
     stdio.say(f"{name}: removed")
     for warning in removed["warnings"]:
         stdio.say(warning, fg="yellow")

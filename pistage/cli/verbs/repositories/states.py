@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from pistage.cli import completion, references
-from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import connected
 from pistage.cli.screen import commits, stdio, terminal
-from pistage.client import all_items
-
-if TYPE_CHECKING:
-    from pistage.client import Page
-    from pistage.config import ClientConfig, Config
+from pistage.client import Client, all_items
 
 _KINDS: Final = {"branches": "branch", "pull_requests": "pull_request", "tags": "tag"}
 _TITLE_WIDTH_MAX: Final = 40
@@ -24,13 +18,9 @@ _TITLE_WIDTH_MAX: Final = 40
 
 @click.command("ls", help="List repositories, with the state of the default branch of each.")
 @stdio.format_option()
-@options.client_options
-def list_repositories(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(connection.client.fetch_repositories)
-
-    found = signals.run(fetch())
+@connected()
+async def list_repositories(client: Client, *, fmt: str) -> None:
+    found = await all_items(client.fetch_repositories)
     columns: dict[str, stdio.Cell] = {
         "REPOSITORY": lambda one: str(one["name"]),
         "BRANCH": lambda one: str(one["default_branch"] or "-"),
@@ -55,21 +45,15 @@ def list_repositories(*, fmt: str, config: Config[ClientConfig]) -> None:
 @click.option("--branch", metavar="NAME", help="Show state and badge of this branch instead of the default one.")
 @click.option("--limit", type=click.IntRange(1, 500), default=10, show_default=True, help="How many of each kind.")
 @stdio.format_option("table", "json", "yaml")
-@options.client_options
-def show_repository(*, name: str, branch: str | None, limit: int, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> tuple[Any, dict[str, Page], str]:
-        async with connect(config) as connection:
-            client = connection.client
-            repository = await client.fetch_repository(name, branch=branch)
-            pages = {key: await client.fetch_heads(name, kind=kind, limit=limit) for key, kind in _KINDS.items()}
-            pages["deliveries"] = await client.fetch_repository_deliveries(name, limit=limit)
-            return repository, pages, client.server
-
-    repository, pages, server = signals.run(fetch())
+@connected()
+async def show_repository(client: Client, *, name: str, branch: str | None, limit: int, fmt: str) -> None:
+    repository = await client.fetch_repository(name, branch=branch)
+    pages = {key: await client.fetch_heads(name, kind=kind, limit=limit) for key, kind in _KINDS.items()}
+    pages["deliveries"] = await client.fetch_repository_deliveries(name, limit=limit)
     if fmt != "table":
-        stdio.print_value(repository | {key: page["items"] for key, page in pages.items()}, fmt=fmt)
+        stdio.print_value({**repository} | {key: page["items"] for key, page in pages.items()}, fmt=fmt)
         return
-    for line in _described(repository, server):
+    for line in _described(repository, client.server):
         terminal.echo(line)
     for key, page in pages.items():
         if page["items"]:

@@ -11,15 +11,15 @@ import click
 
 from pistage.cli import completion, documents, references
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
+from pistage.cli.connection import ask, connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.client import all_items
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.client import Run
-    from pistage.config import ClientConfig, Config
 
 
 @click.command(
@@ -41,18 +41,13 @@ def approve_verb(
     if what is None:
         if is_rejected or pairs or comment:
             raise click.UsageError("name the RUN/TASK to decide on; `pistage approve` alone lists what waits")
-        _print_waiting(signals.run(_fetch_waiting(config)), fmt)
+        _print_waiting(ask(config, lambda client: all_items(client.fetch_approvals)), fmt)
         return
     if is_rejected and pairs:
         raise click.UsageError("--reject takes no --with: say why with --comment")
     run = signals.run(_decide(config, what, documents.texts(pairs), comment, is_rejected=is_rejected))
     if fmt != "table":
         stdio.print_value(run, fmt=fmt)
-
-
-async def _fetch_waiting(config: Config[ClientConfig]) -> list[Any]:
-    async with connect(config) as connection:
-        return await all_items(connection.client.fetch_approvals)
 
 
 def _print_waiting(items: list[Any], fmt: str) -> None:

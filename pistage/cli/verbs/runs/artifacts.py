@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from pistage.cli import completion
-from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 
 _NAMED_MAX: Final = 10
@@ -32,12 +30,8 @@ artifact_verb = click.Group(
 @artifact_verb.command("ls", help="List the artifacts of a run.")
 @click.argument("run", shell_complete=completion.complete_run)
 @stdio.format_option()
-@options.client_options
-def list_artifacts(*, run: str, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await _artifacts(connection.client, run)
-
+@connected()
+async def list_artifacts(client: Client, *, run: str, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "ARTIFACT": _title,
         "FILES": lambda one: f"{one['files']:,}",
@@ -45,7 +39,7 @@ def list_artifacts(*, run: str, fmt: str, config: Config[ClientConfig]) -> None:
         "STORED": stdio.age_of("stored_at"),
         "KEPT": _kept,
     }
-    items = [one | {"title": _title(one)} for one in signals.run(fetch())]
+    items = [one | {"title": _title(one)} for one in await _artifacts(client, run)]
     stdio.print_items(items, columns, fmt=fmt, name="title")
 
 
@@ -68,48 +62,36 @@ def list_artifacts(*, run: str, fmt: str, config: Config[ClientConfig]) -> None:
     default=None,
     help="Write to this directory instead of the current one.",
 )
-@options.client_options
-def get_artifacts(*, run: str, artifact: str, into: Path | None, config: Config[ClientConfig]) -> None:
-    async def save() -> None:
-        async with connect(config) as connection:
-            found = await _artifacts(connection.client, run, artifact)
-            if not found:
-                raise PistageError(Code.NOT_FOUND, "the run has no artifacts", hint="they go with the output of a run")
-            for one in found:
-                place = into or Path()
-                if len(found) > 1:
-                    place = place / _directory(one["task"]) / _directory(one["name"])
-                saved = await connection.client.save_artifact(run, one["task"], one["name"], place)
-                stdio.say(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
-                for link in saved.left_out:
-                    stdio.say(f"left out, since it leads elsewhere: {link}", fg="yellow")
-
-    signals.run(save())
+@connected()
+async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path | None) -> None:
+    found = await _artifacts(client, run, artifact)
+    if not found:
+        raise PistageError(Code.NOT_FOUND, "the run has no artifacts", hint="they go with the output of a run")
+    for one in found:
+        place = into or Path()
+        if len(found) > 1:
+            place = place / _directory(one["task"]) / _directory(one["name"])
+        saved = await client.save_artifact(run, one["task"], one["name"], place)
+        stdio.say(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
+        for link in saved.left_out:
+            stdio.say(f"left out, since it leads elsewhere: {link}", fg="yellow")
 
 
 @artifact_verb.command("rm", help="Remove an artifact before its time.")
 @click.argument("run", shell_complete=completion.complete_run)
 @click.argument("artifact", metavar="TASK/NAME")
-@options.client_options
-def remove_artifacts(*, run: str, artifact: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            found = await _artifacts(connection.client, run, artifact)
-            if len(found) > 1:
-                raise PistageError(Code.CONFLICT, f"{artifact!r} means several", hint=f"say which: {_titles(found)}")
-            await connection.client.remove_artifact(run, found[0]["task"], found[0]["name"])
-            stdio.say(f"{_title(found[0])}: removed")
-
-    signals.run(remove())
+@connected()
+async def remove_artifacts(client: Client, *, run: str, artifact: str) -> None:
+    found = await _artifacts(client, run, artifact)
+    if len(found) > 1:
+        raise PistageError(Code.CONFLICT, f"{artifact!r} means several", hint=f"say which: {_titles(found)}")
+    await client.remove_artifact(run, found[0]["task"], found[0]["name"])
+    stdio.say(f"{_title(found[0])}: removed")
 
 
 async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[str, Any]]:
     """The artifacts of a run: all, or those that `wanted` names, which is TASK/NAME, a NAME or a TASK."""
-
-    async def fetch(**page: Any) -> Any:
-        return await client.fetch_artifacts(run, **page)
-
-    known: list[dict[str, Any]] = await all_items(fetch)
+    known = await all_items(partial(client.fetch_artifacts, run))
     for key in (_title, lambda one: one["name"], lambda one: one["task"]) if wanted else ():
         if found := [one for one in known if key(one) == wanted]:
             return found

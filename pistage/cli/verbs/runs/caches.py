@@ -9,8 +9,7 @@ from typing import Any
 import click
 
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask
 from pistage.cli.screen import stdio
 from pistage.client import all_items
 from pistage.config import ClientConfig, Config
@@ -43,14 +42,8 @@ def _ref_options(command: Callable[..., None]) -> Callable[..., None]:
 def list_caches(
     *, pipeline: str | None, fmt: str, config: Config[ClientConfig], repository: str | None = None, **named: Any
 ) -> None:
-    ref = _ref_in(**named)
-
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(
-                partial(connection.client.fetch_caches, pipeline=pipeline, repository=repository, ref=ref)
-            )
-
+    wanted: dict[str, Any] = {"pipeline": pipeline, "repository": repository, "ref": _ref_in(**named)}
+    caches = ask(config, lambda client: all_items(partial(client.fetch_caches, **wanted)))
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["pipeline"]),
         "KEY": lambda one: str(one["key"]),
@@ -60,7 +53,7 @@ def list_caches(
         "STORED": stdio.age_of("stored_at"),
         "USED": stdio.age_of("used_at"),
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="key")
+    stdio.print_items(caches, columns, fmt=fmt, name="key")
 
 
 @cache_verb.command(
@@ -72,12 +65,7 @@ def list_caches(
 @options.client_options
 def remove_caches(*, pipeline: str, key: str | None, config: Config[ClientConfig], **named: Any) -> None:
     ref = _ref_in(**named)
-
-    async def remove() -> int:
-        async with connect(config) as connection:
-            return await connection.client.remove_caches(pipeline, key=key, ref=ref)
-
-    count = signals.run(remove())
+    count = ask(config, lambda client: client.remove_caches(pipeline, key=key, ref=ref))
     stdio.say(f"{pipeline}: {count:,} cache{'s' * (count != 1)} removed")
 
 

@@ -12,16 +12,16 @@ import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import moments, options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import commits, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import NoticeOfRun, ShownUsage
-    from pistage.client import Attempt, Page, Run, Task
-    from pistage.config import ClientConfig, Config
+    from pistage.client import Attempt, Run, Task
 
 _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
@@ -65,13 +65,10 @@ def ps_verb(
     config: Config[ClientConfig],
     **git: str | int | None,
 ) -> None:
-    async def fetch() -> Page:
-        async with connect(config) as connection:
-            return await connection.client.fetch_runs(
-                state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git
-            )
-
-    page = signals.run(fetch())
+    page = ask(
+        config,
+        lambda client: client.fetch_runs(state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git),
+    )
     columns = _columns_of(page["items"], is_wide=fmt == "wide" or not sys.stdout.isatty())
     stdio.print_items(page["items"], columns, fmt="table" if fmt == "wide" else fmt)
     if page.get("next"):
@@ -89,11 +86,7 @@ def ps_verb(
 @stdio.format_option()
 @options.client_options
 def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> Run:
-        async with connect(config) as connection:
-            return await connection.client.fetch_run(run)
-
-    _print_run(signals.run(fetch()), fmt)
+    _print_run(ask(config, lambda client: client.fetch_run(run)), fmt)
 
 
 @click.command(
@@ -107,17 +100,12 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
 @click.option("--now", "is_now", is_flag=True, help="Allow no time for cleanup.")
 @stdio.format_option()
-@options.client_options
-def cancel_verb(what: str, is_now: bool, fmt: str, config: Config[ClientConfig]) -> None:
-    async def cancel() -> tuple[Run, str | None]:
-        async with connect(config) as connection:
-            run, name = await references.find_task(connection.client, what)
-            task = next((one for one in run["tasks"] if one["name"] == name), None)
-            is_again = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
-            is_final = is_now or bool(is_again)
-            return await connection.client.cancel_run(run["id"], task=name, is_now=is_final), name
-
-    cancelled, name = signals.run(cancel())
+@connected()
+async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None:
+    run, name = await references.find_task(client, what)
+    task = next((one for one in run["tasks"] if one["name"] == name), None)
+    is_again = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
+    cancelled = await client.cancel_run(run["id"], task=name, is_now=is_now or bool(is_again))
     state, title = cancelled["state"], references.title_of(cancelled)
     if name is not None:
         state = next(task["state"] for task in cancelled["tasks"] if task["name"] == name)
@@ -139,14 +127,10 @@ def cancel_verb(what: str, is_now: bool, fmt: str, config: Config[ClientConfig])
 )
 @click.argument("run", shell_complete=completion.complete_run)
 @click.argument("priority", type=click.IntRange(0, 1000))
-@options.client_options
-def priority_verb(run: str, priority: int, config: Config[ClientConfig]) -> None:
-    async def change() -> tuple[Run, Run]:
-        async with connect(config) as connection:
-            old = await connection.client.fetch_run(run)
-            return old, await connection.client.set_run_priority(old["id"], priority)
-
-    old, new = signals.run(change())
+@connected()
+async def priority_verb(client: Client, run: str, priority: int) -> None:
+    old = await client.fetch_run(run)
+    new = await client.set_run_priority(old["id"], priority)
     stdio.say(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
 
 

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.core.retention import ALL_PIPELINES, RUNS_MAX
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import Retention
-    from pistage.client import Run
-    from pistage.config import ClientConfig, Config
 
 _NONE = -1  # `none` as given in an option
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
@@ -36,12 +35,8 @@ retention_verb = click.Group(
 
 @retention_verb.command("ls", help="List the settings for all pipelines and for those with their own.")
 @stdio.format_option()
-@options.client_options
-def list_retention(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[Retention]:
-        async with connect(config) as connection:
-            return await connection.client.fetch_retention()
-
+@connected()
+async def list_retention(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["name"]),
         "AGE": lambda one: _age_of(one["age_s"]),
@@ -51,7 +46,7 @@ def list_retention(*, fmt: str, config: Config[ClientConfig]) -> None:
         "SET": lambda one: "yes" if one["is_set"] else "-",
         "KEPT": lambda one: f"{_runs(one['runs'])}, {stdio.size(one['output_bytes'])}",
     }
-    stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
+    stdio.print_items(await client.fetch_retention(), columns, fmt=fmt, name="name")
 
 
 def _age(value: str) -> float:
@@ -118,19 +113,18 @@ def set_retention(*, name: str, config: Config[ClientConfig], **bounds: float | 
         if bounds[option] is not None
     }
 
-    async def put() -> Retention:
-        async with connect(config, may_found=True) as connection:
-            listed = {one["name"]: one for one in await connection.client.fetch_retention()}
-            known = listed.get(name) or listed[ALL_PIPELINES]
-            return await connection.client.put_retention(
-                name,
-                age_s=_chosen(bounds["age"], known["age_s"]),
-                bytes_max=_chosen(bounds["size"], known["bytes_max"]),
-                runs_max=_chosen(bounds["runs"], known["runs_max"]),
-                **history,
-            )
+    async def put(client: Client) -> Retention:
+        listed = {one["name"]: one for one in await client.fetch_retention()}
+        known = listed.get(name) or listed[ALL_PIPELINES]
+        return await client.put_retention(
+            name,
+            age_s=_chosen(bounds["age"], known["age_s"]),
+            bytes_max=_chosen(bounds["size"], known["bytes_max"]),
+            runs_max=_chosen(bounds["runs"], known["runs_max"]),
+            **history,
+        )
 
-    said = signals.run(put())
+    said = ask(config, put, may_found=True)
     for finding in said.get("warnings", ()):
         stdio.say(f"warning: {finding['message']} ({finding['hint']})", fg="yellow")
     stdio.say(f"{said['name']}: {_describe(said)}")
@@ -140,13 +134,9 @@ def set_retention(*, name: str, config: Config[ClientConfig], **bounds: float | 
     "rm", help="Remove the setting of a pipeline. It then follows '*'; for '*' itself, 90 days apply again."
 )
 @click.argument("name")
-@options.client_options
-def remove_retention(*, name: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            await connection.client.delete_retention(name)
-
-    signals.run(remove())
+@connected()
+async def remove_retention(client: Client, *, name: str) -> None:
+    await client.delete_retention(name)
     stdio.say(f"{name}: kept for 90 days" if name == ALL_PIPELINES else f"{name}: follows the setting of '*'")
 
 
@@ -159,48 +149,38 @@ def remove_retention(*, name: str, config: Config[ClientConfig]) -> None:
     """,
 )
 @click.argument("runs", metavar="RUN…", nargs=-1, required=True, shell_complete=completion.complete_run)
-@options.client_options
-def rm_verb(runs: tuple[str, ...], config: Config[ClientConfig]) -> None:
-    async def remove() -> list[PistageError]:
-        refusals = []
-        async with connect(config) as connection:
-            for run in runs:
-                try:
-                    await connection.client.remove_run(run)
-                except PistageError as refusal:
-                    if refusal.code not in {Code.NOT_FOUND, Code.CONFLICT}:
-                        raise
-                    refusals.append(refusal)
-                else:
-                    stdio.say(f"{run}: removed")
-        return refusals
-
-    refusals = signals.run(remove())
-    for refusal in refusals[:-1]:
-        stdio.say(f"{refusal.message}; {refusal.hint}")
+@connected()
+async def rm_verb(client: Client, runs: tuple[str, ...]) -> None:
+    refusals = []
+    for run in runs:
+        try:
+            await client.remove_run(run)
+        except PistageError as refusal:
+            if refusal.code not in {Code.NOT_FOUND, Code.CONFLICT}:
+                raise
+            refusals.append(refusal)
+        else:
+            stdio.say(f"{run}: removed")
+    for one in refusals[:-1]:
+        stdio.say(f"{one.message}; {one.hint}")
     if refusals:
         raise refusals[-1]
 
 
 @click.command("pin", help="Keep the output of a run, regardless of retention.")
 @click.argument("run", shell_complete=completion.complete_run)
-@options.client_options
-def pin_verb(run: str, config: Config[ClientConfig]) -> None:
-    pinned = signals.run(_set_pin(config, run, is_pinned=True))
+@connected()
+async def pin_verb(client: Client, run: str) -> None:
+    pinned = await client.pin_run(run)
     stdio.say(f"{references.title_of(pinned)}: its output is kept, regardless of retention")
 
 
 @click.command("unpin", help="Let retention remove the output of a run again, perhaps at once.")
 @click.argument("run", shell_complete=completion.complete_run)
-@options.client_options
-def unpin_verb(run: str, config: Config[ClientConfig]) -> None:
-    unpinned = signals.run(_set_pin(config, run, is_pinned=False))
+@connected()
+async def unpin_verb(client: Client, run: str) -> None:
+    unpinned = await client.unpin_run(run)
     stdio.say(f"{references.title_of(unpinned)}: its output is subject to retention again")
-
-
-async def _set_pin(config: Config[ClientConfig], name: str, *, is_pinned: bool) -> Run:
-    async with connect(config) as connection:
-        return await (connection.client.pin_run(name) if is_pinned else connection.client.unpin_run(name))
 
 
 def _chosen(value: Any, known: Any) -> Any:
@@ -210,7 +190,7 @@ def _chosen(value: Any, known: Any) -> Any:
     return None if value == _NONE else value
 
 
-def _history_of(one: dict[str, Any]) -> str:
+def _history_of(one: Retention) -> str:
     age_s, runs = one.get("history_age_s"), one.get("history_runs_max")
     bounds = [*([] if age_s is None else [_age_of(age_s)]), *([] if runs is None else [_runs(runs)])]
     return ", ".join(bounds) or "-"
@@ -221,7 +201,7 @@ def _describe(said: Retention) -> str:
     told += [] if said["bytes_max"] is None else [f"at most {stdio.size(said['bytes_max'])}"]
     told += [] if said["runs_max"] is None else [f"of the newest {_runs(said['runs_max'])}"]
     output_told = f"output is kept {', '.join(told)}" if told else "all output is kept"
-    history = _history_of(cast("dict[str, Any]", said))
+    history = _history_of(said)
     return output_told if history == "-" else f"{output_told}; the runs themselves for {history}"
 
 

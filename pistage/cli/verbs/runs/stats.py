@@ -9,14 +9,13 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask
 from pistage.cli.screen import stdio, terminal
-from pistage.client import all_items
+from pistage.client import Client, all_items
+from pistage.config import ClientConfig, Config
 
 if TYPE_CHECKING:
     from pistage.api_types.statistics import PipelineDetails
-    from pistage.config import ClientConfig, Config
 
 _MARKS: Final = {"succeeded": "+", "failed": "x", "lost": "x", "cancelled": "-"}
 _MARKS_MAX: Final = 10
@@ -41,13 +40,12 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
     if not pipeline and branch is not None:
         raise click.UsageError("--branch needs a PIPELINE")
 
-    async def fetch() -> Any:
-        async with connect(config) as connection:
-            if pipeline:
-                return await connection.client.fetch_statistics(pipeline, branch=branch, last=last)
-            return await all_items(partial(connection.client.fetch_pipelines, last=last))
+    async def fetch(client: Client) -> Any:
+        if pipeline:
+            return await client.fetch_statistics(pipeline, branch=branch, last=last)
+        return await all_items(partial(client.fetch_pipelines, last=last))
 
-    found = signals.run(fetch())
+    found = ask(config, fetch)
     if not pipeline or fmt == "name":
         stdio.print_items([found] if pipeline else found, _PIPELINE, fmt=fmt, name="name")
     elif fmt == "table":

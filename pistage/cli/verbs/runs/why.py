@@ -9,16 +9,16 @@ import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
 from pistage.cli.screen.holds import UNLESS_BACK, absent_agent, command_lines, held_text
 from pistage.cli.screen.progress import RETRIES, awaited, ended, is_retried_unasked, shortened
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 
 if TYPE_CHECKING:
     from pistage.client import Why
-    from pistage.config import ClientConfig, Config
 
 _NO_OBSTACLE = "suitable, waits for its turn"
 
@@ -34,7 +34,7 @@ _NO_OBSTACLE = "suitable, waits for its turn"
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
 def why_verb(*, what: str, fmt: str, config: Config[ClientConfig]) -> None:
-    told, is_of_task = signals.run(_fetch(config, what))
+    told, is_of_task = ask(config, lambda client: _fetch(client, what))
     if fmt != "table":
         stdio.print_value(told, fmt=fmt)
         return
@@ -42,10 +42,9 @@ def why_verb(*, what: str, fmt: str, config: Config[ClientConfig]) -> None:
         terminal.echo(line)
 
 
-async def _fetch(config: Config[ClientConfig], what: str) -> tuple[Why, bool]:
-    async with connect(config) as connection:
-        run, task = await references.find_task(connection.client, what)
-        return await connection.client.fetch_why(run["id"], task=task), task is not None
+async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
+    run, task = await references.find_task(client, what)
+    return await client.fetch_why(run["id"], task=task), task is not None
 
 
 def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:

@@ -9,13 +9,10 @@ from typing import Any
 import click
 
 from pistage.cli import completion
-from pistage.cli.arguments import options
 from pistage.cli.arguments.moments import second_of
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import connected
 from pistage.cli.screen import stdio, terminal
-from pistage.client import all_items
-from pistage.config import ClientConfig, Config
+from pistage.client import Client, all_items
 from pistage.core.repositories.ref_rules import refs_text
 
 after_verb = click.Group(
@@ -31,30 +28,22 @@ after_verb = click.Group(
     """,
 )
 @stdio.format_option()
-@options.client_options
-def list_afters(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(connection.client.fetch_afters)
-
+@connected()
+async def list_afters(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "DEFINITION": lambda one: str(one["name"]),
         "AFTER": _afters,
         "BY": lambda one: str(one.get("owner") or "-"),
         "LAST": lambda one: _describe_latest(one["latest"][0]) if one["latest"] else "-",
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="name")
+    stdio.print_items(await all_items(client.fetch_afters), columns, fmt=fmt, name="name")
 
 
 @after_verb.command("rm", help="Stop running a definition after other runs; its existing runs stay.")
 @click.argument("name", shell_complete=completion.complete_after)
-@options.client_options
-def remove_after(*, name: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            await connection.client.delete_after(name)
-
-    signals.run(remove())
+@connected()
+async def remove_after(client: Client, *, name: str) -> None:
+    await client.delete_after(name)
     stdio.say(f"{name}: no longer runs after other runs")
 
 

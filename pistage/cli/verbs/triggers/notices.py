@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
+from pistage.client import Client
+from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_text
-
-if TYPE_CHECKING:
-    from pistage.api_types.triggers import Receiver
-    from pistage.config import ClientConfig, Config
 
 _ENDS = ("succeeded", "failed", "cancelled", "lost", "always", "approval")
 
@@ -33,12 +30,8 @@ notice_verb = click.Group(
 
 @notice_verb.command("ls", help="List receivers, and what each is notified of.")
 @stdio.format_option()
-@options.client_options
-def list_receivers(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[Receiver]:
-        async with connect(config) as connection:
-            return await connection.client.fetch_receivers()
-
+@connected()
+async def list_receivers(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "RECEIVER": lambda one: str(one["name"]),
         "URL": lambda one: str(one["url"]),
@@ -48,7 +41,7 @@ def list_receivers(*, fmt: str, config: Config[ClientConfig]) -> None:
         "BY": lambda one: str(one.get("owner") or "-"),
         "UNTRUSTED": lambda one: "yes" if one.get("allows_untrusted") else "-",
     }
-    stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())), columns, fmt=fmt, name="name")
+    stdio.print_items(await client.fetch_receivers(), columns, fmt=fmt, name="name")
 
 
 @notice_verb.command("add", help="Notify URL when runs end; replaces a receiver of the same name.")
@@ -107,25 +100,16 @@ def add_receiver(
     asked |= {"pipelines": list(pipelines)} if pipelines or when_named else {}
     asked |= {"body": read_text(body_file, code=Code.USAGE)} if body_file is not None else {}
     asked |= {"secret": read_secret(secret_file)} if secret_file is not None else {}
-
-    async def put() -> Receiver:
-        async with connect(config, may_found=True) as connection:
-            return await connection.client.put_receiver(name, asked)
-
-    said: Receiver = signals.run(put())
+    said = ask(config, lambda client: client.put_receiver(name, asked), may_found=True)
     stdio.say(f"{name}: {said['url']} is notified of {', '.join(said['on'])}; to test it: pistage notice test {name}")
 
 
 @notice_verb.command("rm", help="Remove a receiver and its undelivered notices. One that definitions name stays.")
 @click.argument("name", shell_complete=completion.complete_receiver)
 @click.option("--force", is_flag=True, help="Remove it even if definitions name it in `notify`.")
-@options.client_options
-def remove_receiver(*, name: str, force: bool, config: Config[ClientConfig]) -> None:
-    async def remove() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await connection.client.delete_receiver(name, is_forced=force)
-
-    stdio.say_removed(name, signals.run(remove()))
+@connected()
+async def remove_receiver(client: Client, *, name: str, force: bool) -> None:
+    stdio.say_removed(name, await client.delete_receiver(name, is_forced=force))
 
 
 @notice_verb.command(
@@ -136,13 +120,9 @@ def remove_receiver(*, name: str, force: bool, config: Config[ClientConfig]) -> 
     """,
 )
 @click.argument("name", shell_complete=completion.complete_receiver)
-@options.client_options
-def test_receiver(*, name: str, config: Config[ClientConfig]) -> int:
-    async def send() -> dict[str, Any]:
-        async with connect(config) as connection:
-            return await connection.client.test_receiver(name)
-
-    said = signals.run(send())
+@connected()
+async def test_receiver(client: Client, *, name: str) -> int:
+    said = await client.test_receiver(name)
     if not said["is_delivered"]:
         stdio.say(f"{name}: not delivered: {said['reason']}", fg="red")
         return 1

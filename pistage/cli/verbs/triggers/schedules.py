@@ -7,25 +7,24 @@ import shlex
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.arguments.moments import second_of
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.trigger_changes import print_changes
-from pistage.client import all_items
+from pistage.client import Client, all_items
+from pistage.config import ClientConfig, Config
 from pistage.core.values.json_writer import to_request
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
-    from pistage.client import Page, Run, Schedule
-    from pistage.config import ClientConfig, Config
+    from pistage.client import Schedule
 
 _FIELDS = range(5, 8)  # numbers of fields in a cron expression
 _NO_TIME = ": it has no future time"
@@ -43,12 +42,8 @@ cron_verb = click.Group(
 
 @cron_verb.command("ls", help="List schedules, with the parameters, the next time and the latest result of each.")
 @stdio.format_option()
-@options.client_options
-def list_schedules(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(connection.client.fetch_schedules)
-
+@connected()
+async def list_schedules(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "SCHEDULE": lambda one: str(one["name"]),
         "CRON": lambda one: str(one["cron"]),
@@ -59,7 +54,7 @@ def list_schedules(*, fmt: str, config: Config[ClientConfig]) -> None:
         "NEXT": _next_cell,
         "LAST": lambda one: "-" if one["last"] is None else _last_cell(one["last"]),
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="name")
+    stdio.print_items(await all_items(client.fetch_schedules), columns, fmt=fmt, name="name")
 
 
 @cron_verb.command(
@@ -99,13 +94,11 @@ def add_schedule(
     schedule: dict[str, Any] = {key: value for key, value in said.items() if value is not None}
     schedule |= {"enabled": not paused, "once": once} | ({"with": to_request(parameters)} if parameters else {})
 
-    async def put() -> Schedule:
-        async with connect(config) as connection:
-            connection.require_lasting_cluster(f"{name} runs on a schedule")
-            with documents.named(target):
-                return await connection.client.put_schedule(name, body | {"schedule": schedule})
+    async def put(client: Client) -> Schedule:
+        with documents.named(target):
+            return await client.put_schedule(name, body | {"schedule": schedule})
 
-    made = signals.run(put())
+    made = ask(config, put, lasting=f"{name} runs on a schedule")
     for finding in made.get("warnings") or []:
         stdio.say(findings.line(finding, target), fg="yellow")
     print_changes(made.get("changes"))
@@ -127,52 +120,36 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again:
 
 @cron_verb.command("rm", help="Remove a schedule; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_schedule)
-@options.client_options
-def remove_schedule(*, name: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            await connection.client.delete_schedule(name)
-
-    signals.run(remove())
+@connected()
+async def remove_schedule(client: Client, *, name: str) -> None:
+    await client.delete_schedule(name)
     stdio.say(f"{name}: removed")
 
 
 @cron_verb.command("pause", help="Pause a schedule until it is resumed.")
 @click.argument("name", shell_complete=completion.complete_schedule)
-@options.client_options
-def pause_schedule(*, name: str, config: Config[ClientConfig]) -> None:
-    _enable(name, config, is_enabled=False)
+@connected()
+async def pause_schedule(client: Client, *, name: str) -> None:
+    await client.enable_schedule(name, is_enabled=False)
     stdio.say(f"{name}: paused")
 
 
 @cron_verb.command("resume", help="Resume a schedule. Times that passed in the meantime are not made up for.")
 @click.argument("name", shell_complete=completion.complete_schedule)
-@options.client_options
-def resume_schedule(*, name: str, config: Config[ClientConfig]) -> None:
-    upcoming = _enable(name, config, is_enabled=True)["next"]
+@connected()
+async def resume_schedule(client: Client, *, name: str) -> None:
+    upcoming = (await client.enable_schedule(name, is_enabled=True))["next"]
     stdio.say(f"{name}: next {second_of(upcoming[0]) if upcoming else 'never'}")
 
 
 @cron_verb.command("run", help="Run now what a schedule runs, even if it is paused, and print the name of the run.")
 @click.argument("name", shell_complete=completion.complete_schedule)
-@options.client_options
-def run_schedule(*, name: str, config: Config[ClientConfig]) -> None:
-    async def run() -> Run:
-        async with connect(config) as connection:
-            return await connection.client.run_schedule(name)
-
-    made = signals.run(run())
+@connected()
+async def run_schedule(client: Client, *, name: str) -> None:
+    made = await client.run_schedule(name)
     started = f"{made['name']}#{made['number']}"
     terminal.echo(started)
     stdio.say(f"to follow it: pistage logs -f {shlex.quote(started)}")
-
-
-def _enable(name: str, config: Config[ClientConfig], *, is_enabled: bool) -> Schedule:
-    async def enable() -> Schedule:
-        async with connect(config) as connection:
-            return await connection.client.enable_schedule(name, is_enabled=is_enabled)
-
-    return signals.run(enable())
 
 
 @cron_verb.command(
@@ -191,12 +168,7 @@ def next_times(*, subject: str, timezone: str, count: int, config: Config[Client
     if subject.startswith("@") or "*" in subject or len(subject.split()) in _FIELDS:
         times, zone, why = _times_of(subject, timezone, count), timezone, _NO_TIME
     else:
-
-        async def fetch() -> Schedule:
-            async with connect(config) as connection:
-                return await connection.client.fetch_schedule(subject, count=count)
-
-        schedule = signals.run(fetch())
+        schedule = ask(config, lambda client: client.fetch_schedule(subject, count=count))
         times, zone = [_parsed(text) for text in schedule["next"]], schedule["timezone"]
         why = _why_not(schedule)
     if not times:
@@ -227,12 +199,8 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
 @click.argument("name", shell_complete=completion.complete_schedule)
 @click.option("-n", "count", type=click.IntRange(1, 500), default=20, help="How many to show; 20 by default.")
 @stdio.format_option()
-@options.client_options
-def show_history(*, name: str, count: int, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> Page:
-        async with connect(config) as connection:
-            return await connection.client.fetch_fires(name, limit=count)
-
+@connected()
+async def show_history(client: Client, *, name: str, count: int, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "TIME": lambda one: second_of(one["nominal"]),
         "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else second_of(one["until"]),
@@ -241,7 +209,7 @@ def show_history(*, name: str, count: int, fmt: str, config: Config[ClientConfig
         "RUN": lambda one: "-" if one["run"] is None else _run_told(one["run"]),
         "REASON": lambda one: str(one["reason"]) or "-",
     }
-    stdio.print_items(cast("list[dict[str, Any]]", signals.run(fetch())["items"]), columns, fmt=fmt, name="nominal")
+    stdio.print_items((await client.fetch_fires(name, limit=count))["items"], columns, fmt=fmt, name="nominal")
 
 
 def _runs_cell(schedule: dict[str, Any]) -> str:

@@ -13,18 +13,16 @@ import click
 
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
-from pistage.cli.connection import connect
-from pistage.cli.process import signals
+from pistage.cli.connection import ask, connected
 from pistage.cli.screen import findings, stdio, terminal
-from pistage.client import all_items
+from pistage.client import Client, all_items
+from pistage.config import ClientConfig, Config
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret
 
 if TYPE_CHECKING:
-    from pistage.cli.connection import Connection
     from pistage.client import Webhook
-    from pistage.config import ClientConfig, Config
 
 
 webhook_verb = click.Group(
@@ -34,12 +32,8 @@ webhook_verb = click.Group(
 
 @webhook_verb.command("ls", help="List webhooks.")
 @stdio.format_option()
-@options.client_options
-def list_webhooks(*, fmt: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> list[dict[str, Any]]:
-        async with connect(config) as connection:
-            return await all_items(connection.client.fetch_webhooks)
-
+@connected()
+async def list_webhooks(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "WEBHOOK": lambda one: str(one["name"]),
         "RUNS": lambda one: str(one["action"] or one.get("definition") or "a definition"),
@@ -49,7 +43,7 @@ def list_webhooks(*, fmt: str, config: Config[ClientConfig]) -> None:
         "UNTRUSTED": lambda one: _conditions(one.get("untrusted", False)) or "none",
         "BY": lambda one: str(one.get("owner") or "-"),
     }
-    stdio.print_items(signals.run(fetch()), columns, fmt=fmt, name="name")
+    stdio.print_items(await all_items(client.fetch_webhooks), columns, fmt=fmt, name="name")
 
 
 def _conditions(rule: bool | dict[str, list[Any]]) -> str:
@@ -66,13 +60,9 @@ def _conditions(rule: bool | dict[str, list[Any]]) -> str:
     """,
 )
 @click.argument("name", shell_complete=completion.complete_webhook)
-@options.client_options
-def show_webhook(*, name: str, config: Config[ClientConfig]) -> None:
-    async def fetch() -> Webhook:
-        async with connect(config) as connection:
-            return await connection.client.fetch_webhook(name)
-
-    stdio.print_value(signals.run(fetch()), fmt="yaml")
+@connected()
+async def show_webhook(client: Client, *, name: str) -> None:
+    stdio.print_value(await client.fetch_webhook(name), fmt="yaml")
 
 
 @webhook_verb.command(
@@ -147,17 +137,15 @@ def add_webhook(
     if secret_file is not None:
         body["secret"] = read_secret(secret_file)
 
-    async def put() -> tuple[Webhook, str | None]:
-        async with connect(config) as connection:
-            connection.require_lasting_cluster(f"{name} is called from outside")
-            # Generated here, so that it is not lost if the response is.
-            made = None
-            if secret_file is None and not await _keeps_secret(connection, name):
-                made = body["secret"] = secrets.token_urlsafe(32)
-            with documents.named(target):
-                return await connection.client.put_webhook(name, body), made
+    async def put(client: Client) -> tuple[Webhook, str | None]:
+        # Generated here, so that it is not lost if the response is.
+        made = None
+        if secret_file is None and not await _keeps_secret(client, name):
+            made = body["secret"] = secrets.token_urlsafe(32)
+        with documents.named(target):
+            return await client.put_webhook(name, body), made
 
-    shown, made = signals.run(put())
+    shown, made = ask(config, put, lasting=f"{name} is called from outside")
     for finding in shown.get("warnings") or []:
         stdio.say(findings.line(finding, target), fg="yellow")
     which = f"the event {' or '.join(shown['events'])}" if shown["events"] else "any event"
@@ -173,19 +161,15 @@ def add_webhook(
 
 @webhook_verb.command("rm", help="Remove a webhook and its secret; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_webhook)
-@options.client_options
-def remove_webhook(*, name: str, config: Config[ClientConfig]) -> None:
-    async def remove() -> None:
-        async with connect(config) as connection:
-            await connection.client.delete_webhook(name)
-
-    signals.run(remove())
+@connected()
+async def remove_webhook(client: Client, *, name: str) -> None:
+    await client.delete_webhook(name)
     stdio.say(f"{name}: removed")
 
 
-async def _keeps_secret(connection: Connection, name: str) -> bool:
+async def _keeps_secret(client: Client, name: str) -> bool:
     try:
-        return not (await connection.client.fetch_webhook(name)).get("stopped")
+        return not (await client.fetch_webhook(name)).get("stopped")
     except PistageError as error:
         if error.code is Code.NOT_FOUND:
             return False

@@ -51,6 +51,16 @@ class SimulatedCluster:
             with suppress(ConnectionError):
                 await self._send_end(socket)
 
+    async def interrupt(self, printed: bytes, *, ends_pod: bool) -> None:
+        """Let followed commands print something. Then their pods are stopped, or else only their execs break off."""
+        for socket in list(self._followers):
+            await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.STDOUT, printed))
+            if ends_pod:
+                await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.OVER, b"killed"))
+            else:
+                del self._followers[socket]
+                await socket.close()
+
     async def _send_end(self, socket: web.WebSocketResponse) -> None:
         if socket in self._followers:
             trailer = b"\x01" + self.running[self._followers.pop(socket)] + b":0\n"

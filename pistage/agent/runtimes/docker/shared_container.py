@@ -18,8 +18,6 @@ from typing import Any
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.containers import owner_of, secret_paths, words_of
 from pistage.agent.runtimes.common.contract import (
-    STDERR,
-    STDOUT,
     ExecutionError,
     Exit,
     Notebook,
@@ -36,7 +34,7 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneE
 from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
 from pistage.agent.runtimes.docker.main_process import wait_for_engine
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
-from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerReader, exit_of
 from pistage.core.plans.plan import FailureClass
 
 _POLL_S = 0.5
@@ -225,7 +223,6 @@ class ExecProcess:
         self._is_drained = False
         self._relaunch = relaunch
         self._stream = stream
-        self._scanners = {number: TrailerScanner(nonce) for number in (STDOUT, STDERR)}
 
     async def ended(self, sink: Sink) -> Exit:
         """See `Running`."""
@@ -239,10 +236,8 @@ class ExecProcess:
                 raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True) from None
 
     async def _read(self, sink: Sink) -> Exit:
-        if self._stream is not None:
-            await self._listen(sink)
-        if (code := self._code()) is not None:
-            return self._exit(code)
+        if self._stream is not None and (ended := await self._listen(sink)) is not None:
+            return ended
         try:
             return await self._read_spool(sink)
         except EngineError:
@@ -261,53 +256,40 @@ class ExecProcess:
 
     async def _read_stopped(self, sink: Sink) -> Exit:
         """Read the spool files without an exec. The command has its own result if it ended before its container."""
-        self._scanners = await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink)
-        code = self._code()
-        if code is not None and (code not in _KILLED or self._exit(code).is_oom):
-            return self._exit(code)
+        ended = exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
+        if ended is not None and (ended.code not in _KILLED or ended.is_oom):
+            return ended
         raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
 
-    def _code(self) -> int | None:
-        """The exit code, once both trailers have arrived."""
-        codes = [scanner.code for scanner in self._scanners.values()]
-        return None if None in codes else codes[0]
-
-    async def _listen(self, sink: Sink) -> None:
+    async def _listen(self, sink: Sink) -> Exit | None:
         """Pass on the exec's stream up to both trailers, or to its end, which may come too early."""
         stream, self._stream = self._stream, None
         assert stream is not None
-        offsets = {number: sink.length_of(number) for number in self._scanners}
+        reader = TrailerReader(self._nonce, sink)
         try:
-            while self._code() is None and (message := await stream.read_out()) is not None:
-                text = self._scanners[message.stream].feed(message.data)
-                if text:
-                    await sink.write(message.stream, offsets[message.stream], text)
-                    offsets[message.stream] += len(text)
+            while reader.exit is None and (message := await stream.read_out()) is not None:
+                await reader.feed(message.stream, message.data)
         except OSError as error:
             raise EngineGoneError(str(error)) from None
         finally:
             await close(stream)
-
-    def _exit(self, code: int) -> Exit:
-        told = self._scanners[STDOUT]
-        return Exit(code=code, is_oom=told.is_oom, usage=told.usage)
+        return reader.exit
 
     async def _read_spool(self, sink: Sink) -> Exit:
         """Poll the spool files until they have the trailers."""
         while True:
             if not self._is_drained:
                 await self._drain()
-            for number in self._scanners:
-                self._scanners[number] = TrailerScanner(self._nonce)
-            state = await self._read_once(sink)
-            if (code := self._code()) is not None:
-                return self._exit(code)
+            reader = TrailerReader(self._nonce, sink)
+            state = await self._read_once(reader)
+            if reader.exit is not None:
+                return reader.exit
             if state == _NOTHING_RUNS and self._relaunch is not None:
                 # The earlier agent process ended between its note and the exec: the command never began.
                 self._stream, self._relaunch = await self._relaunch(), None
                 await self._listen(sink)
             elif state != _IS_RUNNING:
-                return await self._untold(state, sink)
+                return await self._untold(state, reader, sink)
             else:
                 await asyncio.sleep(_POLL_S)
 
@@ -327,11 +309,10 @@ class ExecProcess:
             await close(stream)
         return text
 
-    async def _read_once(self, sink: Sink) -> int | None:
-        offsets = {number: sink.length_of(number) for number in self._scanners}
+    async def _read_once(self, reader: TrailerReader) -> int | None:
         word = os.urandom(12).hex()
-        heads = dict.fromkeys(self._scanners, word.encode())  # the part that has not arrived yet
-        exec_id = await self._helper("spool", self._key, *map(str, offsets.values()), word)
+        heads = dict.fromkeys(reader.offsets, word.encode())  # the part that has not arrived yet
+        exec_id = await self._helper("spool", self._key, *map(str, reader.offsets.values()), word)
         stream = await self._engine.start_exec(exec_id)
         try:
             while (message := await stream.read_out()) is not None:
@@ -340,19 +321,16 @@ class ExecProcess:
                 if not data.startswith(head) and not head.startswith(data):
                     raise _error_of(data)
                 heads[number], data = head[len(data) :], data[len(head) :]
-                if text := self._scanners[number].feed(data):
-                    await sink.write(number, offsets[number], text)
-                    offsets[number] += len(text)
+                await reader.feed(number, data)
         finally:
             await close(stream)
         return (await self._engine.exec_state(exec_id) or {}).get("ExitCode")
 
-    async def _untold(self, state: int | None, sink: Sink) -> Exit:
+    async def _untold(self, state: int | None, reader: TrailerReader, sink: Sink) -> Exit:
         """The result if the wrapper ended without a trailer: it was killed or could not begin."""
         has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # else the helper was killed, too
-        for number, scanner in self._scanners.items():
-            if has_read_all and (rest := scanner.rest()):
-                await sink.write(number, sink.length_of(number), rest)
+        if has_read_all:
+            await reader.flush()
         known = await self._engine.inspect(self.container) or {"State": {"Status": "gone"}}
         if known["State"].get("OOMKilled"):
             return Exit(code=137, is_oom=True)

@@ -13,7 +13,7 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Sink
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerReader, TrailerScanner
 from pistage.core import limits
 
 _FILES = {STDOUT: "out", STDERR: "err"}
@@ -26,25 +26,18 @@ async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sin
     The container must have stopped: an engine cannot kill it meanwhile, and `sink` may wait for a master.
     EngineError if the container or a file is gone.
     """
-    scanners = {number: TrailerScanner(nonce) for number in _FILES}
+    reader = TrailerReader(nonce, sink, is_from_start=True)  # the sink skips what it has
     for number, name in _FILES.items():
         path = PurePosixPath(supervisor.PATH).with_name(key) / name
         async with engine.packed(container, str(path)) as tar:
             try:
-                await _pass_on(tar, scanners[number], sink, number)
+                size = await _read_size(tar)
+                for at in range(0, size, limits.FRAME_BYTES_MAX):
+                    await reader.feed(number, await tar.readexactly(min(limits.FRAME_BYTES_MAX, size - at)))
             except (asyncio.IncompleteReadError, tarfile.HeaderError):
                 raise EngineError(502, f"the engine sent only a part of {path}") from None
-    return scanners
-
-
-async def _pass_on(tar: StreamReader, scanner: TrailerScanner, sink: Sink, stream: int) -> None:
-    offset, size = 0, await _read_size(tar)
-    for at in range(0, size, limits.FRAME_BYTES_MAX):
-        text = scanner.feed(await tar.readexactly(min(limits.FRAME_BYTES_MAX, size - at)))
-        await sink.write(stream, offset, text)  # it skips what it has
-        offset += len(text)
-    if rest := scanner.rest():
-        await sink.write(stream, offset, rest)
+        await reader.flush()
+    return reader.scanners
 
 
 async def _read_size(tar: StreamReader) -> int:

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import start_words
-from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import FailureClass
 
 _STREAMS: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: STDERR}
@@ -72,26 +72,23 @@ class PodCommand:
 
     async def _follow(self, sink: Sink) -> Exit:
         link, self._link = self._link or await self._pod.open(self._container), None
-        scanners = {number: TrailerScanner(self.nonce) for number in _STREAMS.values()}
-        offsets = {number: sink.length_of(number) for number in scanners}
-        has_begun = False
+        reader, has_begun = TrailerReader(self.nonce, sink), False
         try:
-            await link.send(order(SupervisorOrder.FOLLOW, self._key, *offsets.values()))
-            while (code := scanners[STDOUT].code) is None or scanners[STDERR].code is None:
+            await link.send(order(SupervisorOrder.FOLLOW, self._key, *reader.offsets.values()))
+            while (ended := reader.exit) is None:
                 kind, data = await link.next()
                 if (number := _STREAMS.get(kind)) is not None:
-                    if text := scanners[number].feed(data):
-                        await sink.write(number, offsets[number], text)
-                        offsets[number] += len(text)
+                    await reader.feed(number, data)
                 elif kind is SupervisorAnswer.BEGUN:
                     has_begun = True
                 elif kind is SupervisorAnswer.UNKNOWN or (
                     has_begun and kind in {SupervisorAnswer.GONE, SupervisorAnswer.OVER}
                 ):
+                    await reader.flush()
                     return await self._untold(kind, data.decode(errors="replace"), has_begun=has_begun)
         finally:
             self._pod.drop(link)
-        return Exit(code=code, is_oom=scanners[STDOUT].is_oom, usage=scanners[STDOUT].usage)
+        return ended
 
     async def _untold(self, kind: SupervisorAnswer, why: str, *, has_begun: bool) -> Exit:
         """Without a trailer a command has no result of its own, unless the kernel has killed all of its container."""

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, service_environment
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, Notebook, Sink
+from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
@@ -14,7 +15,7 @@ from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS, PodContainer
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
-from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import Service
 
 
@@ -50,15 +51,17 @@ class PodService(SupervisedService):
         spools = PodTree(self._pod, self._container.name, top=f"{SPOOLS}/{KEY}")
         found = {entry.path: entry.size for entry in await spools.look_at(["out", "err"])}
         sizes = {STDOUT: found.get("out", 0), STDERR: found.get("err", 0)}
-        trailer, said = await self._pod.persist(lambda: self._read_ends(sizes))
-        is_killed = self._pod.container(self._container.name).is_oom
-        code = 137 if is_killed and trailer.code is None else trailer.code
-        return None if code is None else Exit(code=code, is_oom=trailer.is_oom or is_killed), said
+        reader, said = await self._pod.persist(lambda: self._read_ends(sizes))
+        ended = reader.scanners[STDOUT].exit
+        if self._pod.container(self._container.name).is_oom:
+            await reader.flush()
+            ended = Exit(code=137 if ended is None else ended.code, is_oom=True)
+        return ended, said.text
 
-    async def _read_ends(self, sizes: dict[int, int]) -> tuple[TrailerScanner, bytes]:
+    async def _read_ends(self, sizes: dict[int, int]) -> tuple[TrailerReader, OutputTail]:
         offsets = {number: max(0, size - LAST_WORDS_CHARS) for number, size in sizes.items()}
-        scanners = {number: TrailerScanner(self._command.nonce) for number in sizes}
-        said, has_begun = b"", False
+        said, has_begun = OutputTail(), False
+        reader = TrailerReader(self._command.nonce, said)
         if any(sizes.values()):
             async with self._pod.linked(self._container.name) as link:
                 await link.send(order(SupervisorOrder.FOLLOW, KEY, *offsets.values()))
@@ -66,9 +69,9 @@ class PodService(SupervisedService):
                     kind, data = await link.next()
                     if kind in {SupervisorAnswer.STDOUT, SupervisorAnswer.STDERR}:
                         offsets[int(kind)] += len(data)
-                        said = (said + scanners[int(kind)].feed(data))[-4 * LAST_WORDS_CHARS :]
+                        await reader.feed(int(kind), data)
                     elif kind is SupervisorAnswer.BEGUN:
                         has_begun = True
                     elif kind is SupervisorAnswer.UNKNOWN or (has_begun and kind is not SupervisorAnswer.CLOCK):
                         break
-        return scanners[STDOUT], said
+        return reader, said

@@ -22,7 +22,7 @@ from pistage.agent.runtimes.oci.machine import is_full
 from pistage.agent.runtimes.oci.specification import HOME
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import start_words
-from pistage.agent.runtimes.supervisor.trailer import TrailerScanner
+from pistage.agent.runtimes.supervisor.trailer import TrailerReader, TrailerScanner
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
@@ -82,16 +82,16 @@ class OciCommand:
             link = link or await self._watching()
             if link is not None:
                 stack.callback(link.close)
-            spools = [stack.enter_context(closing(self._spool(one, sink.length_of(one)))) for one in _FILES]
+            reader = TrailerReader(self._nonce, sink)
+            spools = [stack.enter_context(closing(self._spool(one, at))) for one, at in reader.offsets.items()]
             may_print = link is not None
             while True:
-                while any([await spool.has_passed_on(sink) for spool in spools]):  # noqa: ASYNC110 - no wait
+                while any([await spool.has_fed(reader, sink) for spool in spools]):  # noqa: ASYNC110 - no wait
                     await asyncio.sleep(0)  # a sink that takes everything never waits
-                if (ended := spools[0].scanner.exit) is not None and spools[1].scanner.exit is not None:
-                    return ended
+                if reader.exit is not None:
+                    return reader.exit
                 if link is None or not may_print:
-                    for spool in spools:
-                        await spool.pass_on_rest(sink)
+                    await reader.flush()
                     return await self._untold(has_spools=all(spool.is_open for spool in spools))
                 may_print = await link.has_rung()
 
@@ -124,15 +124,14 @@ class OciCommand:
 
     def last_words(self, count: int) -> tuple[Exit | None, bytes]:
         """For a command that nobody follows: how it has ended, if it has, and about so many bytes of each stream."""
-        said, ends = b"", []
-        for stream in _FILES:
+        said, scanners = b"", {stream: TrailerScanner(self._nonce) for stream in _FILES}
+        for stream, scanner in scanners.items():
             with closing(self._spool(stream, 0)) as spool:
-                said += spool.end(count)
-                ends.append(spool.scanner.exit)
-        return ends[0], said
+                said += scanner.feed(spool.end(count))
+        return scanners[STDOUT].exit, said
 
     def _spool(self, stream: int, offset: int) -> _Spool:
-        return _Spool(self._container.home / self._key, stream, offset, self._nonce)
+        return _Spool(self._container.home / self._key, stream, offset)
 
     async def signal(self, name: str) -> None:
         """See `Running`. Where the supervisor cannot kill, as in a fork bomb, the whole container ends."""
@@ -153,42 +152,32 @@ class OciCommand:
 class _Spool:
     """One stream of a command, from an offset on. Steps can replace its file, so only a plain one is opened."""
 
-    def __init__(self, directory: Path, stream: int, offset: int, nonce: str) -> None:
+    def __init__(self, directory: Path, stream: int, offset: int) -> None:
         self._directory = directory
         self._stream = stream
-        self._read = self._passed = offset
+        self._read = offset
         self._file: int | None = None
-        self.scanner = TrailerScanner(nonce)
 
     @property
     def is_open(self) -> bool:
         return self._file is not None
 
-    async def has_passed_on(self, sink: Sink) -> bool:
-        """Give the next piece to `sink`; False if there is none now."""
-        if self.scanner.exit is not None or (file := self._opened()) is None:
+    async def has_fed(self, reader: TrailerReader, sink: Sink) -> bool:
+        """Give the next piece to the `reader` of `sink`; False if there is none now."""
+        if reader.scanners[self._stream].exit is not None or (file := self._opened()) is None:
             return False
         if sink.is_discarding:  # only the trailer matters
             self._read = max(self._read, os.fstat(file).st_size - _TAIL_BYTES)
         piece = os.pread(file, limits.FRAME_BYTES_MAX, self._read)
         self._read += len(piece)
-        await self._pass_on(sink, self.scanner.feed(piece))
+        await reader.feed(self._stream, piece)
         return bool(piece)
 
-    async def pass_on_rest(self, sink: Sink) -> None:
-        """Give `sink` what looked like the beginning of a trailer, once none can come any more."""
-        await self._pass_on(sink, self.scanner.rest())
-
-    async def _pass_on(self, sink: Sink, text: bytes) -> None:
-        if text:
-            await sink.write(self._stream, self._passed, text)
-            self._passed += len(text)
-
     def end(self, count: int) -> bytes:
-        """What is output among its last bytes."""
+        """Its last bytes."""
         if (file := self._opened()) is None:
             return b""
-        return self.scanner.feed(os.pread(file, count, max(0, os.fstat(file).st_size - count)))
+        return os.pread(file, count, max(0, os.fstat(file).st_size - count))
 
     def _opened(self) -> int | None:
         if self._file is None:

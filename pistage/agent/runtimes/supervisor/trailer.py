@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import Exit
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, Sink
 from pistage.core.usage import StepUsage
 
 _USAGE: Final = re.compile(rb"([0-9]{1,10}),([0-9]{1,10})")
@@ -20,6 +21,42 @@ def exit_in(line: bytes) -> Exit:
     used = _USAGE.fullmatch(notes[-1]) if notes else None
     usage = StepUsage(cpu_ms=10 * int(used[1]), memory_bytes=1024 * int(used[2])) if used else None
     return Exit(code=int(code), is_oom=b"oom" in notes, usage=usage)
+
+
+def exit_of(scanners: Mapping[int, TrailerScanner]) -> Exit | None:
+    """How a command ended, once both of its streams have had their trailers."""
+    return None if scanners[STDERR].exit is None else scanners[STDOUT].exit
+
+
+class TrailerReader:
+    """Passes both streams of a command on to a sink, up to their trailers.
+
+    Feed each stream from its entry in `offsets` on: where the sink stands, or 0 if it `is_from_start`. If the source
+    breaks, take a new reader: it gets again what this one holds back.
+    """
+
+    def __init__(self, nonce: str, sink: Sink, *, is_from_start: bool = False) -> None:
+        self._sink = sink
+        self.scanners = {stream: TrailerScanner(nonce) for stream in (STDOUT, STDERR)}
+        self.offsets = {stream: 0 if is_from_start else sink.length_of(stream) for stream in self.scanners}
+
+    @property
+    def exit(self) -> Exit | None:
+        return exit_of(self.scanners)
+
+    async def feed(self, stream: int, chunk: bytes) -> None:
+        """Take the next bytes of a stream."""
+        await self._write(stream, self.scanners[stream].feed(chunk))
+
+    async def flush(self) -> None:
+        """Pass on what looked like the beginning of a trailer. Call it only when the streams have ended for good."""
+        for stream, scanner in self.scanners.items():
+            await self._write(stream, scanner.rest())
+
+    async def _write(self, stream: int, text: bytes) -> None:
+        if text:
+            await self._sink.write(stream, self.offsets[stream], text)
+            self.offsets[stream] += len(text)
 
 
 class TrailerScanner:

@@ -1,0 +1,26 @@
+"""Output of a pod that ends in what may be the beginning of a trailer, by a simulated API server."""
+
+from pathlib import Path
+
+import pytest
+
+from pistage.core.plans.plan import FailureClass
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent
+from tests.support.kubernetes.simulation import a_simulated_cluster
+
+
+@pytest.mark.parametrize("ends_pod", [True, False])
+async def test_what_may_begin_a_trailer_is_output_once_the_pod_has_ended_and_not_when_an_exec_breaks(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path, ends_pod: bool
+) -> None:
+    async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster:
+        await start_agent(runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig")
+        assign = await master.assign(task(script("work")))
+        await master.until(lambda: master.stdout(assign.attempt_id) == b"at work\n")
+        await cluster.interrupt(b"\x01", ends_pod=ends_pod)
+        if not ends_pod:
+            await cluster.finish()
+        end = await master.finished(assign)
+    expected = (FailureClass.LOST, b"at work\n\x01") if ends_pod else (None, b"at work\n")
+    assert (end.result.failure, master.stdout(assign.attempt_id)) == expected

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
-import json
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -27,7 +26,7 @@ DISCOVERY_PATH: Final = "/.well-known/openid-configuration"
 KEYS_PATH: Final = "/.well-known/jwks.json"
 #: For how long a token is good: it is exchanged for a cloud's own credentials at the beginning of a step.
 VALID_S: Final = 3_600
-_BYTES: Final = 32  # of a coordinate, and of each half of a signature
+_BYTES: Final = 32  # of a coordinate
 #: The claims that are empty unless the run is of a repository.
 CLAIMS_OF_COMMIT: Final = ("repository", "repository_id", "ref", "branch", "tag", "event", "commit", "pull_request")
 _CLAIMS: Final = (
@@ -81,9 +80,12 @@ class IdTokenSigner:
                 "the masters give no identity tokens",
                 hint="set cluster_key_file, and issuer to the https:// URL at which the audience reaches them",
             )
+        import jwt  # noqa: PLC0415 - takes long to import
+
+        name, key = self._signing_key()
         times = {"iat": now_s, "nbf": now_s - 60, "exp": now_s + VALID_S}
         body = {"iss": self._issuer, "aud": audience, **times, **claims}
-        return self._signed_by_rsa(body) if self._algorithm == "RS256" else self._signed_by_curve(body)
+        return jwt.encode(body, key, self._algorithm, headers={"kid": name})
 
     def discovery(self) -> dict[str, Any]:
         """What the issuer says of itself."""
@@ -111,19 +113,10 @@ class IdTokenSigner:
             keys.append({"kty": "EC", "crv": "P-256", "use": "sig", "alg": "ES256", "kid": name, "x": x, "y": y})
         return {"keys": keys + [_public_rsa_key(key) for key in self._loaded_rsa_keys()]}
 
-    def _signed_by_curve(self, body: Mapping[str, Any]) -> str:
-        from cryptography.hazmat.primitives import hashes  # noqa: PLC0415 - as below
-        from cryptography.hazmat.primitives.asymmetric import ec, utils  # noqa: PLC0415 - takes long to import
-
-        name, key = next(iter(self._signers.items()))
-        text = f"{_encoded({'alg': 'ES256', 'typ': 'JWT', 'kid': name})}.{_encoded(body)}"
-        r, s = utils.decode_dss_signature(key.sign(text.encode(), ec.ECDSA(hashes.SHA256())))
-        return f"{text}.{_base64(r.to_bytes(_BYTES, 'big') + s.to_bytes(_BYTES, 'big'))}"
-
-    def _signed_by_rsa(self, body: Mapping[str, Any]) -> str:
-        from cryptography.hazmat.primitives import hashes  # noqa: PLC0415
-        from cryptography.hazmat.primitives.asymmetric import padding  # noqa: PLC0415
-
+    def _signing_key(self) -> tuple[str, EllipticCurvePrivateKey | RSAPrivateKey]:
+        """The key that signs, with its name."""
+        if self._algorithm != "RS256":
+            return next(iter(self._signers.items()))
         key = next(iter(self._loaded_rsa_keys()), None)
         if key is None:
             raise PistageError(
@@ -131,8 +124,7 @@ class IdTokenSigner:
                 "the masters have no key for RS256 yet",
                 hint="it is made once all of them have been seen with the same cluster key: `pistage cluster status`",
             )
-        text = f"{_encoded({'alg': 'RS256', 'typ': 'JWT', 'kid': _public_rsa_key(key)['kid']})}.{_encoded(body)}"
-        return f"{text}.{_base64(key.sign(text.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
+        return _public_rsa_key(key)["kid"], key
 
     def _loaded_rsa_keys(self) -> list[RSAPrivateKey]:
         return [] if self._rsa_keys is None else self._rsa_keys.loaded
@@ -150,10 +142,6 @@ def _public_rsa_key(key: RSAPrivateKey) -> dict[str, str]:
     n, e = (_base64(number.to_bytes(-(-number.bit_length() // 8), "big")) for number in (numbers.n, numbers.e))
     name = hashlib.sha256(n.encode()).hexdigest()[:16]
     return {"kty": "RSA", "use": "sig", "alg": "RS256", "kid": name, "n": n, "e": e}
-
-
-def _encoded(value: Mapping[str, Any]) -> str:
-    return _base64(json.dumps(value, separators=(",", ":")).encode())
 
 
 def _base64(data: bytes) -> str:

@@ -337,6 +337,14 @@ class Task:
         """Every step, in the order of the document."""
         return self.body.steps()
 
+    def steps_in(self, context: Context) -> list[Step]:
+        """The steps that run in `context`."""
+        return [step for step in self.steps() if step.context == context.id]
+
+    def first_step(self) -> Step:
+        """The first step that is not skipped, or else the first of all."""
+        return min(self.steps(), key=lambda step: step.skip_reason is not None)
+
     def context_of(self, step: Step) -> Context:
         """The context that `step` runs in."""
         return next(context for context in self.contexts if context.id == step.context)
@@ -345,7 +353,7 @@ class Task:
         """Whether the context needs its image. A language's image is not needed if only scripts run in it."""
         is_by_language = context.language is not None
         return bool(context.image) and not (
-            is_by_language and all(step.program is not None for step in self.steps() if step.context == context.id)
+            is_by_language and all(step.program is not None for step in self.steps_in(context))
         )
 
     def credentials(self) -> tuple[str, ...]:
@@ -355,7 +363,7 @@ class Task:
 
     def is_shared(self, context: Context) -> bool:
         """Whether the container outlives a command, because several commands run in it, or may after a hold."""
-        steps = [step for step in self.steps() if step.context == context.id]
+        steps = self.steps_in(context)
         return len(steps) > 1 or bool(self.hold_s) or any(step.retries or step.reentry or step.failed for step in steps)
 
 

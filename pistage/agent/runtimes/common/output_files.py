@@ -43,7 +43,7 @@ def with_directories(task: Task, command: StepCommand) -> StepCommand:
 
 def directories_of(task: Task, context: Context) -> list[str]:
     """Those that the container of a context needs."""
-    steps = (step for step in task.steps() if step.context == context.id) if task.hands_on_variables else ()
+    steps = task.steps_in(context) if task.hands_on_variables else ()
     return [*([DIRECTORY] if task.outputs else []), *(variables_directory(step.id) for step in steps)]
 
 

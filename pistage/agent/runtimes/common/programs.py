@@ -6,19 +6,22 @@ the interpreter's, the file and the arguments; no shell interprets them. File na
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import hashlib
 import io
 import json
 import re
 import tarfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
+from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.config import AgentConfig, Interpreter
+from pistage.core import limits
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import FailureClass, Program
 from pistage.core.values.text import end_of
@@ -187,6 +190,23 @@ def unreadable(directory: Path, error: OSError) -> ExecutionError:
     """The error for a configured directory of packages that cannot be read."""
     reason = f"the agent's directory of packages {directory} cannot be read: {error.strerror}"
     return ExecutionError(FailureClass.FAILURE, reason)
+
+
+async def install(
+    program: Program, run: Callable[[Sink], Awaitable[Exit]], *, stop: Callable[[], Awaitable[None]] | None = None
+) -> None:
+    """Wait for the installer that `run` follows. ExecutionError if it fails, or is too slow: then `stop` is called."""
+    said = OutputTail()
+    try:
+        async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
+            ended = await run(said)
+    except TimeoutError:
+        if stop is not None:
+            await stop()
+        reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
+        raise ExecutionError(FailureClass.FAILURE, reason) from None
+    if ended.code != 0:
+        raise failed_install(program, ended.code, said.text)
 
 
 def failed_install(program: Program, exit_code: int, output: bytes) -> ExecutionError:

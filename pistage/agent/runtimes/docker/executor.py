@@ -147,7 +147,7 @@ class DockerExecutor:
 
     def _has_keeper(self, context: Context) -> bool:
         """Whether a process of ours is beside the steps anyhow: for several commands, for caches or for secrets."""
-        steps = [step for step in self._assign.task.steps() if step.context == context.id]
+        steps = self._assign.task.steps_in(context)
         return self._assign.task.is_shared(context) or any(step.cache or step.secrets for step in steps)
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
@@ -171,7 +171,7 @@ class DockerExecutor:
 
     def _shared_container(self, context: Context) -> SharedContainer:
         if context.id not in self._shared:
-            steps = [step for step in self._assign.task.steps() if step.context == context.id]
+            steps = self._assign.task.steps_in(context)
             self._shared[context.id] = SharedContainer(
                 self._engine,
                 self._notebook,
@@ -188,8 +188,7 @@ class DockerExecutor:
 
     async def workspace(self) -> FileTree:
         """See `Executor`: by a container of its own, for those of the steps are there only while they run."""
-        steps = list(self._assign.task.steps())
-        step = next((step for step in steps if step.skip_reason is None), steps[0])
+        step = self._assign.task.first_step()
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
         return ContainerTree(self._engine, lambda: self._workspace_keeper(context), top=WORKSPACE, user=user)

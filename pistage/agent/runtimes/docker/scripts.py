@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from pistage.agent.runtimes.common import programs
-from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
+from pistage.agent.runtimes.common.contract import STDOUT, ExecutionError, Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
@@ -16,7 +16,6 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.config import AgentConfig
-from pistage.core import limits
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
 from pistage.wire import Assign
 
@@ -94,7 +93,7 @@ class DockerPrograms:
 
     async def mounts(self, context: Context) -> list[policy.VolumeMount]:
         """The volumes with the requirements of a context's scripts, installed if necessary."""
-        steps = [step for step in self._assign.task.steps() if step.context == context.id]
+        steps = self._assign.task.steps_in(context)
         found = {}
         for program in [step.program for step in steps if step.program is not None and step.program.requirements]:
             key = await self._key(context, program)
@@ -115,13 +114,11 @@ class DockerPrograms:
         return programs.packages_key(program, [str(image.get("Id")), *program.command], source)
 
     async def _ensure(self, context: Context, program: Program, key: str) -> None:
-        async def is_there() -> bool:
-            return await self._packages.is_there(key)
-
         async def make() -> None:
             await self._packages.make(key)
             await self._install(context, program, key)
 
+        is_there = partial(self._packages.is_there, key)
         await self._packages.shelf.ensure(key, self._assign.attempt_id, is_there=is_there, make=make)
 
     async def _install(self, context: Context, program: Program, key: str) -> None:
@@ -152,18 +149,13 @@ class DockerPrograms:
         try:
             container = await self._create(name, spec, context.auth, vetted)
             assert container is not None, "the name is free: an earlier container was removed, and the key is locked"
-            await self._run(container, program)
+            await programs.install(program, partial(self._run, container))
         finally:
             await self._engine.remove(name)
 
-    async def _run(self, container: str, program: Program) -> None:
-        try:
-            async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
-                await self._engine.start(container)
-                exit_code = await self._engine.wait(container)
-        except TimeoutError:
-            reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
-            raise ExecutionError(FailureClass.FAILURE, reason) from None
-        if exit_code != 0:
-            said = [data async for _, data in self._engine.logs(container, is_following=False, tail=_TAIL_LINES)]
-            raise programs.failed_install(program, exit_code, b"".join(untimed(data) for data in said))
+    async def _run(self, container: str, said: Sink) -> Exit:
+        await self._engine.start(container)
+        if code := await self._engine.wait(container):
+            tail = [data async for _, data in self._engine.logs(container, is_following=False, tail=_TAIL_LINES)]
+            await said.write(STDOUT, 0, b"".join(map(untimed, tail)))
+        return Exit(code=code)

@@ -166,7 +166,7 @@ class KubernetesExecutor:
         """They are made with a context's first command, and not before: an earlier step may want an empty workspace."""
         if container.name in self._furnished:
             return []
-        steps = [step for step in self._assign.task.steps() if step.context == context.id]
+        steps = self._assign.task.steps_in(context)
         owner = owner_of([await self._user(container, step.user) for step in steps]) if container.switches else ""
         return directory_orders(self._assign.task, context, owner, own_volumes(self._assign, context))
 
@@ -195,8 +195,7 @@ class KubernetesExecutor:
 
     async def workspace(self) -> FileTree:
         """See `Executor`: as the first step sees it, whose container lives as long as the pod."""
-        steps = list(self._assign.task.steps())
-        return await self._tree(next((step for step in steps if step.skip_reason is None), steps[0]), WORKSPACE)
+        return await self._tree(self._assign.task.first_step(), WORKSPACE)
 
     async def files_of(self, step: Step) -> FileTree:
         """See `Executor`."""

@@ -9,9 +9,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from pistage.agent.runtimes.common import programs
-from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
+from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.file_trees import Piece
-from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
@@ -57,19 +56,15 @@ class PodScripts:
     async def _run_installer(self, program: Program, source: Interpreter, key: str, packages: str) -> None:
         index = f"{programs.INDEX}/{key}"
         words = programs.install_words(program, program.command, source, packages=packages, index=index)
-        command, said = PodCommand(self._pod, self._container, f"install-{key}"), OutputTail()
-        try:
-            async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
-                if source.packages is not None:
-                    await self._copy(source.packages, index)
-                await command.start(words, {"HOME": "/tmp"}, workdir="/")
-                ended = await command.ended(said)
-        except TimeoutError:
-            await command.signal("KILL")
-            reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
-            raise ExecutionError(FailureClass.FAILURE, reason) from None
-        if ended.code != 0:
-            raise programs.failed_install(program, ended.code, said.text)
+        command = PodCommand(self._pod, self._container, f"install-{key}")
+
+        async def run(said: Sink) -> Exit:
+            if source.packages is not None:
+                await self._copy(source.packages, index)
+            await command.start(words, {"HOME": "/tmp"}, workdir="/")
+            return await command.ended(said)
+
+        await programs.install(program, run, stop=lambda: command.signal("KILL"))
 
     async def _copy(self, directory: Path, index: str) -> None:
         """A pod cannot mount the agent's directory of packages."""

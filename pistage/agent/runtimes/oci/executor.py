@@ -123,7 +123,7 @@ class OciExecutor:
         container = await self._containers.opened(context.id, partial(self._make, context))
         if not self._containers.is_used(context.id):
             image = (await self._image(context)).configuration
-            owner = owner_of(step.user or image.user for step in self._steps_of(context))
+            owner = owner_of(step.user or image.user for step in self._assign.task.steps_in(context))
             own = (*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context), WORKSPACE)
             of_image = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
             await container.carry_out(*directory_orders(self._assign.task, context, owner, own), of_image)
@@ -133,16 +133,13 @@ class OciExecutor:
         image, holder = await self._image(context), self._assign.attempt_id
         packages = [
             await self._packages.mount_of(step.program, image, holder, self._containers.named)
-            for step in self._steps_of(context)
+            for step in self._assign.task.steps_in(context)
             if step.program is not None and step.program.requirements
         ]
         with mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             wish = ContainerWish(mounts=[*mounts, *packages], resources=resources)
             await container.start(image, wish, self._networks(context))
-
-    def _steps_of(self, context: Context) -> list[Step]:
-        return [step for step in self._assign.task.steps() if step.context == context.id]
 
     def _networks(self, context: Context) -> Joined:
         plans = {network.name: network for network in self._assign.networks}
@@ -177,8 +174,7 @@ class OciExecutor:
 
     async def workspace(self) -> FileTree:
         """See `Executor`: by a container of its own, for those of the steps are there only while they run."""
-        steps = list(self._assign.task.steps())
-        step = next((step for step in steps if step.skip_reason is None), steps[0])
+        step = self._assign.task.first_step()
         context = self._assign.task.context_of(step)
         user = step.user or (await self._image(context)).configuration.user
 
@@ -187,7 +183,7 @@ class OciExecutor:
                 below = [one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")]
                 await container.start(await self._image(context), ContainerWish(mounts=below), None)
             own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]
-            owner = owner_of(one.user or user for one in self._steps_of(context))
+            owner = owner_of(one.user or user for one in self._assign.task.steps_in(context))
             await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own, WORKSPACE))
 
         become = self._containers.named(_FILES).become(user)

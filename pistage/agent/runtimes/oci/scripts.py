@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable
 from contextlib import suppress
 
 from pistage.agent.runtimes.common import programs
-from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.agent.runtimes.common.contract import Exit, Sink
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
@@ -17,8 +15,7 @@ from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
 from pistage.agent.runtimes.oci.specification import ContainerWish, DirectoryMount
-from pistage.core import limits
-from pistage.core.plans.plan import FailureClass, Program
+from pistage.core.plans.plan import Program
 
 
 class OciPackages:
@@ -74,16 +71,13 @@ class OciPackages:
         if source.packages is not None:
             mounts.append(DirectoryMount(source=source.packages.absolute(), target=programs.INDEX, is_read_only=True))
         await installer.start(image, ContainerWish(mounts=mounts), ())
-        command, said = OciCommand(installer, "install", os.urandom(12).hex()), OutputTail()
-        try:
-            async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
-                await command.start(words, {"HOME": "/tmp"}, workdir="/", before=())
-                ended = await command.ended(said)
-        except TimeoutError:
-            reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
-            raise ExecutionError(FailureClass.FAILURE, reason) from None
-        if ended.code != 0:
-            raise programs.failed_install(program, ended.code, said.text)
+        command = OciCommand(installer, "install", os.urandom(12).hex())
+
+        async def run(said: Sink) -> Exit:
+            await command.start(words, {"HOME": "/tmp"}, workdir="/", before=())
+            return await command.ended(said)
+
+        await programs.install(program, run)
 
     async def _removed(self, key: str) -> bool:
         """Remove a set, unless a container has it: one of an earlier agent process does not hold it on the shelf."""

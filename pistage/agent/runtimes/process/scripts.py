@@ -5,19 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import tempfile
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from pistage.agent.runtimes.common import programs
-from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
+from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.process.child import ChildProcess
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.config import AgentConfig, Interpreter
-from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, Program
 
 #: Starts an installer: its command, a directory of its own, and volumes as in `SandboxMounts`.
@@ -106,10 +104,12 @@ class ProcessPrograms:
             volumes.append((source.packages.absolute(), programs.INDEX, True))
         room = self._room(files)
         try:
-            heard = _Heard()
-            ended = await _wait_for_installer(await start(argv, room, volumes), heard)
-            if ended.code != 0:
-                raise programs.failed_install(program, ended.code, heard.tail())
+            installer = await start(argv, room, volumes)
+            try:
+                await programs.install(program, installer.ended)
+            finally:  # also if the caller gives up
+                with contextlib.suppress(OSError):
+                    await installer.kill()
         finally:
             await asyncio.to_thread(remove_tree, room)
 
@@ -134,39 +134,3 @@ class ProcessPrograms:
         """Remove what an earlier agent process was installing or removing."""
         for left in self._leftovers:
             await asyncio.to_thread(remove_tree, left)
-
-
-async def _wait_for_installer(installer: ChildProcess, heard: Sink) -> Exit:
-    """Wait for an installer; it is killed if the caller gives up."""
-    try:
-        async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):
-            return await installer.ended(heard)
-    except TimeoutError:
-        reason = f"its requirements were not installed within {limits.PACKAGES_TIMEOUT_S:g} s"
-        raise ExecutionError(FailureClass.FAILURE, reason) from None
-    finally:
-        with contextlib.suppress(OSError):
-            await installer.kill()
-
-
-class _Heard:
-    """Collects the end of an installer's output, of both streams."""
-
-    is_discarding = False
-
-    def __init__(self) -> None:
-        self._chunks: deque[bytes] = deque(maxlen=64)
-        self._lengths = {1: 0, 2: 0}
-
-    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
-        self._lengths[stream] = offset + len(chunk)
-        self._chunks.append(chunk[-limits.KIB :])
-
-    def length_of(self, stream: int) -> int:
-        return self._lengths[stream]
-
-    async def note_gap(self, stream: int, offset: int) -> None:
-        pass
-
-    def tail(self) -> bytes:
-        return b"".join(self._chunks)

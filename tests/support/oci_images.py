@@ -151,6 +151,8 @@ class FakeRegistry:
         return f"{self.address}/{repository}"
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.path == "/v2/":  # an engine asks this first
+            return web.Response()
         repository, _, last = request.path.removeprefix("/v2/").rsplit("/", 2)
         if repository.startswith("private/") and request.headers.get("Authorization") != BASIC:
             return web.Response(status=401, headers={"WWW-Authenticate": "Basic"})
@@ -162,4 +164,4 @@ class FakeRegistry:
         if start := request.http_range.start:
             part = f"bytes {start}-{len(content) - 1}/{len(content)}"
             return web.Response(status=206, body=content[start:], headers={"Content-Range": part})
-        return web.Response(body=content)
+        return web.Response(body=content, content_type=MANIFEST if "/manifests/" in request.path else None)

@@ -55,18 +55,14 @@ async def probe_oci(settings: AgentConfig) -> Probe:
 async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool = True) -> Probe:
     """Whether the store has `image` or can pull it. Unless it `may_pull`, it is enough that its registry answers."""
     from pistage.agent.runtimes.common.contract import ExecutionError
-    from pistage.agent.runtimes.common.registry.client import registry_url
     from pistage.agent.runtimes.common.registry.documents import RegistryError
-    from pistage.agent.runtimes.common.registry.references import parse_reference
     from pistage.agent.runtimes.oci.checks import image_store
 
     try:
         async with image_store(settings) as (store, holder), asyncio.timeout(_PULL_S):
             if await store.is_there(holder, image):
                 return Probe(is_usable=True, reason="the runtime oci has it")
-            url = str(registry_url(parse_reference(image).registry, settings.registry_mirrors)).rstrip("/")
-            if why := await _silence_of(url):
-                return Probe(is_usable=False, reason=f"{image} cannot be pulled from {url}: {why}")
+            await _require_registry(settings, image)
             if may_pull:
                 await store.ensure(holder, image, None)
     except TimeoutError:
@@ -74,6 +70,25 @@ async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool =
     except (PistageError, ExecutionError, RegistryError, OSError) as error:
         return Probe(is_usable=False, reason=str(error))
     return Probe(is_usable=True, reason="pulled" if may_pull else "its registry answers")
+
+
+async def look_for_oci_image(settings: AgentConfig, image: str) -> Probe:
+    """Whether the store has `image` or could pull it. Nothing is pulled, and the store is only read."""
+    from pistage.agent.runtimes.common.contract import ExecutionError
+    from pistage.agent.runtimes.common.registry.documents import RegistryError
+    from pistage.agent.runtimes.oci.checks import unopened_store
+
+    try:
+        async with unopened_store(settings) as store, asyncio.timeout(_PULL_S):
+            if await store.has(image):
+                return Probe(is_usable=True, reason="the runtime oci has it")
+            await _require_registry(settings, image)
+            await store.ask_registry(image)
+    except TimeoutError:
+        return Probe(is_usable=False, reason=f"its registry did not answer within {_PULL_S:g} s")
+    except (PistageError, ExecutionError, RegistryError, OSError) as error:
+        return Probe(is_usable=False, reason=str(error))
+    return Probe(is_usable=True, reason="its registry has it")
 
 
 def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
@@ -106,6 +121,17 @@ async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) ->
     with contextlib.suppress(OSError):
         memory.write_text(json.dumps({"key": key, "at": time.time(), **said}))  # noqa: ASYNC240 - as above
     return probe
+
+
+async def _require_registry(settings: AgentConfig, image: str) -> None:
+    """RegistryError unless the registry of `image` answers soon."""
+    from pistage.agent.runtimes.common.registry.client import registry_url
+    from pistage.agent.runtimes.common.registry.documents import RegistryError
+    from pistage.agent.runtimes.common.registry.references import parse_reference
+
+    url = str(registry_url(parse_reference(image).registry, settings.registry_mirrors)).rstrip("/")
+    if why := await _silence_of(url):
+        raise RegistryError(f"{image} cannot be pulled from {url}: {why}")
 
 
 async def _silence_of(url: str) -> str:

@@ -12,7 +12,7 @@ from typing import Final
 from pistage.errors import PistageError
 
 _PATIENCE_S: Final = 5.0
-_PULL_S: Final = 120.0
+_REGISTRY_S: Final = 120.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,24 +50,26 @@ async def probe_engine(address: str = "") -> Probe:
 
 
 async def probe_image(image: str, address: str = "") -> Probe:
-    """Whether the engine has `image` or can pull it."""
+    """Whether the engine has `image` or could pull it. Nothing is pulled."""
     from pistage.agent.runtimes.docker.engine.client import Engine
     from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
     engine = Engine(address)
     try:
-        async with asyncio.timeout(_PULL_S):
+        async with asyncio.timeout(_REGISTRY_S):
             await engine.connect()
             if await engine.image(image) is not None:
                 return Probe(is_usable=True, reason="the engine has it")
-            await engine.pull(image, None, timeout_s=_PULL_S)
+            await engine.ask_registry(image)
     except TimeoutError:
-        return Probe(is_usable=False, reason=f"pulling it took longer than {_PULL_S:g} s")
+        return Probe(is_usable=False, reason=f"its registry did not answer within {_REGISTRY_S:g} s")
     except (EngineGoneError, EngineError, ValueError) as error:
+        if "is not supported" in str(error):  # Podman's answer to the question itself
+            return Probe(is_usable=True, reason="the engine does not have it", lacks=("it cannot ask without pulling",))
         return Probe(is_usable=False, reason=f"it cannot be pulled: {error}")
     finally:
         await engine.close()
-    return Probe(is_usable=True, reason="pulled")
+    return Probe(is_usable=True, reason="its registry has it")
 
 
 async def probe_sandbox() -> Probe:

@@ -44,7 +44,8 @@ class Check:
     help="""Find problems on this machine and say how to fix them.
 
     Checks Python, the engine, the runtime oci, the sandbox, Git, the data directory and its disk, the server, the
-    token, TLS, and what is open in a project that is not strict. Exits with 1 if something needs fixing.
+    token, TLS, and what is open in a project that is not strict. Exits with 1 if something needs fixing. It changes
+    nothing, and pulls no image.
     """,
 )
 @click.option(
@@ -141,19 +142,23 @@ def _disk(directory: Path) -> list[Check]:
 
 async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Check]:
     """One runtime is enough. Images are asked of the one that a run would take."""
+    from pistage.agent.runtimes.oci.cgroups import would_move_processes
+    from pistage.agent.runtimes.oci.tools import find_programs
+
     settings = oci_probes.oci_settings(Home(directory).agent_dir)
-    engine, oci, sandbox = (
-        await probes.probe_engine(),
-        await oci_probes.probe_oci(settings),
-        await probes.probe_sandbox(),
-    )
-    missing: Literal["note", "bad"] = "note" if engine.is_usable or oci.is_usable or sandbox.is_usable else "bad"
+    engine, sandbox = await probes.probe_engine(), await probes.probe_sandbox()
+    oci = None if find_programs() and would_move_processes() else await oci_probes.probe_oci(settings)
+    may_use_oci = oci is None or oci.is_usable
+    missing: Literal["note", "bad"] = "note" if engine.is_usable or may_use_oci or sandbox.is_usable else "bad"
     if engine.is_usable:
         yield Check(name="engine", verdict="fine", text=engine.reason)
     else:
         hint = "the runtime docker needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
         yield Check(name="engine", verdict=missing, text=engine.reason, hint=hint)
-    if oci.is_usable:
+    if oci is None:
+        text = "not tried: it would first move the processes of this container to another control group"
+        yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")
+    elif oci.is_usable:
         yield Check(name="oci", verdict="fine", text=f"containers run without an engine, by {oci.reason}")
         for lack in oci.lacks:
             yield Check(name="oci lacks", verdict="note", text=lack)
@@ -166,13 +171,17 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
         hint = "install bubblewrap, and allow unprivileged user namespaces"
         yield Check(name="sandbox", verdict=missing, text=sandbox.reason, hint=hint)
     for image in images:
-        if oci.is_usable and not engine.is_usable:
-            yield _image(image, await oci_probes.probe_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES")
+        if may_use_oci and not engine.is_usable:
+            yield _image(
+                image, await oci_probes.look_for_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES"
+            )
         else:
             yield _image(image, await probes.probe_image(image), "load it into the engine")
 
 
 def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:
+    if probe.lacks:
+        return Check(name=f"image {image}", verdict="note", text="; ".join((probe.reason, *probe.lacks)))
     if probe.is_usable:
         return Check(name=f"image {image}", verdict="fine", text=probe.reason)
     hint = f"make sure that the registry can be reached, or take an archive of the image and {by_hand}"

@@ -63,6 +63,11 @@ class ContainerGroups:
         return has_killed_for_memory(self.top / file)
 
 
+def would_move_processes(root: Path = Path("/")) -> bool:
+    """Whether `ContainerGroups.find` would move processes, which stay where they are put."""
+    return bool(_in_the_way(root / _TOP)) and os.access(root / _TOP, os.W_OK)
+
+
 def _delegated(root: Path) -> PurePosixPath | None:
     """The highest group above this process that its user may divide."""
     lines = _text_in(root / "proc/self/cgroup").splitlines()

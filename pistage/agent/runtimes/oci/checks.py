@@ -23,7 +23,8 @@ from pistage.wire import new_id
 async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
     """Open the runtime: its program, and what the machine lacks. PistageError if it can start no container."""
     with _scratch(settings) as directory:
-        runtime = OciRuntime(settings.model_copy(update={"data_dir": directory, "images_dir": None}), logs_lacks=False)
+        own = settings.model_copy(update={"data_dir": directory, "images_dir": None})
+        runtime = OciRuntime(own, logs_lacks=False, is_trial=True)
         background: asyncio.Future[asyncio.TaskGroup] = asyncio.get_running_loop().create_future()
         try:
             async with running(_lend(background)):
@@ -36,16 +37,26 @@ async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
 @contextlib.asynccontextmanager
 async def image_store(settings: AgentConfig) -> AsyncIterator[tuple[ImageStore, str]]:
     """The store of an agent with these settings, and a holder that is released at the end."""
+    async with unopened_store(settings) as store:
+        await store.open()
+        holder = new_id()
+        try:
+            yield store, holder
+        finally:
+            store.release(holder)
+
+
+@contextlib.asynccontextmanager
+async def unopened_store(settings: AgentConfig) -> AsyncIterator[ImageStore]:
+    """The store of an agent with these settings, only to be read: its directory is not made."""
     async with contextlib.AsyncExitStack() as stack:
         directory = stack.enter_context(_scratch(settings))
         privileges = await Privileges.open(directory)
         stack.push_async_callback(privileges.release)
         own = {"data_dir": directory, "images_dir": settings.images_dir or settings.data_dir / "images"}
-        store, holder = ImageStore(settings.model_copy(update=own), privileges), new_id()
+        store = ImageStore(settings.model_copy(update=own), privileges)
         stack.push_async_callback(store.close)
-        await store.open()
-        stack.callback(store.release, holder)
-        yield store, holder
+        yield store
 
 
 @contextlib.contextmanager

@@ -53,8 +53,8 @@ class OciRuntime:
     name = "oci"
     is_lasting = True
 
-    def __init__(self, settings: AgentConfig, *, logs_lacks: bool = True) -> None:
-        self._settings = settings
+    def __init__(self, settings: AgentConfig, *, logs_lacks: bool = True, is_trial: bool = False) -> None:
+        self._settings, self._is_trial = settings, is_trial
         self._logs_lacks = logs_lacks and not settings.oci_best_effort  # then the attempts that it concerns say it
         self._root = settings.data_dir.absolute() / "oci"
         self._opened: tuple[OciMachine, OciPackages] | None = None
@@ -116,6 +116,8 @@ class OciRuntime:
         await images.open(background)
         await networks.open(background)
         groups = ContainerGroups.find(is_rootless=privileges.is_rootless)
+        if groups is not None and self._is_trial:  # runc would leave the common parent of containers behind
+            groups = replace(groups, parent=groups.parent.parent)
         machine = OciMachine(
             settings=self._settings,
             root=self._root,

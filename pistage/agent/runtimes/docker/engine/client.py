@@ -348,6 +348,11 @@ class Engine:
         """The image, or None if the engine does not have it."""
         return await self._or_none("image inspect", lambda docker: docker.images.inspect(name))
 
+    async def ask_registry(self, name: str) -> None:
+        """EngineError unless the registry offers this image to the engine without a login. Nothing is pulled."""
+        async with self._request("GET", f"distribution/{name}/json", timeout_s=_CALL_TIMEOUT_S):
+            pass
+
     async def pull(self, name: str, auth: RegistryAuth | None, *, timeout_s: float) -> None:
         """Pull an image; EngineError with the message of the engine or registry."""
         headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}

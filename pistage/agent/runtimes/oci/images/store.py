@@ -146,6 +146,16 @@ class ImageStore:
         """Whether `ensure` would ask no registry; then the holder has the image. RegistryError about an archive."""
         return await self._without_registry(holder, parse_reference(name)) is not None
 
+    async def has(self, name: str) -> bool:
+        """As `is_there`, but nothing is unpacked or held."""
+        record = self._directory.image(reference := parse_reference(name))
+        is_stored = record is not None and record.is_public and self._assembled(record.contents) is not None
+        return await self._archives.find(reference) is not None or is_stored
+
+    async def ask_registry(self, name: str) -> None:
+        """RegistryError unless the registry offers this image without a login. No layer is fetched."""
+        await self._registries.contents(parse_reference(name), self._platform, None)
+
     async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
         """Remove what is too old, beyond `bytes_max`, or left by a crash, and make the rest durable. Logs failures."""
         directory, now = self._directory, now or time.time()

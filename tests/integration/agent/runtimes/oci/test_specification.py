@@ -10,7 +10,7 @@ import pytest
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.oci.cgroups import ContainerGroups
+from pistage.agent.runtimes.oci.cgroups import ContainerGroups, would_move_processes
 from pistage.agent.runtimes.oci.seccomp import seccomp_profile
 from pistage.agent.runtimes.oci.specification import (
     ContainerHost,
@@ -182,8 +182,10 @@ def test_in_a_container_limits_take_that_its_processes_leave_the_top(tmp_path: P
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Path, "write_text", as_the_kernel)
+        assert would_move_processes(tmp_path)
         groups = ContainerGroups.find(is_rootless=False, root=tmp_path)
     assert groups is not None
+    assert would_move_processes(tmp_path) != do_move
     assert (groups.can_limit, moved) == ((True, ["1", "7"]) if do_move else (False, []))
 
 

@@ -1,0 +1,62 @@
+"""`doctor` changes nothing on the machine."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from pistage.agent.runtimes.oci.tools import find_programs
+from pistage.cli.local import probes
+from pistage.cli.root import execute
+from tests.support import program
+from tests.support.engine import require_engine
+from tests.support.oci_images import FakeRegistry, Layer, entry
+from tests.support.ports import no_registry
+
+needs_oci = pytest.mark.skipif(os.geteuid() != 0 or not find_programs(), reason="needs root and runc")
+
+
+@pytest.fixture(scope="module")
+def engine() -> str:
+    """Of a wider scope than the fixture that clears the environment."""
+    return require_engine()
+
+
+def files_in(top: Path) -> dict[Path, bytes | None]:
+    return {path: path.read_bytes() if path.is_file() else None for path in top.rglob("*")}
+
+
+@needs_oci
+async def test_it_finds_an_image_for_oci_and_leaves_all_directories_as_they_were(tmp_path: Path) -> None:
+    places = {name: tmp_path / name for name in ("HOME", "TMPDIR", "PISTAGE_DATA_DIR")}
+    for place in places.values():
+        place.mkdir()
+    environ = {name: str(place) for name, place in places.items()} | no_registry()
+    environ |= {"PATH": os.environ["PATH"], "DOCKER_HOST": f"unix://{tmp_path}/none.sock"}
+    before = files_in(tmp_path)
+    async with FakeRegistry.serving() as registry:
+        there, missing = registry.push("small", [Layer.of(entry("file"))]), f"{registry.address}/missing"
+        _, out, _ = await program.call(("doctor", "-o", "json", "--image", there, "--image", missing), environ)
+    verdicts = {check["name"]: check["verdict"] for check in json.loads(out)}
+    assert (verdicts[f"image {there}"], verdicts[f"image {missing}"]) == ("fine", "bad"), out
+    assert files_in(tmp_path) == before
+
+
+@needs_oci
+def test_it_starts_no_container_where_that_would_move_processes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("pistage.agent.runtimes.oci.cgroups.would_move_processes", lambda: True)
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none.sock")
+    execute(["doctor", "--data-dir", str(tmp_path)])
+    assert "note  oci: not tried" in capsys.readouterr().out
+
+
+@pytest.mark.engine
+async def test_the_engine_finds_an_image_without_pulling_it(engine: str) -> None:
+    async with FakeRegistry.serving() as registry:
+        there = registry.push("small", [Layer.of(entry("file"))])
+        for _ in range(2):  # the second time the engine would have it
+            assert (await probes.probe_image(there, engine)).reason == "its registry has it"
+        assert not (await probes.probe_image(f"{registry.address}/missing", engine)).is_usable

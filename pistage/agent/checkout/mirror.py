@@ -65,7 +65,6 @@ class Mirror:
         remote: GitRemote | None = None,
         settings: Mapping[str, str] | None = None,
     ) -> bytes:
-        """See `RunGit`."""
         return await run_git(
             self.directory,
             *words,

@@ -32,7 +32,6 @@ class WorkingTreeSource:
         self._timeout_s = timeout_s
 
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
-        """See `CheckoutSource`."""
         if git.commit and not is_commit_name(git.commit):
             raise refusal("that is not the name of a commit")
         waiting = [(CheckoutPlace(branch=git.branch), git.commit)]
@@ -59,7 +58,6 @@ class _Tree:
         self._variables: dict[str, str] = {}
 
     async def git(self, *words: str, stdin: bytes = b"", variables: Mapping[str, str] | None = None) -> bytes:
-        """See `RunGit`."""
         every = {**self._variables, **(variables or {})}
         return await run_git_in_tree(self.top, *words, variables=every, stdin=stdin, timeout_s=self._timeout_s)
 

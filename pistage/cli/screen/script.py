@@ -39,7 +39,6 @@ class ScriptScreen:
             stream.end()
 
     def on_event(self, event: Event) -> None:
-        """See `Screen`."""
         assert self._progress is not None, "a screen is entered once it follows a run"
         known = len(self._progress.notes)
         self._progress.apply(event)
@@ -47,19 +46,15 @@ class ScriptScreen:
             stdio.say(f"note: {note}", fg="yellow", bold=True)
 
     def on_chunk(self, chunk: Chunk) -> None:
-        """See `Screen`."""
         self._streams["stderr" if chunk.stream == "stderr" else "stdout"].write(chunk.data)
 
     def on_gap(self, gap: Gap) -> None:
-        """See `Screen`."""
         stdio.say(sentence(gap), fg="yellow")
 
     def on_waiting(self, task: str, reason: str) -> None:
-        """See `Screen`."""
         stdio.say(f"{shortened(task)}: {waits(reason)}", fg="yellow")
 
     def on_end(self, run: Run) -> None:
-        """See `Screen`."""
         for stream in self._streams.values():
             stream.end()
 

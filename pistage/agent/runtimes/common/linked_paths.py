@@ -29,11 +29,9 @@ class LinkedTree:
         self.names = tree.names
 
     async def home(self) -> str:
-        """See `FileTree`."""
         return await self._tree.home()
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        """See `FileTree`."""
         return await self._tree.look_at(paths)
 
     async def follow(self, paths: Iterable[str]) -> None:
@@ -65,7 +63,6 @@ class LinkedTree:
         return next(("" if path == "." else path for path in inner if not leaves(path)), None)
 
     async def find(self, selection: Selection) -> FoundFiles:
-        """See `FileTree`."""
         found = await self._tree.find(selection)
         real = [f"{entry.path}/" for entry in found.entries if entry.kind is not FileKind.LINK]
         await self.follow(root for root in named_by(selection) if not any(one.startswith(f"{root}/") for one in real))
@@ -80,11 +77,9 @@ class LinkedTree:
         return FoundFiles(entries=sorted(entries, key=lambda entry: in_order(entry.path)), others=found.others)
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """See `FileTree`."""
         return self._tree.read(self._as_they_are(files), lengths)
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
-        """See `FileTree`."""
         await self._tree.write([entry for entry in self._as_they_are(entries) if entry.path], contents)
 
     def _as_they_are(self, entries: Sequence[BundleEntry]) -> Sequence[BundleEntry]:

@@ -19,12 +19,10 @@ class OutputTail:
         self._lengths = {STDOUT: 0, STDERR: 0}
 
     async def write(self, stream: int, offset: int, chunk: bytes) -> None:
-        """See `Sink`."""
         self._lengths[stream] = offset + len(chunk)
         self.text = (self.text + chunk)[-_TAIL_BYTES:]
 
     def length_of(self, stream: int) -> int:
-        """See `Sink`."""
         return self._lengths[stream]
 
     async def note_gap(self, stream: int, offset: int) -> None:

@@ -44,29 +44,24 @@ class ContainerTree(ListedTree):
         self._known: _User | None = None
 
     async def home(self) -> str:
-        """See `FileTree`."""
         with translated_errors():
             return (await self._who()).home
 
     async def find(self, selection: Selection) -> FoundFiles:
-        """See `FileTree`."""
         with translated_errors():
             return await super().find(selection)
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        """See `FileTree`."""
         with translated_errors():
             return await super().look_at(paths)
 
     @asynccontextmanager
     async def listing(self, words: Sequence[str]) -> AsyncIterator[Stream]:
-        """See `ListedTree`."""
         async with self._helper(await self._opened(), "list", *words) as stream:
             yield stream
 
     @asynccontextmanager
     async def reading(self, rows: bytes) -> AsyncIterator[Stream]:
-        """See `ListedTree`."""
         with translated_errors():
             container = await self._opened()
             name = f"{_HOME}/{os.urandom(8).hex()}"
@@ -75,11 +70,9 @@ class ContainerTree(ListedTree):
                 yield stream
 
     def broken(self, what: str) -> Exception:
-        """See `ListedTree`."""
         return EngineGoneError(what)
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
-        """See `FileTree`."""
         with translated_errors():
             container, user = await self._opened(), await self._who()
             missing = await self._missing_above(entries)

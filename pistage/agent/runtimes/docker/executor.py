@@ -89,7 +89,6 @@ class DockerExecutor:
         return False
 
     async def prepare(self) -> None:
-        """See `Executor`."""
         if self._engine.is_away:
             # Wait, because an agent that failed at once would look idle while its engine is away, and attract every
             # task.
@@ -120,7 +119,6 @@ class DockerExecutor:
             await self._resources.objects.make_volume(self._prefix, "local", of_attempt)
 
     async def start(self, context: Context, command: StepCommand) -> Running:
-        """See `Executor`."""
         command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
             if command.program is not None:
@@ -130,7 +128,6 @@ class DockerExecutor:
             return await self._start_own(context, command)
 
     async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
-        """See `Executor`."""
         command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
             if command.program is not None:  # for its variables
@@ -151,7 +148,6 @@ class DockerExecutor:
         return self._assign.task.is_shared(context) or any(step.cache or step.secrets for step in steps)
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
-        """See `Executor`."""
         with translated_errors():
             await self._shared_container(context).forget_secrets(command)
 
@@ -194,7 +190,6 @@ class DockerExecutor:
         return ContainerTree(self._engine, lambda: self._workspace_keeper(context), top=WORKSPACE, user=user)
 
     async def files_of(self, step: Step) -> FileTree:
-        """See `Executor`."""
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
         return ContainerTree(self._engine, self._shared_container(context).opened, top="/", user=user)
@@ -388,11 +383,9 @@ class DockerExecutor:
         return mounts, tuple(vetted)
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        """See `Executor`."""
         return await self._files_in(context.id, output_files.DIRECTORY, output_files.VARIABLE)
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        """See `Executor`."""
         return await self._files_in(step.context, output_files.variables_directory(step.id), ENV)
 
     async def _files_in(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
@@ -420,7 +413,6 @@ class DockerExecutor:
         return ()
 
     def retire(self, context: Context) -> None:
-        """See `Executor`."""
         name = f"{self._prefix}-{context.id}"
         if name not in self._made:
             self._gpus.release(context)

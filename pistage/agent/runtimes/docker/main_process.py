@@ -71,7 +71,6 @@ class MainProcess:
         return cls(engine, log, stream, absences=absences)
 
     async def ended(self, sink: Sink) -> Exit:
-        """See `Running`."""
         meter = UsageMeter(ContainerUsage(self._engine, self.container).read)
         async with running(meter.watch()):
             ended = await self._follow(sink)
@@ -183,7 +182,6 @@ class MainProcess:
         return Exit(code=code, is_oom=self._is_oom or bool(known.get("State", {}).get("OOMKilled")))
 
     async def signal(self, name: str) -> None:
-        """See `Running`."""
         with contextlib.suppress(EngineGoneError, EngineError):
             if name == "KILL" or not await self._has_signalled_all(name):
                 await self._engine.kill(self.container, f"SIG{name}")

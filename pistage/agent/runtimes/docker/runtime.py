@@ -38,7 +38,6 @@ class DockerRuntime(DockerResources):
 
     @property
     def trouble(self) -> str:
-        """See `Runtime`."""
         return f"no engine answers at {self.engine.address}" if self.engine.is_away else ""
 
     async def open(self, background: asyncio.TaskGroup) -> None:
@@ -69,7 +68,6 @@ class DockerRuntime(DockerResources):
         await self.engine.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """See `Runtime`."""
         return ()
 
     def languages(self) -> tuple[str, ...]:
@@ -100,17 +98,14 @@ class DockerRuntime(DockerResources):
     def executor(
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        """See `Runtime`."""
         return DockerExecutor(self, assign, notebook, gpus, fetch_login)
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
-        """See `Runtime`."""
         self.binds.sweep(attempts)
         with translated_errors():
             await self.objects.sweep({"agent": self.agent_id, "cluster": cluster_id}, attempts, runs)
 
     async def release(self, run_id: str) -> None:
-        """See `Runtime`."""
         with translated_errors():
             await self.objects.release({"agent": self.agent_id, "run": run_id})
 

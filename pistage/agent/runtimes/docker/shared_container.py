@@ -101,7 +101,6 @@ class SharedContainer:
         return self._container
 
     async def shell(self, command: StepCommand) -> ShellPlace:
-        """See `Executor`."""
         container, user = await self.opened(), self._user(command)
         if command.secret_files:
             await secret_files.write_files(self._engine, container, command, user)
@@ -225,7 +224,6 @@ class ExecProcess:
         self._stream = stream
 
     async def ended(self, sink: Sink) -> Exit:
-        """See `Running`."""
         while True:
             try:
                 return await self._read(sink)
@@ -346,7 +344,6 @@ class ExecProcess:
         return await self._engine.create_exec(self.container, body)
 
     async def signal(self, name: str) -> None:
-        """See `Running`."""
         with contextlib.suppress(EngineGoneError, EngineError):
             await self._engine.detach_exec(await self._helper("tell", name, self._key))
 

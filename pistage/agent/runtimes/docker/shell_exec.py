@@ -26,13 +26,11 @@ class ShellExec:
         return cls(await engine.start_exec(await engine.create_exec(container, body)))
 
     async def write(self, data: bytes) -> None:
-        """See `ShellPipes`."""
         if (transport := transport_of(self._stream)) is not None and not transport.is_closing():
             with suppress(OSError, aiohttp.ClientError):
                 await self._stream.write_in(data)
 
     async def read(self) -> bytes:
-        """See `ShellPipes`."""
         with suppress(OSError, aiohttp.ClientError):
             while (message := await self._stream.read_out()) is not None:
                 if message.data:
@@ -40,5 +38,4 @@ class ShellExec:
         return b""
 
     async def close(self) -> None:
-        """See `ShellPipes`."""
         await close(self._stream)

@@ -67,7 +67,6 @@ class PodCommand:
             self._link = None
 
     async def ended(self, sink: Sink) -> Exit:
-        """See `Running`."""
         return await self._pod.persist(lambda: self._follow(sink))
 
     async def _follow(self, sink: Sink) -> Exit:
@@ -106,6 +105,5 @@ class PodCommand:
         raise await self._pod.lose(reason, is_cut_off=has_begun)
 
     async def signal(self, name: str) -> None:
-        """See `Running`."""
         with suppress(KubernetesGoneError, ExecutionError):  # the caller repeats it
             await self._pod.try_once(self._container, order(SupervisorOrder.SIGNAL, name, self._key))

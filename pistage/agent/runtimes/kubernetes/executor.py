@@ -120,7 +120,6 @@ class KubernetesExecutor:
         ]
 
     async def start(self, context: Context, command: StepCommand) -> Running:
-        """See `Executor`."""
         container = self._containers[context.id]
         running = PodCommand(self._pod(), container.name, command.key)
         if self._notebook.read(_STARTED + command.key):
@@ -142,7 +141,6 @@ class KubernetesExecutor:
         return running
 
     async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
-        """See `Executor`."""
         container = self._containers[context.id]
         command, before = await self._prepared(container, context, command)
         pipes = await ShellLink.start(self._pod(), container.name, b"".join(before))
@@ -182,15 +180,12 @@ class KubernetesExecutor:
         return order(SupervisorOrder.USER, name) if name else b""
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
-        """See `Executor`."""
         await self._pod().carry_out(context.id, *secret_removals(command))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        """See `Executor`."""
         return await PodTree(self._pod(), context.id, top=output_files.DIRECTORY).small_files(output_files.VARIABLE)
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        """See `Executor`."""
         return await PodTree(self._pod(), step.context, top=output_files.variables_directory(step.id)).small_files(ENV)
 
     async def workspace(self) -> FileTree:
@@ -198,7 +193,6 @@ class KubernetesExecutor:
         return await self._tree(self._assign.task.first_step(), WORKSPACE)
 
     async def files_of(self, step: Step) -> FileTree:
-        """See `Executor`."""
         return await self._tree(step, "/")
 
     async def _tree(self, step: Step, top: str) -> FileTree:
@@ -223,12 +217,10 @@ class KubernetesExecutor:
             await self._pod().try_once(container, order(SupervisorOrder.SIGNAL, "KILL", ""))
 
     async def kill(self) -> None:
-        """See `Executor`."""
         if self._running is not None:
             await self._running.kill()
 
     async def close(self) -> None:
-        """See `Executor`."""
         if self._notebook.read(CREATED) and not self._is_closed:
             await self._notebook.flush()
             with translated_errors():

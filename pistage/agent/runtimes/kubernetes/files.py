@@ -27,23 +27,18 @@ class PodTree(AttendedTree):
         self._container = container
 
     def linked(self) -> AbstractAsyncContextManager[ContainerLink]:
-        """See `AttendedTree`."""
         return self._pod.linked(self._container)
 
     def broken(self, what: str) -> Exception:
-        """See `ListedTree`."""
         return KubernetesGoneError(what)
 
     async def home(self) -> str:
-        """See `FileTree`."""
         return await self._pod.persist(super().home)
 
     async def find(self, selection: Selection) -> FoundFiles:
-        """See `FileTree`."""
         return await self._pod.persist(partial(super().find, selection))
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        """See `FileTree`."""
         return await self._pod.persist(partial(super().look_at, paths))
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:

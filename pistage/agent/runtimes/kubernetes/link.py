@@ -118,7 +118,6 @@ class ContainerLink:
             pass
 
     async def read_out(self) -> VerbOutput:
-        """See `VerbStreams`."""
         while True:
             if printed := self._frames.rest():
                 return VerbOutput(STDOUT, printed)
@@ -128,7 +127,6 @@ class ContainerLink:
                 await self._receive()
 
     async def write_in(self, data: bytes) -> None:
-        """See `VerbStreams`."""
         await self.send(data)
 
     async def quit(self) -> None:

@@ -56,12 +56,10 @@ class KubernetesRuntime:
 
     @property
     def trouble(self) -> str:
-        """See `Runtime`."""
         return self._trouble or (self._site.watch.trouble if self._site else "")
 
     @property
     def offer(self) -> RuntimeOffer:
-        """See `Runtime`."""
         return RuntimeOffer(
             capacity=self._capacity,
             labels={"arch": specs.architecture_of(self._settings, self._template.pod)} | self._template.labels,
@@ -164,14 +162,12 @@ class KubernetesRuntime:
     def executor(
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        """See `Runtime`."""
         template, site = self._template.of(assign.task), self._current_site()
         return KubernetesExecutor(
             site, assign, notebook, template=template, registries=self._registries, fetch_login=fetch_login
         )
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
-        """See `Runtime`."""
         with translated_errors():
             if self._site is None:
                 raise KubernetesGoneError(self._trouble)
@@ -191,7 +187,6 @@ class KubernetesRuntime:
         self._is_swept = True
 
     async def release(self, run_id: str) -> None:
-        """See `Runtime`."""
         if self._site is not None:
             with translated_errors():
                 for name in sorted(self._site.claims.get(run_id, ())):

@@ -32,22 +32,18 @@ class PodService(SupervisedService):
         self._command = PodCommand(pod, container.name, KEY)
 
     async def image(self) -> ImageConfiguration:
-        """See `SupervisedService`."""
         return await self._images.of(self._container, self._pod.container(self._container.name).image_id)
 
     async def launch(self, words: Sequence[str]) -> None:
-        """See `SupervisedService`."""
         await self._command.start(words, service_environment(self._service), workdir=".")
         self._command.let_go()
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        """See `SupervisedService`."""
         command = PodCommand(self._pod, self._container.name, key)
         await command.start(words, service_environment(self._service), workdir=".")
         return (await command.ended(said)).code
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        """See `SupervisedService`."""
         spools = PodTree(self._pod, self._container.name, top=f"{SPOOLS}/{KEY}")
         found = {entry.path: entry.size for entry in await spools.look_at(["out", "err"])}
         sizes = {STDOUT: found.get("out", 0), STDERR: found.get("err", 0)}

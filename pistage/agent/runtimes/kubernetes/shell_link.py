@@ -34,7 +34,6 @@ class ShellLink:
         return cls(pod, link)
 
     async def write(self, data: bytes) -> None:
-        """See `ShellPipes`."""
         with suppress(KubernetesGoneError):
             await self._link.write_in(data)
 
@@ -48,5 +47,4 @@ class ShellLink:
         return b""
 
     async def close(self) -> None:
-        """See `ShellPipes`."""
         self._pod.drop(self._link)

@@ -76,7 +76,6 @@ class OciCommand:
             self._link = None
 
     async def ended(self, sink: Sink) -> Exit:
-        """See `Running`."""
         link, self._link = self._link, None
         with ExitStack() as stack:
             link = link or await self._watching()

@@ -75,7 +75,6 @@ class OciExecutor:
         await all_of(service.start() for service in self._services)
 
     async def start(self, context: Context, command: StepCommand) -> Running:
-        """See `Executor`."""
         running = self._containers.command(context.id, command.key)
         if self._notebook.is_inherited and (self._notebook.read(_STARTED + command.key) or running.has_spool):
             return running
@@ -90,7 +89,6 @@ class OciExecutor:
         return running
 
     async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
-        """See `Executor`."""
         command, before = await self._prepared(context, command)
         link = SocketLink(self._containers.named(context.id).bundle)
         try:
@@ -153,15 +151,12 @@ class OciExecutor:
         return [*joined, (self._containers.network, ())] if self._services else joined
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
-        """See `Executor`."""
         await self._containers.named(context.id).carry_out(*secret_removals(command))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        """See `Executor`."""
         return await self._small_files(context.id, output_files.DIRECTORY, output_files.VARIABLE)
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        """See `Executor`."""
         return await self._small_files(step.context, output_files.variables_directory(step.id), ENV)
 
     async def _small_files(self, context_id: str, directory: str, variable: str) -> Mapping[str, bytes]:
@@ -190,7 +185,6 @@ class OciExecutor:
         return OciTree(partial(self._containers.opened, _FILES, make), top=WORKSPACE, become=become)
 
     async def files_of(self, step: Step) -> FileTree:
-        """See `Executor`."""
         context = self._assign.task.context_of(step)
         user = step.user or (await self._image(context)).configuration.user
         return OciTree(partial(self._opened, context), top="/", become=self._containers.named(context.id).become(user))
@@ -200,15 +194,12 @@ class OciExecutor:
         return [said for service in self._services if (said := await service.complaint()) is not None]
 
     def retire(self, context: Context) -> None:
-        """See `Executor`."""
         self._containers.remove_in_background(context.id)
 
     async def kill(self) -> None:
-        """See `Executor`."""
         await self._containers.stop()
 
     async def close(self) -> None:
-        """See `Executor`."""
         while self._commands:
             self._commands.pop().let_go()
         await self._containers.remove()

@@ -22,15 +22,12 @@ class OciTree(AttendedTree):
 
     @asynccontextmanager
     async def linked(self) -> AsyncIterator[SocketLink]:
-        """See `AttendedTree`."""
         async with (await self._opened()).linked() as link:
             yield link
 
     def broken(self, what: str) -> Exception:
-        """See `ListedTree`."""
         return LinkBrokenError(what)
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
-        """See `FileTree`."""
         async with self.linked() as link:
             await self.write_by(link, entries, contents)

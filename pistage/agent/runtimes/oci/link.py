@@ -92,15 +92,12 @@ class SocketLink:
             raise LinkBrokenError("its supervisor does not answer as it should")
 
     async def carry_out(self, *orders: bytes) -> None:
-        """See `SupervisorLink`."""
         await self.ask(SupervisorAnswer.CLOCK, *orders, order(SupervisorOrder.PING))
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
-        """See `SupervisorLink`."""
         await self.ask(SupervisorAnswer.VERB, before, order(SupervisorOrder.VERB, *words))
 
     async def read_out(self) -> VerbOutput:
-        """See `SupervisorLink`."""
         kind, data = await self._next()
         return VerbOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
 

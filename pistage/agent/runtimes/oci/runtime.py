@@ -68,13 +68,11 @@ class OciRuntime:
 
     @property
     def trouble(self) -> str:
-        """See `Runtime`."""
         is_lost = self._opened is not None and self._machine.privileges.is_lost
         return "the namespace of its containers was ended: restart the agent" if is_lost else ""
 
     @property
     def offer(self) -> RuntimeOffer:
-        """See `Runtime`."""
         if self._opened is None:
             return RuntimeOffer()
         lacks = {
@@ -155,7 +153,6 @@ class OciRuntime:
             await privileges.release()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """See `Runtime`."""
         return (*self._machine.networks.lacks, *notes_of_effort(assign, self._machine))
 
     def languages(self) -> tuple[str, ...]:
@@ -173,12 +170,10 @@ class OciRuntime:
     def executor(
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        """See `Runtime`."""
         assert self._opened is not None, "work comes after `open`"
         return OciExecutor(*self._opened, with_possible_drivers(assign, self._machine), notebook, fetch_login)
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
-        """See `Runtime`."""
         machine = self._machine
         for directory in list(machine.attempts.glob("*")):
             if directory.name not in attempts:

@@ -37,11 +37,9 @@ class OciService(SupervisedService):
         self._images = images
 
     async def image(self) -> ImageConfiguration:
-        """See `SupervisedService`."""
         return (await self._images.ensure(self._service.image, self._service.auth)).configuration
 
     async def launch(self, words: Sequence[str]) -> None:
-        """See `SupervisedService`."""
         await self._containers.opened(self._name, self._make)
         (await self._started(KEY, words)).let_go()
 
@@ -50,7 +48,6 @@ class OciService(SupervisedService):
         await container.start(image, ContainerWish(), [(self._containers.network, (self._service.name,))])
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        """See `SupervisedService`."""
         return (await (await self._started(key, words)).ended(said)).code
 
     async def _started(self, key: str, words: Sequence[str]) -> OciCommand:
@@ -62,7 +59,6 @@ class OciService(SupervisedService):
         return command
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        """See `SupervisedService`."""
         ended, said = self._containers.command(self._name, KEY).last_words(LAST_WORDS_CHARS)
         if ended is None and self._containers.is_used(self._name) and not self._containers.named(self._name).is_there:
             ended = Exit(code=_KILLED)

@@ -105,7 +105,6 @@ class ChildProcess:
         self._transports[number] = transport
 
     async def ended(self, sink: Sink) -> Exit:
-        """See `Running`."""
         try:
             async with asyncio.TaskGroup() as group:
                 pumps = [group.create_task(self._pump(number, sink)) for number in self._pipes]
@@ -157,7 +156,6 @@ class ChildProcess:
             fcntl(self._transports[number].get_extra_info("pipe"), F_SETPIPE_SZ, _WIDE_PIPE_BYTES)
 
     async def signal(self, name: str) -> None:
-        """See `Running`."""
         if name == "KILL":
             await self.kill()
         else:

@@ -28,11 +28,9 @@ class DirectoryTree:
         self.names = names
 
     async def home(self) -> str:
-        """See `FileTree`."""
         return self._home
 
     async def find(self, selection: Selection) -> FoundFiles:
-        """See `FileTree`."""
         return await run_in_thread(self._find, selection)
 
     def _find(self, selection: Selection) -> FoundFiles:
@@ -48,7 +46,6 @@ class DirectoryTree:
         return FoundFiles(entries=sorted(entries, key=lambda entry: in_order(entry.path)), others=sorted(others))
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        """See `FileTree`."""
         return await run_in_thread(self._look_at, paths)
 
     def _look_at(self, paths: Sequence[str]) -> list[BundleEntry]:
@@ -56,7 +53,6 @@ class DirectoryTree:
             return [found for path in paths if isinstance(found := _entry_at(directories, path), BundleEntry)]
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """See `FileTree`."""
         reader = ContentReader(self._places, files)
         try:
             for length in lengths:
@@ -65,7 +61,6 @@ class DirectoryTree:
             reader.close()
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
-        """See `FileTree`."""
         writer = ContentWriter(self._places, entries)
         try:
             async for piece in contents:

@@ -73,24 +73,19 @@ class ProcessRuntime:
         )
 
     async def open(self, background: asyncio.TaskGroup) -> None:
-        """See `Runtime`."""
         self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     async def close(self) -> None:
-        """See `Runtime`."""
         for executor in list(self._resources.executors):
             await executor.kill()
 
     def languages(self) -> tuple[str, ...]:
-        """See `Runtime`."""
         return self._programs.interpreters.names()
 
     def installs(self) -> tuple[str, ...]:
-        """See `Runtime`."""
         return tuple(name for name in self.languages() if self._programs.can_install(name))
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
-        """See `Runtime`."""
         await self._programs.sweep()
         self._resources.secret_files.sweep(attempts)
         for directory in list(self._root.iterdir()):
@@ -154,7 +149,6 @@ class ProcessExecutor(ABC):
         return False
 
     async def prepare(self) -> None:
-        """See `Executor`."""
         reason = next((reason for is_asked, reason in self.refusals() if is_asked), None) or self._image_refusal()
         if reason is not None:
             raise ExecutionError(FailureClass.REFUSED, reason)
@@ -167,7 +161,6 @@ class ProcessExecutor(ABC):
         return f"this agent runs no containers, so it cannot run {image}; ignore_images runs steps without them"
 
     async def start(self, context: Context, command: StepCommand) -> Running:
-        """See `Executor`."""
         note = f"process:{command.key}"
         is_of_before = self._notebook.is_inherited and not self._notebook.is_of_this_boot
         if command.is_resumed or is_of_before or self._notebook.read(note):
@@ -189,7 +182,6 @@ class ProcessExecutor(ABC):
         return child
 
     async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
-        """See `Executor`."""
         with _room():
             directory, command = await self._furnished(context, command)
             return await self.launch_shell(directory, context, command)
@@ -228,7 +220,6 @@ class ProcessExecutor(ABC):
             path.symlink_to(shared)
 
     async def workspace(self) -> FileTree:
-        """See `Executor`."""
         shared = self._root / "workspace"
         with _room():
             for path in (self._root, shared):
@@ -236,7 +227,6 @@ class ProcessExecutor(ABC):
         return DirectoryTree([Place(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
 
     async def files_of(self, step: Step) -> FileTree:
-        """See `Executor`."""
         directory = self._root / step.context
         with _room():
             self._make_room(directory)
@@ -249,7 +239,6 @@ class ProcessExecutor(ABC):
         return await asyncio.to_thread(output_files.files_in, self._root / "outputs")
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        """See `Executor`."""
         return await asyncio.to_thread(output_files.files_in, self._variables_directory(step.id), ENV)
 
     def _variables_directory(self, step_id: str) -> Path:
@@ -257,7 +246,6 @@ class ProcessExecutor(ABC):
         return self._root / f"env-{step_id}"
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
-        """See `Executor`."""
         self._resources.secret_files.remove(self._assign.attempt_id, command.key)
 
     async def complaints(self) -> Sequence[str]:
@@ -274,7 +262,6 @@ class ProcessExecutor(ABC):
             await child.kill()
 
     async def close(self) -> None:
-        """See `Executor`."""
         await self.kill()
         for child in self._children:
             child.close()

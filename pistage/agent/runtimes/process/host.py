@@ -34,7 +34,6 @@ class HostRuntime(ProcessRuntime):
         super().__init__(settings, Interpreters(settings, path=_path()), is_sandboxed=False)
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """See `Runtime`."""
         return ("runs as plain processes of the agent's user, not in a container",) + (
             ("images are ignored",) if self._settings.ignore_images else ()
         )
@@ -46,7 +45,6 @@ class HostRuntime(ProcessRuntime):
     def executor(
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        """See `Runtime`."""
         return HostExecutor(self._resources, assign, notebook, gpus)
 
     async def release(self, run_id: str) -> None:
@@ -59,7 +57,6 @@ class HostExecutor(ProcessExecutor):
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
-        """See `ProcessExecutor`."""
         env = {"PATH": _path(), "HOME": str(directory / "workspace"), "TMPDIR": str(directory / "tmp")}
         return await ChildProcess.launch(ProcessSpec(argv=words, env=env, directory=directory))
 
@@ -86,7 +83,6 @@ class HostExecutor(ProcessExecutor):
         return await ChildProcess.launch(await self._spec(directory, context, command))
 
     async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
-        """See `ProcessExecutor`."""
         step = await self._spec(directory, context, command)
         pipes = ShellChild(ProcessSpec(argv=(str(supervisor.of_this_machine()), "shell"), env={}, directory=directory))
         return ShellPlace(pipes=pipes, env=step.env, workdir=str(step.directory.absolute()))
@@ -105,11 +101,9 @@ class HostExecutor(ProcessExecutor):
         return ProcessSpec(argv=argv_of(command), env=env, directory=where)
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
-        """See `ProcessExecutor`."""
         return replace(command, env={**command.env, output_files.VARIABLE: str(directory)})
 
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
-        """See `ProcessExecutor`."""
         return replace(command, env={**command.env, ENV: str(directory)})
 
     def places(self, directory: Path, step: Step) -> Sequence[Place]:
@@ -117,11 +111,9 @@ class HostExecutor(ProcessExecutor):
         return (Place(directory=Path("/"), is_shared=True),)
 
     def home_of(self, step: Step) -> str:
-        """See `ProcessExecutor`."""
         return step.env.get("HOME") or os.environ.get("HOME") or "/"
 
     def with_secrets(self, command: StepCommand, directory: Path) -> StepCommand:
-        """See `ProcessExecutor`."""
         paths = {name: str(directory / name) for name in command.secret_files}
         return replace(command, env={**command.env, **paths})
 

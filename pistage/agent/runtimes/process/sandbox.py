@@ -55,12 +55,10 @@ class SandboxRuntime(ProcessRuntime):
         self._wrapper: Wrapper = bubblewrapped
 
     async def open(self, background: asyncio.TaskGroup) -> None:
-        """See `Runtime`."""
         await super().open(background)
         self._wrapper = await find_wrapper(self._root)
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """See `Runtime`."""
         if not self._settings.ignore_images:
             return ()
         return ("images are ignored: steps run in a sandbox, with this machine's own programs and no network",)
@@ -72,11 +70,9 @@ class SandboxRuntime(ProcessRuntime):
     def executor(
         self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        """See `Runtime`."""
         return SandboxExecutor(self._resources, assign, notebook, gpus, wrapper=self._wrapper)
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
-        """See `Runtime`."""
         await super().sweep(cluster_id, attempts, runs)
         volumes = self._root / _VOLUMES
         for directory in list(volumes.iterdir()) if volumes.is_dir() else []:
@@ -84,7 +80,6 @@ class SandboxRuntime(ProcessRuntime):
                 await asyncio.to_thread(remove_tree, directory)
 
     async def release(self, run_id: str) -> None:
-        """See `Runtime`."""
         if ids.is_id(run_id):
             await asyncio.to_thread(remove_tree, self._root / _VOLUMES / run_id)
 
@@ -102,7 +97,6 @@ class SandboxExecutor(ProcessExecutor):
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
-        """See `ProcessExecutor`."""
         argv = self._wrapper(SandboxMounts(directory=directory, volumes=volumes), words)
         return await ChildProcess.launch(
             ProcessSpec(argv=argv, env=dict(_ENVIRONMENT), directory=directory, depth=_DEPTH)
@@ -134,12 +128,10 @@ class SandboxExecutor(ProcessExecutor):
         return SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds])
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
-        """See `ProcessExecutor`."""
         env = {**command.env, output_files.VARIABLE: output_files.DIRECTORY}
         return replace(command, env=env, outputs=directory)
 
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
-        """See `ProcessExecutor`."""
         env = {**command.env, ENV: output_files.variables_directory(command.variables_of)}
         return replace(command, env=env, variables=directory)
 
@@ -152,11 +144,9 @@ class SandboxExecutor(ProcessExecutor):
         return [Place(path="tmp", directory=directory / "tmp"), *volumes]
 
     def home_of(self, step: Step) -> str:
-        """See `ProcessExecutor`."""
         return step.env.get("HOME") or _ENVIRONMENT["HOME"]
 
     def with_secrets(self, command: StepCommand, directory: Path) -> StepCommand:
-        """See `ProcessExecutor`."""
         paths = {name: f"{_SECRETS}/{name}" for name in command.secret_files}
         return replace(command, env={**command.env, **paths}, binds=(*command.binds, (directory, _SECRETS)))
 

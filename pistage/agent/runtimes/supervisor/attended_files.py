@@ -60,21 +60,18 @@ class AttendedTree(ListedTree):
 
     @asynccontextmanager
     async def listing(self, words: Sequence[str]) -> AsyncIterator[SupervisorLink]:
-        """See `ListedTree`."""
         async with self.linked() as link:
             await link.turn_into("list", *words)
             yield link
 
     @asynccontextmanager
     async def reading(self, rows: bytes) -> AsyncIterator[SupervisorLink]:
-        """See `ListedTree`."""
         name = f"{self._spools}/{os.urandom(8).hex()}"
         async with self.linked() as link:
             await link.turn_into("contents", name, before=b"".join(file_orders(name, rows)))
             yield link
 
     async def home(self) -> str:
-        """See `FileTree`."""
         if not self._home:
             async with self.linked() as link:
                 await link.turn_into("who", before=self._become)

@@ -65,7 +65,6 @@ class ListedTree(ABC):
         """The error for a verb that did not get to its end."""
 
     async def find(self, selection: Selection) -> FoundFiles:
-        """See `FileTree`."""
         entries: list[BundleEntry] = []
         others: list[str] = []
         async with aclosing(self._listed("all", selection.roots)) as listed:
@@ -80,11 +79,9 @@ class ListedTree(ABC):
         return FoundFiles(entries=sorted(entries, key=lambda entry: in_order(entry.path)), others=sorted(others))
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        """See `FileTree`."""
         return [found async for _, found in self._listed_alone(paths) if found is not None]
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """See `FileTree`."""
         if not lengths:
             return
         async with self.reading(b"".join(self._row(file) for file in files if file.size)) as stream:

@@ -17,17 +17,14 @@ class SocketPipes:
         self._socket = connection
 
     async def write(self, data: bytes) -> None:
-        """See `ShellPipes`."""
         with suppress(OSError):
             await asyncio.get_running_loop().sock_sendall(self._socket, data)
 
     async def read(self) -> bytes:
-        """See `ShellPipes`."""
         await asyncio.sleep(0)  # a socket that always has more never lets others run
         with suppress(OSError):
             return await asyncio.get_running_loop().sock_recv(self._socket, _READ_BYTES)
         return b""
 
     async def close(self) -> None:
-        """See `ShellPipes`."""
         self._socket.close()

@@ -62,7 +62,6 @@ class Engine:
 
     @property
     def socket_path(self) -> str | None:
-        """See `engine_address`."""
         return socket_path(self.address)
 
     async def connect(self) -> dict[str, Any]:

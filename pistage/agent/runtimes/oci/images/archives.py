@@ -101,11 +101,9 @@ class ImageArchive:
         return self._contents.get(reference)
 
     async def offers(self, layer: ImageLayer) -> bool:
-        """See `LayerSource`."""
         return True
 
     async def send(self, layer: ImageLayer, write: WritePiece) -> None:
-        """See `LayerSource`."""
         try:
             file, start, size = self._place(self._members_of_layers[layer])
             for done in range(0, size, _PIECE_BYTES):

@@ -290,7 +290,6 @@ class HeldImages:
     holder: str
 
     async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> StoredImage:
-        """See `PulledImages`."""
         return await self.store.ensure(self.holder, name, auth, find_login)
 
     def forget(self, name: str) -> None:

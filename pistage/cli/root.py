@@ -90,6 +90,7 @@ VERBS: Final[dict[str, Verb]] = {
     "config": Verb("setup", "Show configuration keys, their values and origins.", _SETUP),
     "doctor": Verb("doctor", "Find problems on this machine and how to fix them.", _SETUP),
     "completion": Verb("setup", "Print the completion script for a shell.", _SETUP),
+    "systemd": Verb("setup", "Print the systemd unit of a master or an agent.", _SETUP),
     "version": Verb("setup", "Print the version.", _SETUP),
 }
 #: What other tools call these verbs.

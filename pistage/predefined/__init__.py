@@ -1,4 +1,4 @@
-"""Predefined: the actions and examples that are shipped, read from the wheel, or from the checkout's `conf/`."""
+"""Predefined: the shipped actions, examples and systemd units, read from the wheel, or from the checkout's `conf/`."""
 
 from __future__ import annotations
 
@@ -50,6 +50,11 @@ def example(name: str) -> Example:
 def examples() -> tuple[Example, ...]:
     """All examples, by name."""
     return tuple(Example(file, text) for file, text in _texts("examples").items())
+
+
+def deployment_file(name: str) -> str:
+    """The text of a file of `conf/deploy` that pyproject.toml ships."""
+    return (_directory("deploy") / name).read_text(encoding="utf-8")
 
 
 def _texts(kind: str) -> dict[str, str]:

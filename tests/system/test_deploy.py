@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
-from pistage.cli.root import declared
+from pistage.cli.root import declared, execute
 from pistage.config import DEFAULT_PORT, AgentConfig, ClientConfig, MasterConfig, load
 from pistage.core import limits
 from pistage.errors import PistageError
@@ -41,6 +42,8 @@ def test_a_service_starts_its_part_of_the_program(role: str, tmp_path: Path) -> 
     found = re.search(r"^ExecStart=(/usr/local/bin/pistage) (.*)$", text, re.MULTILINE)
     assert found and serve(shlex.split(found[2]), {}) == role
     assert f"StateDirectory={SECTIONS[role]().data_dir.relative_to('/var/lib')}\n" in text
+    unpacked = re.search(r"^Environment=PISTAGE_UNPACK_DIR=/var/lib/(.+)$", text, re.MULTILINE)
+    assert unpacked and f"StateDirectory={unpacked[1]}\n" in text
     if shutil.which("systemd-analyze"):
         unit = tmp_path / f"pistage-{role}.service"
         unit.write_text(text.replace(found[1], "/bin/true"), encoding="utf-8")
@@ -48,6 +51,15 @@ def test_a_service_starts_its_part_of_the_program(role: str, tmp_path: Path) -> 
             ["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=False
         )
         assert unit.name not in checked.stdout + checked.stderr
+
+
+def test_the_program_prints_each_unit(capsys: pytest.CaptureFixture[str]) -> None:
+    shipped = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["hatch"]["build"]
+    files = {"master": "pistage-master.service", "agent": "pistage-agent.service", "oci": "pistage-agent-oci.conf"}
+    for unit, file in files.items():
+        assert execute(["systemd", unit]) == 0
+        assert capsys.readouterr().out == (DEPLOY / file).read_text(encoding="utf-8")
+        assert f"conf/deploy/{file}" in shipped["targets"]["wheel"]["force-include"]
 
 
 def test_compose_starts_a_master_and_an_agent_that_finds_it() -> None:

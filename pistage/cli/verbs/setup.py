@@ -1,4 +1,4 @@
-"""The verbs `config`, `completion` and `version`: settings of the program, and what it is."""
+"""The verbs `config`, `completion`, `systemd` and `version`: settings of the program, and what it is."""
 
 from __future__ import annotations
 
@@ -109,6 +109,23 @@ def completion_verb(shell: str) -> None:
     if sys.stdout.isatty():  # not a shell that evaluates it
         stdio.say(f"to install it: {_WHERE[shell]}")
     terminal.echo(script(root, {}, "pistage", "_PISTAGE_COMPLETE").source())
+
+
+_UNITS = {"master": "pistage-master.service", "agent": "pistage-agent.service", "oci": "pistage-agent-oci.conf"}
+
+
+@click.command(
+    "systemd",
+    help="""Print the systemd unit of a master or an agent; its first line says where to put it.
+
+    `oci` is a drop-in file for the unit of an agent with that runtime.
+    """,
+)
+@click.argument("unit", type=click.Choice(list(_UNITS)))
+def systemd_verb(unit: str) -> None:
+    from pistage.predefined import deployment_file
+
+    terminal.echo(deployment_file(_UNITS[unit]).rstrip("\n"))
 
 
 @click.command("version", help="Print the version.")

@@ -38,3 +38,13 @@ def test_the_lock_satisfies_every_requirement_of_the_project(python: str) -> Non
 def test_the_tests_run_with_the_locked_versions() -> None:
     versions = locked({})
     assert {name: metadata.version(name) for name in versions} == versions, "run scripts/venv dev"
+
+
+def test_the_executable_is_built_from_the_locked_versions() -> None:
+    inputs = (ROOT / "launcher/inputs.sha256").read_text(encoding="utf-8")
+    wheels = {(canonicalize_name(name), version) for name, version in re.findall(r"  (\w+)-([^-]+)-.*\.whl", inputs)}
+    versions = locked({})
+    assert {name for name, version in wheels if versions.get(name, version) != version} == set(), "run scripts/lock"
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    needed = {canonicalize_name(Requirement(line).name) for line in project["dependencies"]}
+    assert needed <= {name for name, _ in wheels}, "run scripts/lock"

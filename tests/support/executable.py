@@ -1,0 +1,40 @@
+"""The single executable as tests get it, and a root directory that has nothing but glibc."""
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+#: What the manual says that a machine must have. Since glibc 2.34 all but libc and libm are empty.
+_GLIBC = ("libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")
+
+
+def require_executable() -> Path:
+    """The file that scripts/binary built; without it, skips the test, but fails in CI."""
+    if named := os.environ.get("PISTAGE_TEST_EXECUTABLE"):
+        return Path(named)
+    missing = "no executable: export PISTAGE_TEST_EXECUTABLE=$(scripts/binary)"
+    if os.environ.get("CI") == "true":
+        pytest.fail(missing)
+    pytest.skip(missing)
+
+
+@contextmanager
+def directory_for_programs() -> Iterator[Path]:
+    """Not `tmp_path`: that may be in /dev/shm, which containers mount with noexec."""
+    with tempfile.TemporaryDirectory(prefix="pistage-executable.") as directory:
+        yield Path(directory).resolve()
+
+
+def copy_glibc(root: Path, executable: Path) -> None:
+    linked = subprocess.run(["ldd", executable], capture_output=True, text=True, check=True).stdout
+    (libc,), (loader,) = re.findall(r"=> (/\S+/libc\.so\.6)", linked), re.findall(r"(?m)^\s+(/\S+/ld-linux\S+)", linked)
+    for file in (Path(loader), *map(Path(libc).with_name, _GLIBC)):
+        (root / file.parent.relative_to("/")).mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, root / file.relative_to("/"))

@@ -1,4 +1,5 @@
 # A master, and an agent that uses this machine's engine. From the root of a checkout:
+#   scripts/binary
 #   export PISTAGE_TOKEN=$(openssl rand -hex 32)
 #   docker compose -f conf/deploy/compose.yaml up -d
 name: pistage

@@ -1,7 +1,7 @@
 # docs/helm.md says how to use these.
 
-# No image is published. Build one, push it, and name it here:
-#   docker build -t registry.example.org/pistage:0.4.0 -f conf/deploy/Dockerfile .
+# The image of a release, loaded and pushed to your registry, or one that you build:
+#   scripts/binary && docker build -t registry.example.org/pistage:0.4.0 -f conf/deploy/Dockerfile .
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []

@@ -48,7 +48,7 @@ securityContext:
 {{- end }}
 
 {{- define "pistage.container" -}}
-image: {{ required "set image: `docker build -t IMAGE -f conf/deploy/Dockerfile .` builds it" .Values.image | quote }}
+image: {{ required "set image: `scripts/binary && docker build -t IMAGE -f conf/deploy/Dockerfile .` builds it" .Values.image | quote }}
 imagePullPolicy: {{ .Values.imagePullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:

@@ -17,12 +17,17 @@ started: Final[Counter[str]] = Counter()
 
 
 def start(
-    words: Sequence[str], environ: Mapping[str, str], log: BinaryIO | None = None, *, prefix: Sequence[str] = ()
+    words: Sequence[str],
+    environ: Mapping[str, str],
+    log: BinaryIO | None = None,
+    *,
+    prefix: Sequence[str] = (),
+    program: Sequence[str] = PISTAGE,
 ) -> subprocess.Popen[bytes]:
     """Start `pistage WORDS` in a session of its own, with both streams in `log`. The caller must end it."""
     started.update(words[:1])
     return subprocess.Popen(
-        [*prefix, *PISTAGE, *words],
+        [*prefix, *program, *words],
         env=_with_bytecode(environ),
         cwd=ROOT,
         stdin=subprocess.DEVNULL,

@@ -27,6 +27,7 @@ class Processes:
         self.directory = directory
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
+        self.program: tuple[str, ...] = program.PISTAGE  # of the servers that start next
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         clean = {key: value for key, value in os.environ.items() if not key.startswith("PISTAGE_")}
         own = {"PISTAGE_TOKEN": TOKEN, "PISTAGE_SERVER": self.url, "PISTAGE_DRAIN_TIMEOUT": "0s"}
@@ -42,7 +43,7 @@ class Processes:
     def _start(self, name: str, *arguments: str) -> None:
         with (self.directory / f"{name}.log").open("ab") as log:
             words = [*arguments, "--data-dir", str(self.directory / name), "-v"]
-            self.running[name] = program.start(words, self.environ, log)
+            self.running[name] = program.start(words, self.environ, log, program=self.program)
 
     def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> int:
         process = self.running.pop(name)

@@ -1,0 +1,105 @@
+"""A cluster at work is upgraded from the last release to the single executable, and then killed machine by machine."""
+
+import asyncio
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from pistage import __version__
+from pistage.client import Client
+from pistage.errors import PistageError
+from tests.support.e2e.processes import TOKEN, until
+from tests.support.e2e.secure_masters import SecureMasters
+from tests.support.executable import directory_for_programs, require_executable
+from tests.support.paths import ROOT
+
+RELEASE, RELEASE_VERSION = "a0cac2ee", "0.3.0"
+AGENTS = ("a1", "a2")
+
+
+def install_release(directory: Path) -> Path:
+    directory.mkdir()
+    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE], stdout=subprocess.PIPE, check=True).stdout
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+    environ = os.environ | {"PISTAGE_VENV": str(directory / ".venv")}
+    subprocess.run([directory / "scripts/venv"], env=environ, check=True)
+    return directory / ".venv/bin/pistage"
+
+
+class Cluster(SecureMasters):
+    """Three masters with TLS and two agents, and the runs that they have acknowledged."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.versions: dict[str, str] = {}
+        self.runs: list[str] = []
+
+    def start(self, name: str, program: Path, version: str) -> None:
+        self.program, self.versions[name] = (str(program),), version
+        if name in AGENTS:
+            self.start_secure_agent(name)
+        else:
+            self.serve_with(name, "on")
+
+    async def is_whole(self) -> bool:
+        """Whether all answer, in the versions that were started."""
+        try:
+            async with self.client() as client:
+                agents = [one for one in (await client.fetch_agents())["items"] if one["is_connected"]]
+            masters = [await self.view_of(url) for url in self.secure_urls]
+        except PistageError:
+            return False
+        if sorted(one["version"] for one in agents) != sorted(self.versions[name] for name in AGENTS):
+            return False
+        assert [one["version"] for one in masters] == [self.versions[name] for name in self.founders]
+        places = {(one["leader"], one["applied_index"]) for one in masters}
+        assert len(places) > 1 or len({one["digest"] for one in masters}) == 1, masters
+        return len(places) == 1 and masters[0]["leader"] is not None
+
+    async def view_of(self, url: str) -> dict:
+        async with Client([url], TOKEN, tls_ca=self.authority) as client:
+            return dict(await client.fetch_cluster())
+
+    async def run_one(self) -> None:
+        async with self.client() as client:
+            definition = f"name: Count\nretry: 0\nrun: echo number {len(self.runs)}\n"
+            run_id = (await client.submit_run({"definition": definition}))["id"]
+
+            async def is_over() -> bool:
+                return bool((await client.fetch_run(run_id))["finished_at"])
+
+            await until(is_over)
+        self.runs.append(run_id)
+
+
+@pytest.mark.nightly("tests/system/test_executable.py")
+async def test_a_cluster_is_upgraded_in_turn_to_the_executable_and_survives_kills(tmp_path: Path) -> None:
+    executable, cluster = require_executable(), Cluster(tmp_path)
+    names = [*cluster.founders, *AGENTS]
+    with directory_for_programs() as programs:
+        released = install_release(programs / "release")
+        cluster.environ |= {"PISTAGE_UNPACK_DIR": str(programs / "unpacked"), "PISTAGE_TLS_CA": cluster.authority}
+        cluster.environ["PISTAGE_SERVER"] = ",".join(cluster.secure_urls)
+        try:
+            for name in names:
+                cluster.start(name, released, RELEASE_VERSION)
+            await until(cluster.is_whole)
+            for end in (cluster.stop, cluster.kill):  # the upgrade, and then SIGKILL for each executable
+                for name in names:
+                    await cluster.run_one()
+                    await asyncio.to_thread(end, name)
+                    if name not in AGENTS:  # an agent that was killed gets work until its lease ends
+                        await cluster.run_one()
+                    cluster.start(name, executable, __version__)
+                    await until(cluster.is_whole)
+            await cluster.run_one()
+            for process in cluster.running.values():
+                assert Path(f"/proc/{process.pid}/exe").resolve().is_relative_to(programs / "unpacked")
+            async with cluster.client() as client:
+                assert {(await client.fetch_run(one))["state"] for one in cluster.runs} == {"succeeded"}
+            for number, run_id in enumerate(cluster.runs):
+                assert f"number {number}\n".encode() in (await cluster.cli("logs", run_id))[1]
+        finally:
+            cluster.stop_all()

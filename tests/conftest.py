@@ -3,6 +3,7 @@
 import gc
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Generator, Iterator
 
 import pytest
@@ -24,13 +25,14 @@ def in_background() -> Iterator[None]:
     except PermissionError:
         yield
         return
-    os.nice(11)
+    os.nice(6)  # a third of an equal share: with less, it would keep its worker for most of a run
     yield
-    os.nice(-10)
+    os.nice(-5)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out by day what is for the night, unless tests are asked for by name."""
+    _leave_other_cases_to_the_night(items)
     marks = {item: mark for item in items if (mark := item.get_closest_marker("nightly"))}
     for item, mark in marks.items():
         if not ROOT.joinpath(*mark.args).is_file():
@@ -38,6 +40,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if marks and not nightly.IS_NIGHTLY and not any("::" in asked for asked in config.args):
         config.hook.pytest_deselected(items=list(marks))
         items[:] = [item for item in items if item not in marks]
+
+
+def _leave_other_cases_to_the_night(items: list[pytest.Item]) -> None:
+    """Mark as nightly the cases that `by_day` does not name. If it names none, all run: no test drops out unseen."""
+    cases = defaultdict(list)
+    for item in items:
+        if mark := item.get_closest_marker("by_day"):
+            is_named = any(value in mark.args for value in item.callspec.params.values())
+            cases[item.nodeid.partition("[")[0]].append((item, is_named))
+    for of_a_test in cases.values():
+        others = [item for item, is_named in of_a_test if not is_named]
+        if len(others) < len(of_a_test):
+            for item in others:
+                item.add_marker(pytest.mark.nightly(item.path))
 
 
 def pytest_collection_finish() -> None:

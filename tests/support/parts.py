@@ -55,11 +55,11 @@ class Parts:
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         if session.items:  # where workers run them, they have them
-            self._collected = Counter(_part_of(item.nodeid) for item in session.items)
+            self._collected = Counter(part_of(item.nodeid) for item in session.items)
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_xdist_node_collection_finished(self, node: Any, ids: list[str]) -> None:
-        self._collected = Counter(map(_part_of, ids))
+        self._collected = Counter(map(part_of, ids))
 
     def pytest_runtest_logreport(self, report: Any) -> None:
         cost = self._costs[report.nodeid]
@@ -78,7 +78,7 @@ class Parts:
             terminalreporter.line(f"with each file and the slowest tests: {self._kept_in}")
 
     def _folders(self) -> Iterator[str]:
-        parts = self._summed(_part_of)
+        parts = self._summed(part_of)
         yield _HEADING
         for part, cost in _by_wall_time(parts):
             cut = self._collected[part] - cost["tests"]
@@ -108,7 +108,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Parts(config.getoption("--parts")))
 
 
-def _part_of(nodeid: str) -> str:
+def part_of(nodeid: str) -> str:
+    """The folder of a test, three levels deep at most."""
     return "/".join(nodeid.partition("::")[0].split("/")[:-1][:3])
 
 

@@ -1,0 +1,50 @@
+"""Which tests run by day and by night, and in which order."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.order import places_of
+from tests.support.paths import ROOT
+
+CASES = """
+import pytest
+
+@pytest.mark.by_day("host")
+@pytest.mark.parametrize("runtime", ["host", "docker"])
+@pytest.mark.parametrize("size", [1, 2])
+def test_some(runtime, size): ...
+
+@pytest.mark.by_day("mistyped")
+@pytest.mark.parametrize("runtime", ["host", "docker"])
+def test_all(runtime): ...
+"""
+
+
+def collected(directory: Path, *words: str, nightly: str = "") -> set[str]:
+    (directory / "test_cases.py").write_text(CASES)
+    options = ("-c", ROOT / "pyproject.toml", "-p", "tests.conftest", "-p", "no:cacheprovider", "--collect-only", "-q")
+    command = [sys.executable, "-m", "pytest", *options, *words, directory]
+    said = subprocess.check_output(command, cwd=ROOT, env=os.environ | {"PISTAGE_TEST_NIGHTLY": nightly}, text=True)
+    return {line.partition("::test_")[2] for line in said.splitlines() if "::" in line}
+
+
+def test_cases_that_are_left_out_by_day_run_by_night_and_no_test_loses_all(tmp_path: Path) -> None:
+    by_day, by_night = {"some[1-host]", "some[2-host]", "all[host]", "all[docker]"}, {"some[1-docker]", "some[2-docker]"}
+    assert collected(tmp_path) == by_day
+    assert collected(tmp_path, nightly="1") == by_day | by_night
+    assert collected(tmp_path, "-mnightly", nightly="1") == by_night
+
+
+def test_folders_take_turns_with_their_largest_files_first_and_short_tests_come_last() -> None:
+    order = [
+        "tests/system/e2e/test_large.py",
+        "tests/integration/cli/test_large.py",
+        "tests/system/console/test_alone.py",
+        "tests/system/e2e/test_a_small_one.py",
+        "tests/integration/cli/verbs/test_a_small_one.py",
+        "tests/unit/test_large.py",
+    ]
+    places = places_of({file: 9_000 if "large" in file else 100 for file in sorted(order)})
+    assert sorted(places, key=places.__getitem__) == order

@@ -31,7 +31,10 @@ def collected(directory: Path, *words: str, nightly: str = "") -> set[str]:
 
 
 def test_cases_that_are_left_out_by_day_run_by_night_and_no_test_loses_all(tmp_path: Path) -> None:
-    by_day, by_night = {"some[1-host]", "some[2-host]", "all[host]", "all[docker]"}, {"some[1-docker]", "some[2-docker]"}
+    by_day, by_night = (
+        {"some[1-host]", "some[2-host]", "all[host]", "all[docker]"},
+        {"some[1-docker]", "some[2-docker]"},
+    )
     assert collected(tmp_path) == by_day
     assert collected(tmp_path, nightly="1") == by_day | by_night
     assert collected(tmp_path, "-mnightly", nightly="1") == by_night

@@ -6,34 +6,35 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from tests.support import program
+import pytest
+
+from pistage.cli.root import execute
 from tests.support.e2e.watching import Engine
 
 
 class Here:
-    """Runs commands as somebody with an engine and nothing else."""
+    """Runs commands as somebody with an engine and nothing else, in this process: each would start a master."""
 
-    def __init__(self, home: Path, engine: Engine) -> None:
-        self.home = home
-        self._environ = {"HOME": str(home), "PATH": os.environ["PATH"], "DOCKER_HOST": f"unix://{engine.socket}"}
-        self._environ["PISTAGE_BIND_PATHS"] = str(home / "src")  # a retry has no --mount
+    def __init__(self, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self.home, self._capsys = home, capsys
 
-    async def call(self, *words: str) -> tuple[int, str]:
-        code, out, err = await program.call(words, self._environ, directory=self.home)
-        return code, out.decode() or err.decode()
+    def call(self, *words: str) -> tuple[int, str]:
+        code = execute(words)
+        out, err = self._capsys.readouterr()
+        return code, out or err
 
-    async def run(self, text: str, *words: str) -> int:
+    def run(self, text: str, *words: str) -> int:
         (self.home / "file.yaml").write_text(text, encoding="utf-8")
-        return (await self.call("run", "file.yaml", *words))[0]
+        return self.call("run", "file.yaml", *words)[0]
 
-    async def shown(self, run: str) -> dict[str, dict[str, Any]]:
+    def shown(self, run: str) -> dict[str, dict[str, Any]]:
         """The tasks of a run by name."""
-        code, out = await self.call("show", run, "-o", "json")
+        code, out = self.call("show", run, "-o", "json")
         assert code == 0, out
         return {task["name"]: task for task in json.loads(out)["tasks"]}
 
-    async def printed(self, task: str) -> str:
-        return (await self.call("logs", task))[1]
+    def printed(self, task: str) -> str:
+        return self.call("logs", task)[1]
 
     def begin_repository(self) -> None:
         (self.home / "src").mkdir()
@@ -54,5 +55,16 @@ class Here:
         self.git("commit", "-qm", "packages")
         return self.git("rev-parse", "HEAD")
 
-    async def states(self, run: str) -> dict[str, str]:
-        return {name: task["state"] for name, task in (await self.shown(run)).items()}
+    def states(self, run: str) -> dict[str, str]:
+        return {name: task["state"] for name, task in self.shown(run).items()}
+
+
+@pytest.fixture
+def here(tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Here:
+    for name in [name for name in os.environ if name.startswith(("PISTAGE_", "XDG_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{engine.socket}")
+    monkeypatch.setenv("PISTAGE_BIND_PATHS", str(tmp_path / "src"))  # a retry has no --mount
+    monkeypatch.chdir(tmp_path)
+    return Here(tmp_path, capsys)

@@ -7,14 +7,18 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import aiohttp
 
 from pistage import wire
+from tests.support import nightly
 from tests.support.e2e.processes import TOKEN, Processes, until
 from tests.support.master.fakes import HELLO_YAML
 from tests.support.ports import free_port
+
+#: Between the submissions of a steady load, which is no measure of how many the masters can take.
+LOAD_PAUSE_S: Final = 0.05 if nightly.IS_NIGHTLY else 0.1
 
 
 class Masters(Processes):
@@ -120,7 +124,7 @@ class Asking:
         async def go_on() -> None:
             while True:
                 await self.submit(1, *names)
-                await asyncio.sleep(0.05)  # as steady as it says, and no measure of how many they can take
+                await asyncio.sleep(LOAD_PAUSE_S)
 
         async with asyncio.TaskGroup() as group:
             loading = group.create_task(go_on())

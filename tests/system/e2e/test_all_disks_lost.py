@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import shlex
@@ -16,6 +17,7 @@ from tests.support.e2e.processes import Processes, until
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
 
+MASTERS = ("master-1", "master-2", "master-3")
 BUILD = {
     "name": "Build",
     "uses": {"make": {"artifacts": {"out": "out"}, "steps": [{"run": "seq $FIRST 900000 > out; seq $FIRST 2000"}]}},
@@ -67,10 +69,19 @@ class Site(Processes):
         return shlex.split(re.sub("|".join(places), lambda place: str(places[place[0]]), found[1]))
 
     async def until_voting(self, count: int) -> None:
+        """The command is asked only when all masters listen: before that it would take the CPU that they need."""
+
+        async def do_all_listen() -> bool:
+            for name, port in zip(MASTERS, self.ports, strict=True):
+                if name in self.running:
+                    (await asyncio.open_connection("127.0.0.1", port))[1].close()
+            return True
+
         async def is_voting() -> bool:
             code, out, _ = await self.cli("cluster", "status", "-o", "json")
             return code == 0 and bool(json.loads(out)["leader"]) and json.loads(out)["voters"] == count
 
+        await until(do_all_listen)
         await until(is_voting)
 
     async def run(self, definition: object) -> None:
@@ -98,9 +109,8 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 async def test_three_masters_lose_all_disks_and_come_back_by_the_manual(site: Site, tmp_path: Path) -> None:
-    masters = ["master-1", "master-2", "master-3"]
     await site.configure()
-    for name in masters:
+    for name in MASTERS:
         site.serve(name)
     await site.until_voting(3)
     line = (await site.ask("agent", "token")).strip()
@@ -110,7 +120,7 @@ async def test_three_masters_lose_all_disks_and_come_back_by_the_manual(site: Si
     await site.run(BUILD | {"env": {"FIRST": "1"}})
     await until(lambda: len(list(tmp_path.glob("master-*/logs/*/*.sealed"))) == 3)
     while not any(tmp_path.glob("master-*/logs/*/*.stub")):  # a master looks after the archive when it starts
-        for name in masters:
+        for name in MASTERS:
             site.kill(name)
             site.serve(name)
         await site.until_voting(3)
@@ -122,13 +132,13 @@ async def test_three_masters_lose_all_disks_and_come_back_by_the_manual(site: Si
     await until(lambda: "master listens" in site.log_of("trial"))
     await site.assert_whole("--server", f"https://127.0.0.1:{site.trial_port}")
 
-    for name in ("trial", *masters):
+    for name in ("trial", *MASTERS):
         site.kill(name)
         shutil.rmtree(tmp_path / name)
     await site.ask(*site.of_manual(r"cluster restore \S+ --replace"))
     site.serve("master-1")
     await site.until_voting(1)
-    for name in masters[1:]:
+    for name in MASTERS[1:]:
         await site.ask(*site.of_manual("cluster join", name))
         site.serve(name)
     await site.until_voting(3)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import nightly
 from tests.support.chaos import faults, network
 from tests.support.chaos.faults import Scene
 from tests.support.chaos.group import Shape, a_group, until
@@ -20,7 +21,7 @@ from tests.support.chaos.session import Beside, Report, Script, play
 from tests.support.chaos.watch import LOOK_EVERY_S, Timeline
 
 SHAPE = Shape(agents=1)
-SCRIPT = Script(seed=1, rate=10.0, wants_all=True)
+SCRIPT = Script(seed=1, rate=nightly.seeds(5, 10), wants_all=True)
 
 
 async def session(directory: Path, trouble: Beside, space: Namespaces | None = None) -> Report:

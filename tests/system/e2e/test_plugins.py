@@ -8,7 +8,6 @@ import io
 import json
 import tarfile
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -98,10 +97,9 @@ async def plugins(engine: Engine) -> AsyncIterator[None]:
 
 
 @pytest.mark.usefixtures("plugins")
-async def test_plugins_of_other_tools_run_by_their_settings_alone(tmp_path: Path, engine: Engine) -> None:
-    here = Here(tmp_path, engine)
-    assert await here.run(DELIVER.replace("RECEIVER", json.dumps(RECEIVER))) == 1
-    assert (await here.printed("Deliver#1")).splitlines() == [
+def test_plugins_of_other_tools_run_by_their_settings_alone(here: Here) -> None:
+    assert here.run(DELIVER.replace("RECEIVER", json.dumps(RECEIVER))) == 1
+    assert here.printed("Deliver#1").splitlines() == [
         "dist/app to releases/v1/app",
         "dist/notes to releases/v1/notes",
         'metadata {"*": {"age": 3}}',

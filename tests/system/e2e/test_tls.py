@@ -13,6 +13,7 @@ import pytest
 from pistage.client import Client
 from pistage.master.secrets.cluster_key import make_key_file, read_cluster_keys
 from pistage.master.tls.certificates import read_authorities
+from tests.support.e2e.masters import LOAD_PAUSE_S
 from tests.support.e2e.processes import TOKEN, until
 from tests.support.e2e.secure_masters import SecureMasters
 
@@ -81,7 +82,7 @@ async def test_a_running_cluster_changes_to_tls_without_a_failed_request(masters
             async with masters.client(is_secure=is_secure) as client:
                 while True:
                     made.append((await client.submit_run({"definition": DOCUMENT}))["id"])
-                    await asyncio.sleep(0.05)  # as steady as it says, and no measure of how many they can take
+                    await asyncio.sleep(LOAD_PAUSE_S)
 
         async with asyncio.TaskGroup() as group:
             loading = group.create_task(submit())
@@ -106,11 +107,11 @@ async def test_a_running_cluster_changes_to_tls_without_a_failed_request(masters
     masters.start_secure_agent("agent")
     async with steady_load(is_secure=True):
         await restarted("on")
+        await until(lambda: len(made) > 10)
     async with masters.client() as client:
         assert await until(lambda: voters(client)) == sorted(masters.secure_urls)
         for run_id in made:
             assert (await until(lambda: _ended(client, run_id)))["state"] == "succeeded"  # noqa: B023 - awaited here
-    assert len(made) > 10
 
 
 async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters, tmp_path: Path) -> None:

@@ -3,13 +3,11 @@
 import hashlib
 import json
 import shlex
-from pathlib import Path
 
 import pytest
 
 from tests.support import nightly
 from tests.support.e2e.local_runs import Here
-from tests.support.e2e.watching import Engine
 
 pytestmark = [pytest.mark.engine]
 
@@ -150,14 +148,9 @@ uses:
 """
 
 
-@pytest.fixture
-def here(tmp_path: Path, engine: Engine) -> Here:
-    return Here(tmp_path, engine)
-
-
-async def test_one_leg_is_repeated_alone_and_the_report_has_all(here: Here) -> None:
-    assert await here.run(TEST) == 1
-    tasks = await here.shown("Test#1")
+def test_one_leg_is_repeated_alone_and_the_report_has_all(here: Here) -> None:
+    assert here.run(TEST) == 1
+    tasks = here.shown("Test#1")
     states = {name: task["state"] for name, task in tasks.items()}
     assert states == {
         "test": "failed",
@@ -167,10 +160,10 @@ async def test_one_leg_is_repeated_alone_and_the_report_has_all(here: Here) -> N
         "test:3.13": "succeeded",
         "test:3.14-rc": "failed",
     }
-    assert (await here.call("retry", "Test#1", "--failed"))[0] == 0
-    again = await here.shown("Test#2")
+    assert here.call("retry", "Test#1", "--failed")[0] == 0
+    again = here.shown("Test#2")
     assert {name for name, task in again.items() if task["kept_from"]} == {"test:3.11", "test:3.13"}
-    report = json.loads(await here.printed("Test#2/report"))
+    report = json.loads(here.printed("Test#2/report"))
     assert [(leg["matrix"]["python"], leg["state"], leg["outputs"]) for leg in report] == [
         ("3.11", "succeeded", {"passed": 7}),
         ("3.12", "succeeded", {"passed": 7}),
@@ -179,29 +172,27 @@ async def test_one_leg_is_repeated_alone_and_the_report_has_all(here: Here) -> N
     ]
 
 
-async def test_a_release_goes_on_where_it_failed(here: Here) -> None:
+def test_a_release_goes_on_where_it_failed(here: Here) -> None:
     here.begin_repository()
     here.commit({"a": "1"})
-    assert await here.run(RELEASE, "--with", "tag=v2", "--mount", "src:/src") == 1
-    assert await here.states("Release#1") == {"build": "succeeded", "image": "failed", "deploy": "skipped"}
-    assert (await here.call("retry", "Release#1", "--failed"))[0] == 0
-    assert (await here.shown("Release#2"))["build"]["kept_from"]
+    assert here.run(RELEASE, "--with", "tag=v2", "--mount", "src:/src") == 1
+    assert here.states("Release#1") == {"build": "succeeded", "image": "failed", "deploy": "skipped"}
+    assert here.call("retry", "Release#1", "--failed")[0] == 0
+    assert here.shown("Release#2")["build"]["kept_from"]
     digest = hashlib.md5(b"1\n").hexdigest()
-    assert await here.printed("Release#2/deploy") == f"set registry.example.org/app:v2@{digest}\n"
+    assert here.printed("Release#2/deploy") == f"set registry.example.org/app:v2@{digest}\n"
 
 
-async def test_the_packages_that_a_commit_changed_are_built(here: Here) -> None:
+def test_the_packages_that_a_commit_changed_are_built(here: Here) -> None:
     here.begin_repository()
     here.commit({"a": "1", "b": "1", "c d": "1"})
     here.git("checkout", "-qb", "feature")
     commits = [here.commit({"a": "2", "c d": "2"}), here.commit({"a": "broken"})]
     here.git("checkout", "-q", "main")
     for commit, code in zip(commits, (0, 1), strict=True):
-        assert await here.run(MONOREPO, "--with", f"commit={commit}", "--mount", "src:/src") == code
-    assert await here.states("Monorepo#1") == dict.fromkeys(
-        ("changed", "package", "package:a", "package:c d"), "succeeded"
-    )
-    assert await here.states("Monorepo#2") == {
+        assert here.run(MONOREPO, "--with", f"commit={commit}", "--mount", "src:/src") == code
+    assert here.states("Monorepo#1") == dict.fromkeys(("changed", "package", "package:a", "package:c d"), "succeeded")
+    assert here.states("Monorepo#2") == {
         "changed": "succeeded",
         "package": "failed",
         "package:a": "failed",
@@ -213,9 +204,9 @@ async def test_the_packages_that_a_commit_changed_are_built(here: Here) -> None:
     ("accuracy", "states"),
     [("0.95", ("succeeded", "succeeded")), ("0.9", ("succeeded", "skipped")), ("good", ("failed", "skipped"))],
 )
-async def test_a_model_is_published_if_it_is_good(here: Here, accuracy: str, states: tuple[str, str]) -> None:
-    assert await here.run(TRAIN, "--with", f"accuracy={accuracy}") == int("failed" in states)
-    assert tuple((await here.states("Train#1")).values()) == states
+def test_a_model_is_published_if_it_is_good(here: Here, accuracy: str, states: tuple[str, str]) -> None:
+    assert here.run(TRAIN, "--with", f"accuracy={accuracy}") == int("failed" in states)
+    assert tuple(here.states("Train#1").values()) == states
 
 
 @pytest.mark.parametrize(
@@ -227,22 +218,22 @@ async def test_a_model_is_published_if_it_is_good(here: Here, accuracy: str, sta
         *nightly.only([f"table_{number}" for number in range(25)]),
     ],
 )
-async def test_a_task_runs_for_each_line_that_another_printed(here: Here, legs: list[str]) -> None:
+def test_a_task_runs_for_each_line_that_another_printed(here: Here, legs: list[str]) -> None:
     lines = "".join(f"{leg}\n" for leg in legs)
     printed = f'printf %s {shlex.quote(lines)} >"$PISTAGE_OUTPUTS/tables"'
-    assert await here.run(LOAD.replace("PRINT", json.dumps(printed))) == 0
-    tasks = await here.shown("Load#1")
+    assert here.run(LOAD.replace("PRINT", json.dumps(printed))) == 0
+    tasks = here.shown("Load#1")
     made = [task for task in tasks.values() if task["leg_of"] == "load"]
     assert [task["matrix"]["table"] for task in made] == legs
-    assert sorted((await here.printed("Load#1/load")).splitlines()) == sorted(f"<{leg}>" for leg in legs)
+    assert sorted(here.printed("Load#1/load").splitlines()) == sorted(f"<{leg}>" for leg in legs)
     assert tasks["load"]["state"] == ("succeeded" if legs else "skipped")
 
 
-async def test_a_plugin_gets_secrets_inside_its_settings_and_nobody_sees_them(here: Here) -> None:
+def test_a_plugin_gets_secrets_inside_its_settings_and_nobody_sees_them(here: Here) -> None:
     (here.home / "password").write_text('stored "quoted" one', encoding="utf-8")
-    assert (await here.call("secret", "set", "registry", "--file", "password"))[0] == 0
-    assert await here.run(INSIDE, "--with", "token=given-at-the-start") == 0
+    assert here.call("secret", "set", "registry", "--file", "password")[0] == 0
+    assert here.run(INSIDE, "--with", "token=given-at-the-start") == 0
     got = json.dumps([{"user": "ci", "password": 'stored "quoted" one'}]) + " none,given-at-the-start\n"
-    printed = await here.printed("Inside#1/push:ci")
+    printed = here.printed("Inside#1/push:ci")
     assert hashlib.sha256(got.encode()).hexdigest() in printed
     assert '[{"user": "ci", "password": "***"}] none,***' in printed

@@ -1,5 +1,6 @@
 """`run`, `dev` and `serve` as real processes, with steps as plain processes."""
 
+import contextlib
 import json
 import os
 import signal
@@ -7,9 +8,11 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from pistage.cli.root import execute
 from pistage.config import DEFAULT_PORT
 from tests.support.ports import no_registry
 
@@ -29,12 +32,12 @@ HELD = "name: Held\nimage: alpine\nretry: 0\nrun: while [ ! -e {gate} ]; do slee
 class Shell:
     """Runs `pistage` as a user with a home of her own would."""
 
-    def __init__(self, home: Path) -> None:
-        self.home = home
+    def __init__(self, home: Path, capture: pytest.CaptureFixture[bytes]) -> None:
+        self.home, self._capture = home, capture
         clean = {
             name: value for name, value in os.environ.items() if not name.startswith(("PISTAGE_", "XDG_", "DOCKER"))
         }
-        self.env = clean | no_registry() | {"HOME": str(home), "TERM": "dumb"}
+        self.env = clean | no_registry() | {"HOME": str(home), "TERM": "dumb", "DOCKER_HOST": f"unix://{home}/no.sock"}
         self.started: list[subprocess.Popen[bytes]] = []
 
     def __call__(self, *argv: str, code: int = 0) -> subprocess.CompletedProcess[bytes]:
@@ -46,6 +49,13 @@ class Shell:
             timeout=240,
             check=False,
         )
+        assert done.returncode == code, done.stderr.decode()
+        return done
+
+    def inside(self, *argv: str, code: int = 0) -> subprocess.CompletedProcess[bytes]:
+        """The same in this process, for a command that only prepares a test or looks at its result."""
+        with mock.patch.dict(os.environ, self.env, clear=True), contextlib.chdir(self.home):
+            done = subprocess.CompletedProcess(argv, execute(argv), *self._capture.readouterr())
         assert done.returncode == code, done.stderr.decode()
         return done
 
@@ -74,8 +84,8 @@ class Shell:
 
 
 @pytest.fixture
-def shell(tmp_path: Path) -> Iterator[Shell]:
-    made = Shell(tmp_path)
+def shell(tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes]) -> Iterator[Shell]:
+    made = Shell(tmp_path, capsysbinary)
     yield made
     for process in made.started:
         process.kill()
@@ -105,9 +115,9 @@ def test_a_one_command_run_needs_nothing_and_leaves_what_can_be_looked_at(shell:
     runs = json.loads(shell("ps", "-o", "json").stdout)
     assert [(run["name"], run["number"], run["state"]) for run in runs] == [("Demo", 1, "succeeded")]
     assert shell("logs", "Demo#1/second").stdout == b"no newline"
-    assert shell("logs", "Demo#1/first/say", "--stream", "stderr").stdout == b"oops\n"
-    assert b"say [alpine]" in shell("show", runs[0]["id"][:6]).stdout
-    assert shell("logs", "Demo#2", code=5).stdout == b""
+    assert shell.inside("logs", "Demo#1/first/say", "--stream", "stderr").stdout == b"oops\n"
+    assert b"say [alpine]" in shell.inside("show", runs[0]["id"][:6]).stdout
+    assert shell.inside("logs", "Demo#2", code=5).stdout == b""
 
 
 def test_a_failing_run_is_1_and_a_wrong_document_is_2_with_its_place(shell: Shell) -> None:
@@ -115,10 +125,10 @@ def test_a_failing_run_is_1_and_a_wrong_document_is_2_with_its_place(shell: Shel
     done = shell("run", "--runtime", "host", failing, code=1)
     assert b"7" in done.stderr
     wrong = shell.file("wrong.yaml", "name: F\nuses:\n  main:\n    - dep: Nothing\n")
-    done = shell("run", "--runtime", "host", wrong, code=2)
+    done = shell.inside("run", "--runtime", "host", wrong, code=2)
     assert b"wrong.yaml:4:" in done.stderr
     assert b"Nothing" in done.stderr
-    assert shell("run", "missing.yaml", code=5).stdout == b""
+    assert shell.inside("run", "missing.yaml", code=5).stdout == b""
 
 
 def test_a_second_run_joins_the_cluster_of_the_first(shell: Shell) -> None:
@@ -131,7 +141,7 @@ def test_a_second_run_joins_the_cluster_of_the_first(shell: Shell) -> None:
     for process in (first, second):
         assert b"through" in process.communicate(timeout=240)[0]
         assert process.returncode == 0
-    assert shell("ps", "-o", "name").stdout.count(b"\n") == 2
+    assert shell.inside("ps", "-o", "name").stdout.count(b"\n") == 2
 
 
 GATED = "name: Gated\napprove: {message: Go?, inputs: {to: }}\nrun: echo to $APPROVAL_TO\n"
@@ -147,7 +157,7 @@ def test_a_run_that_waits_for_an_approval_says_what_to_type_in_another_terminal(
     shell("approve", "Gated#1", "--with", "to=prod", "--comment", "fine")
     out, err = run.communicate(timeout=240)
     assert (run.returncode, out, b"approved by cluster: fine" in err) == (0, b"to prod\n", True)
-    assert b"with to = prod" in shell("show", "Gated#1").stdout
+    assert b"with to = prod" in shell.inside("show", "Gated#1").stdout
 
 
 def test_a_run_that_was_left_waiting_for_an_approval_holds_up_no_other(shell: Shell) -> None:
@@ -157,18 +167,17 @@ def test_a_run_that_was_left_waiting_for_an_approval_holds_up_no_other(shell: Sh
     left.wait()
     done = shell("run", "--runtime", "host", shell.file("demo.yaml", DEMO))
     assert b"Gated#1 waits for an approval of main" in done.stderr
-    assert b"Gated#1/main is rejected" in shell("approve", "Gated#1/main", "--reject").stderr
+    assert b"Gated#1/main is rejected" in shell.inside("approve", "Gated#1/main", "--reject").stderr
 
 
 def test_a_run_that_this_machine_can_never_take_says_why_and_is_6(shell: Shell) -> None:
     shell.file("gpu.yaml", "name: Gpu\nimage: alpine\nrun: 'true'\nagent: gpu=true\n")
     done = shell("run", "--runtime", "host", "gpu.yaml", code=6)
     assert b"task main: waits: " in done.stderr and b"label gpu=true is missing" in done.stderr
-    assert json.loads(shell("show", "Gpu#1", "-o", "json").stdout)["state"] == "cancelled"
+    assert json.loads(shell.inside("show", "Gpu#1", "-o", "json").stdout)["state"] == "cancelled"
 
 
 def test_docker_that_was_asked_for_and_is_not_there_is_said_at_once(shell: Shell) -> None:
-    shell.env["DOCKER_HOST"] = f"unix://{shell.home}/no.sock"
     done = shell("run", "--runtime", "docker", shell.file("demo.yaml", DEMO), code=7)
     assert b"error: --runtime docker: no engine answers at unix:///" in done.stderr
     assert b"queued" not in done.stderr
@@ -177,11 +186,11 @@ def test_docker_that_was_asked_for_and_is_not_there_is_said_at_once(shell: Shell
 def test_plan_finds_the_actions_that_run_would_find(shell: Shell) -> None:
     shell.file("own.yaml", "name: Own\nimage: a\nrun: echo own\n")
     shell.file("user.yaml", "name: User\nuses: {main: [{dep: Own}]}\n")
-    shell("plan", "user.yaml", code=2)
-    shell("run", "--runtime", "host", "own.yaml")
-    shell("action", "put", "own.yaml")
-    assert b"$ echo own" in shell("plan", "user.yaml").stdout
-    shell("plan", "user.yaml", "--actions", ".")
+    shell.inside("plan", "user.yaml", code=2)
+    shell.inside("run", "--runtime", "host", "own.yaml")
+    shell.inside("action", "put", "own.yaml")
+    assert b"$ echo own" in shell.inside("plan", "user.yaml").stdout
+    shell.inside("plan", "user.yaml", "--actions", ".")
 
 
 def test_an_interrupted_embedded_run_is_cancelled(shell: Shell) -> None:
@@ -191,7 +200,7 @@ def test_an_interrupted_embedded_run_is_cancelled(shell: Shell) -> None:
     _, err = run.communicate(timeout=240)
     assert run.returncode == 130
     assert b"cancelling Held#1" in err
-    assert json.loads(shell("show", "Held#1", "-o", "json").stdout)["state"] == "cancelled"
+    assert json.loads(shell.inside("show", "Held#1", "-o", "json").stdout)["state"] == "cancelled"
 
 
 def test_a_run_whose_cluster_was_killed_is_taken_up_by_the_next_one(shell: Shell) -> None:
@@ -199,15 +208,15 @@ def test_a_run_whose_cluster_was_killed_is_taken_up_by_the_next_one(shell: Shell
     wait_for(run, "step main")
     run.kill()
     run.wait()
-    assert json.loads(shell("ps", "-o", "json").stdout)[0]["state"] == "running"
+    assert json.loads(shell.inside("ps", "-o", "json").stdout)[0]["state"] == "running"
     shell.open_gate()
     quick = shell.file("quick.yaml", "name: Quick\nimage: a\nrun: echo quick\n")
     assert shell("run", "--runtime", "host", quick).stdout == b"quick\n"
-    assert {run["state"] for run in json.loads(shell("ps", "-o", "json").stdout)} <= {"succeeded", "lost"}
+    assert {run["state"] for run in json.loads(shell.inside("ps", "-o", "json").stdout)} <= {"succeeded", "lost"}
 
 
 def test_a_reader_that_goes_away_is_no_failure_to_shout_about(shell: Shell) -> None:
-    shell("run", "--runtime", "host", shell.file("seq.yaml", "name: Seq\nimage: a\nrun: seq 300000\n"))
+    shell.inside("run", "--runtime", "host", shell.file("seq.yaml", "name: Seq\nimage: a\nrun: seq 300000\n"))
     logs = shell.start("logs", "Seq#1")
     assert logs.stdout is not None
     assert logs.stdout.readline() == b"1\n"
@@ -347,11 +356,11 @@ def test_a_guest_whose_cluster_is_interrupted_says_how_to_go_on_and_holds_nobody
     assert b"ended before the run" in err
     assert b"pistage watch 'Held#2'" in err
     assert first.wait(120) == 130
-    assert json.loads(shell("ps", "--limit", "1", "-o", "json").stdout)[0]["state"] == "running"
+    assert json.loads(shell.inside("ps", "--limit", "1", "-o", "json").stdout)[0]["state"] == "running"
 
 
 def test_a_full_disk_under_stdout_is_no_bug_of_ours(shell: Shell) -> None:
-    shell("run", "--runtime", "host", shell.file("demo.yaml", DEMO))
+    shell.inside("run", "--runtime", "host", shell.file("demo.yaml", DEMO))
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "pistage", "ps"],

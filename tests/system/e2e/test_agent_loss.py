@@ -43,6 +43,7 @@ COUNTS = {"name": "Counting", "image": "busybox", "retry": 0, "run": COUNTING}
 STAYING = COUNTS | {"run": f"[ $PISTAGE_ATTEMPT = 1 ] || exec echo again; {COUNTING}"}
 
 
+@pytest.mark.nightly("tests/system/agent/test_crash.py")
 async def test_an_agent_killed_in_the_middle_of_its_containers_adopts_all_and_runs_none_twice(
     tmp_path: Path, engine: Any
 ) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.e2e.masters import Asking, Masters, a_group
 from tests.support.e2e.processes import until
 
@@ -17,6 +19,7 @@ async def joins_all(masters: Masters, ask: Asking, names: list[str], voters: int
     await ask.voting(voters)
 
 
+@pytest.mark.nightly("tests/system/e2e/test_all_disks_lost.py")
 async def test_a_snapshot_taken_under_load_is_the_beginning_of_a_new_group(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         await ask.submit(50)

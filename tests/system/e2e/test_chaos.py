@@ -75,6 +75,7 @@ def states_of(run: dict[str, Any]) -> list[str]:
 
 @pytest.mark.parametrize("runtime", ["docker", *nightly.only("oci")])
 @pytest.mark.parametrize("seed", [1])
+@pytest.mark.nightly("tests/system/e2e/test_recovery.py")
 async def test_nothing_is_lost_doubled_or_left_behind(tmp_path: Path, engine: Engine, seed: int, runtime: str) -> None:
     flags = (*SLOTS, *(oci_flags() if runtime == "oci" else ()))
     async with a_cluster(tmp_path, agent_flags=flags) as (owned, api), leaving_nothing(tmp_path / "agent"):

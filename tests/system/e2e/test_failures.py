@@ -55,6 +55,7 @@ async def test_an_image_that_cannot_be_had_is_named_in_the_reason_and_pulled_aga
         await nothing_left(engine)
 
 
+@pytest.mark.nightly("tests/system/agent/runtimes/common/test_containers.py")
 async def test_memory_that_runs_out_is_told_from_a_failure(tmp_path: Path, engine: Engine) -> None:
     hungry = "x=x; while :; do x=$x$x; done"
     async with a_cluster(tmp_path) as (_, api):
@@ -63,6 +64,7 @@ async def test_memory_that_runs_out_is_told_from_a_failure(tmp_path: Path, engin
         await nothing_left(engine)
 
 
+@pytest.mark.nightly("tests/system/agent/runtimes/common/test_contract.py")
 async def test_a_step_that_takes_too_long_is_stopped_and_gone(tmp_path: Path, engine: Engine) -> None:
     async with a_cluster(tmp_path, agent_flags=("--stop-grace", "1s")) as (_, api):
         done = await fail(api, a_definition("trap '' TERM; while :; do sleep 1; done", timeout="1s"))

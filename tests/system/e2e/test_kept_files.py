@@ -73,6 +73,7 @@ async def fleet(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         yield fleet, api, request.param
 
 
+@pytest.mark.by_day("docker")
 async def test_a_task_hands_files_to_one_on_another_agent(fleet: tuple[Fleet, Api, str]) -> None:
     agents, api, runtime = fleet
     for side in ("left", "right"):
@@ -91,6 +92,7 @@ async def test_a_task_hands_files_to_one_on_another_agent(fleet: tuple[Fleet, Ap
     ]
 
 
+@pytest.mark.nightly("tests/system/e2e/test_whole_pipelines.py")
 async def test_the_next_attempt_goes_on_from_the_checkpoint_of_a_killed_agent(fleet: tuple[Fleet, Api, str]) -> None:
     agents, api, runtime = fleet
     agents.start_agent(name="first", runtime=runtime)

@@ -46,6 +46,7 @@ async def test_a_master_killed_while_a_step_prints_loses_nothing(tmp_path: Path,
 
 
 @pytest.mark.parametrize("definition", [OWN_PROCESS, SHARED_CONTEXT], ids=["own process", "shared context"])
+@pytest.mark.nightly("tests/system/agent/test_crash.py")
 async def test_an_agent_killed_while_a_step_prints_adopts_it(tmp_path: Path, engine: Any, definition: str) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
         run = await api.submit(definition)
@@ -74,6 +75,7 @@ async def test_both_killed_at_once_lose_nothing(tmp_path: Path, engine: Any) -> 
         await nothing_left(engine)
 
 
+@pytest.mark.nightly("tests/system/agent/test_crash.py")
 async def test_a_step_that_ended_while_its_agent_was_away_is_not_run_again(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
         run = await api.submit(json.dumps(BASE | {"run": f"{COUNTING}; exit 7"}))
@@ -101,6 +103,7 @@ async def test_a_cancel_while_the_agent_is_away_is_carried_out_when_it_returns(t
         await nothing_left(engine)
 
 
+@pytest.mark.nightly("tests/system/agent/test_crash.py")
 async def test_an_ordered_stop_of_the_agent_leaves_its_containers_to_the_next_one(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
         run = await api.submit(OWN_PROCESS)

@@ -89,6 +89,7 @@ async def test_a_node_script_has_arguments_input_a_requirement_and_its_own_exit_
     assert (code, err) == (7, b"variable red\n")
 
 
+@pytest.mark.by_day("sandbox")
 async def test_a_crash_shows_its_traceback_on_stderr(cluster: Cluster) -> None:
     code, out, err = await script(cluster, "crash.py", "def f():\n    return 1 / 0\n\nf()\n")
     assert (code, out) == (1, b"")
@@ -135,6 +136,7 @@ async def test_what_a_script_prints_arrives_byte_for_byte(cluster: Cluster) -> N
     assert (code, out, err) == (0, bytes(range(256)) * 40 + b"no newline", bytes(range(256)) * 40 + b"no newline")
 
 
+@pytest.mark.by_day("sandbox")
 async def test_a_script_on_standard_input_reads_nothing(cluster: Cluster) -> None:
     text = b"#!/usr/bin/env python3\nimport sys; print(sys.argv[1:], sys.stdin.read() == '')\n"
     code, out, err = await cluster[0].cli("script", "-", "x", stdin=text)
@@ -158,6 +160,7 @@ async def test_requirements_are_installed_once_for_all_who_ask_at_the_same_time(
     assert len(set(packages.glob("*.ready")) - before) == 1
 
 
+@pytest.mark.by_day("sandbox")
 async def test_a_script_is_a_run_like_any_other(cluster: Cluster) -> None:
     owned, api = cluster
     code, out, _ = await script(cluster, "again.py", "import sys; print(sys.argv[1:])", "--", "{{ .a }}", "b")
@@ -172,6 +175,7 @@ async def test_a_script_is_a_run_like_any_other(cluster: Cluster) -> None:
     assert step["name"] == "again.py"
 
 
+@pytest.mark.by_day("sandbox")
 async def test_a_script_that_is_shown_as_a_definition_runs_as_one(cluster: Cluster) -> None:
     owned, _ = cluster
     text = "import os, sys; print(sys.argv[1:], os.environ['A'])"
@@ -201,12 +205,14 @@ async def test_a_script_is_a_step_among_others(cluster: Cluster) -> None:
     assert await output_of(api, run["id"]) == b"herehere greeting\n"
 
 
+@pytest.mark.by_day("sandbox")
 async def test_a_script_that_takes_too_long_ends_with_124(cluster: Cluster) -> None:
     code, out, err = await script(cluster, "slow.sh", "echo begun; exec sleep 600", "--timeout", "6s")
     assert (code, out) == (124, b"begun\n")
     assert b"exceeded its timeout of 6 s" in err
 
 
+@pytest.mark.by_day("sandbox")
 async def test_a_cancelled_script_ends_with_3(cluster: Cluster) -> None:
     owned, api = cluster
 
@@ -222,6 +228,7 @@ async def test_a_cancelled_script_ends_with_3(cluster: Cluster) -> None:
     assert code == 3, err
 
 
+@pytest.mark.by_day("sandbox")
 async def test_what_is_no_script_is_refused_before_it_is_sent(cluster: Cluster) -> None:
     owned, api = cluster
     (owned.directory / "nul.py").write_bytes(b"print(1)\0")

@@ -46,8 +46,8 @@ class User:
         self.repository = fleet.directory / "src"
         self.mounts = True  # else the template of the pods does
 
-    async def call(self, *words: str, stdin: bytes | None = None) -> str:
-        code, out, err = await self.fleet.cli(*words, stdin=stdin)
+    async def call(self, *words: str) -> str:
+        code, out, err = await self.fleet.cli(*words)
         assert code == 0, err.decode()
         return out.decode()
 
@@ -64,6 +64,16 @@ class User:
 
     async def printed(self, run: Mapping[str, Any], task: str, stream: str = "stdout") -> list[str]:
         return (await output_of(self.api, run["id"], task=task, stream=stream)).decode().splitlines()
+
+    async def until_stored(self, run_id: str, artifact: str) -> None:
+        """Return once `artifact ls` names it. The API is polled, since a command costs ten times as much."""
+
+        async def has_any() -> bool:
+            status, found = await self.api.call("GET", f"/api/v1/runs/{run_id}/artifacts")
+            return status == 200 and bool(found["items"])
+
+        await until(has_any)
+        assert artifact in await self.call("artifact", "ls", run_id)
 
     async def artifact(self, run: Mapping[str, Any], name: str) -> dict[str, str]:
         """Its files."""
@@ -124,11 +134,13 @@ async def user(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
                 fleet.start_agent("--bind-paths", str(user.repository), name=name, runtime="docker")
             await connected(api, "left", "right")
         for name, value in SECRETS.items():
-            await user.call("secret", "set", name, stdin=value.encode())
+            status, said = await api.call("PUT", f"/api/v1/secrets/{name}", json={"value": value})
+            assert status in {200, 201}, said
         yield user
 
 
 @IN_IMAGES
+@pytest.mark.by_day("docker")
 async def test_tests_install_once_though_they_fail_and_their_report_covers_all_legs(user: User) -> None:
     given = {"repo": "file:///src", "python": "3.12"}
     user.commit({"tests/cart": "works", "tests/till": "broken", "requirements-dev.txt": "pytest"})
@@ -158,6 +170,7 @@ async def test_a_release_hands_on_what_it_built_and_its_secrets_are_found_nowher
 
 
 @IN_IMAGES
+@pytest.mark.by_day("docker")
 async def test_a_nightly_load_copies_each_table_that_its_database_names(user: User) -> None:
     run = await user.run("nightly-load.yaml")
     assert set(states(run).values()) == {"succeeded"}
@@ -173,6 +186,7 @@ async def test_a_nightly_load_copies_each_table_that_its_database_names(user: Us
 
 
 @IN_IMAGES
+@pytest.mark.by_day("docker")
 async def test_a_monorepo_builds_what_a_commit_changed_on_what_it_built_before(user: User) -> None:
     user.commit({"packages/a/source": "one", "packages/b/source": "one", "package-lock.json": "{}"})
     for text, said in (("two", ["fetched left-pad"]), ("three", ["cached left-pad", "packages/a was two"])):
@@ -192,11 +206,7 @@ async def test_a_training_goes_on_from_its_checkpoint_on_another_agent_and_in_a_
     user.fleet.start_agent(*size, name="first")
     await connected(user.api, "first")
     run_id = await user.begin(str(user.fleet.directory / "train.yaml"), epochs="5")
-
-    async def is_stored() -> bool:
-        return "checkpoints" in await user.call("artifact", "ls", run_id)
-
-    await until(is_stored)
+    await user.until_stored(run_id, "checkpoints")
     user.fleet.kill("first")
     user.fleet.start_agent(*size, name="second")
     (run,) = await all_ended(user.api, [run_id])
@@ -215,6 +225,7 @@ async def test_a_training_goes_on_from_its_checkpoint_on_another_agent_and_in_a_
 
 
 @pytest.mark.kubernetes
+@pytest.mark.nightly("tests/system/e2e/test_whole_pipelines.py")
 async def test_a_training_on_kubernetes_goes_on_from_its_checkpoint_when_its_pod_is_deleted(
     user: User, kubernetes: Cluster
 ) -> None:
@@ -232,11 +243,7 @@ async def test_a_training_on_kubernetes_goes_on_from_its_checkpoint_when_its_pod
         )
         user.fleet.start_agent(*flags, name="cluster", runtime="kubernetes")
         run_id = await user.begin(str(user.fleet.directory / "train.yaml"), epochs="5")
-
-        async def is_stored() -> bool:
-            return "checkpoints" in await user.call("artifact", "ls", run_id)
-
-        await until(is_stored)
+        await user.until_stored(run_id, "checkpoints")
         await namespace.kubectl("delete", "pods", "--all", "--wait=false")
         (run,) = await all_ended(user.api, [run_id])
     assert [one["state"] for one in attempts_of(run)] == ["lost", "succeeded", "succeeded"]

@@ -155,6 +155,20 @@ async def voters(client: Client) -> set[str]:
     return {one["id"] for one in (await client.fetch_cluster())["masters"] if one["is_voter"]}
 
 
+async def test_a_release_elects_a_leader_and_runs_a_task_with_a_secret(release: Release, tmp_path: Path) -> None:
+    await release.helm("install")
+    async with release.client(tmp_path) as client:
+
+        async def do_all_vote() -> bool:
+            return len(await voters(client)) == 3
+
+        await until(do_all_vote, WAIT_S)
+        await client.put_secret("word", {"value": "kept in the cluster"})
+        sealed = await submit(client, "sealed", 'echo "${#WORD}"', secrets={"WORD": "word"})
+        assert await output_of(client, sealed) == b"19\n"
+
+
+@pytest.mark.nightly("tests/system/e2e/test_group.py")
 async def test_a_release_loses_nothing_by_an_upgrade_or_with_a_disk(release: Release, tmp_path: Path) -> None:
     namespace = release.namespace
     tasks = Namespace(namespace.cluster, f"{namespace.name}-tasks", namespace.kubeconfig)

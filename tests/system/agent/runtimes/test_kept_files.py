@@ -86,6 +86,7 @@ async def test_a_task_hands_files_to_the_next(master: FakeMaster) -> None:
     assert end.notes == ("a task: there is no directory x: b left no artifact y",)
 
 
+@pytest.mark.by_day("host")
 async def test_an_artifact_that_is_not_there_fails_the_task(master: FakeMaster) -> None:
     some = Artifact(name="some", paths=("a/*.txt", "b"))
     end = await master.run(keeping("mkdir a b", some))
@@ -95,6 +96,7 @@ async def test_an_artifact_that_is_not_there_fails_the_task(master: FakeMaster) 
     assert (end.result.state, end.notes) == (State.SUCCEEDED, ())
 
 
+@pytest.mark.by_day("host")
 async def test_what_is_kept_depends_on_how_the_steps_end(master: FakeMaster) -> None:
     artifacts = [Artifact(name=when, paths=("log",), when=when) for when in KeepWhen]
     end = await master.run(keeping("echo ok >log", *artifacts))
@@ -106,6 +108,7 @@ async def test_what_is_kept_depends_on_how_the_steps_end(master: FakeMaster) -> 
     assert end.notes == ("a task: artifact x was not stored: no file was found at x in the workspace",)
 
 
+@pytest.mark.by_day("host")
 async def test_a_quota_and_a_full_disk_are_reasons(master: FakeMaster) -> None:
     some = Artifact(name="some", paths=("file",))
     master.files.size_max = 3
@@ -163,6 +166,7 @@ async def test_reports_are_read_after_a_failure_too_and_have_no_secrets(master: 
     assert json.loads(end.reports)["tests"]["is_incomplete"]
 
 
+@pytest.mark.by_day("host")
 async def test_secrets_are_masked_after_reports_are_read_and_cut_and_in_the_names_of_files(master: FakeMaster) -> None:
     text = f"""
         echo '<testsuite><testcase name="o&#39;clock&#x2d;kite"><failure message="{"x" * 490}o&apos;clock-kite"/>
@@ -176,6 +180,7 @@ async def test_secrets_are_masked_after_reports_are_read_and_cut_and_in_the_name
     assert [note[-8:] for note in end.notes] == ["kept/***"]
 
 
+@pytest.mark.by_day("host")
 async def test_reports_of_windows_tools_have_no_secrets_and_other_formats_are_named(master: FakeMaster) -> None:
     reports = ReportPaths(junit=("a.xml",))
     report = '<testcase name="a"><failure message="no s3cret&amp;token"/></testcase>'.encode("utf-16")
@@ -214,6 +219,7 @@ async def test_a_cache_is_there_again_after_a_later_step_has_failed(master: Fake
     assert len({one.files_hash for one in caches(master)}) == 2
 
 
+@pytest.mark.by_day("host")
 async def test_an_unchanged_cache_is_not_stored_again(master: FakeMaster) -> None:
     cache = Cache(paths=("packages",), key="pip", files=("lock",))
     text = "[ -e packages ] || { mkdir packages; echo 1 >packages/one; }"
@@ -231,6 +237,7 @@ async def test_an_unchanged_cache_is_not_stored_again(master: FakeMaster) -> Non
     assert first.files_hash != second.files_hash
 
 
+@pytest.mark.by_day("host")
 async def test_nothing_about_a_cache_fails_a_step(master: FakeMaster) -> None:
     master.files.is_full = True
     end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("one",), key="a"))))
@@ -256,6 +263,7 @@ async def test_many_small_files(master: FakeMaster) -> None:
     assert master.stdout(end.attempt_id).split() == [b"%d" % count] * 2
 
 
+@pytest.mark.by_day("host")
 async def test_a_cache_gives_back_its_own_paths_alone_and_says_so(master: FakeMaster) -> None:
     async def built(version: str, *paths: str) -> tuple[bytes, str]:
         cached = script(

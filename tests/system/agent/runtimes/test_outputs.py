@@ -98,6 +98,7 @@ async def test_a_file_whose_name_is_no_text_is_no_output(master: FakeMaster) -> 
     assert (end.result.reason, values_of(end)) == ("", {"rows": 1})
 
 
+@pytest.mark.by_day("host")
 async def test_a_task_that_fails_keeps_the_outputs_that_it_left(master: FakeMaster) -> None:
     steps = [
         script("echo 1 >$PISTAGE_OUTPUTS/one; exit 3"),
@@ -108,6 +109,7 @@ async def test_a_task_that_fails_keeps_the_outputs_that_it_left(master: FakeMast
     assert values_of(end) == {"one": "1", "two": "2"}
 
 
+@pytest.mark.by_day("host")
 async def test_a_task_without_outputs_has_no_directory_for_them(master: FakeMaster) -> None:
     end = await master.run(task(script('echo "[$PISTAGE_OUTPUTS]"')))
     assert master.stdout(end.attempt_id) == b"[]\n"
@@ -144,6 +146,7 @@ async def test_a_variable_is_handed_on_when_its_step_has_ended_however_that_was(
     assert printed[2] == "[] try try\n"
 
 
+@pytest.mark.by_day("host")
 async def test_a_variable_that_is_refused_fails_its_step(master: FakeMaster) -> None:
     end = await master.run(task(script("echo 1 >$PISTAGE_ENV/PISTAGE_GIT_BRANCH"), names_env=True))
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.FAILURE)

@@ -1,10 +1,14 @@
-"""The contract of runtimes: one suite that runs on each of them."""
+"""The contract of runtimes: one suite that runs on each of them.
+
+What the runner decides alone (conditions, order, hooks) needs only `host` by day.
+"""
 
 import asyncio
 import hashlib
 import random
 import re
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -30,6 +34,12 @@ from tests.support.kubernetes.agents import all_deleted, settings_in
 Start = Callable[[], Awaitable[AgentService]]
 
 
+@pytest.fixture
+def stop_grace() -> float:
+    """Long enough for a step on a busy machine to end by itself."""
+    return 5.0
+
+
 @pytest.fixture(
     params=[
         "sandbox",
@@ -40,9 +50,12 @@ Start = Callable[[], Awaitable[AgentService]]
         pytest.param("kubernetes", marks=pytest.mark.kubernetes),
     ]
 )
-async def agent(request: pytest.FixtureRequest, start_agent: StartAgent, master: FakeMaster, tmp_path: Path):
+async def agent(
+    request: pytest.FixtureRequest, start_agent: StartAgent, master: FakeMaster, tmp_path: Path, stop_grace: float
+):
+    start_agent = partial(start_agent, stop_grace=stop_grace)
     if request.param == "oci as a user":
-        async with an_oci_process(master, tmp_path, is_root=False) as process:
+        async with an_oci_process(master, tmp_path, is_root=False, stop_grace=stop_grace) as process:
             yield process
         return
     if request.param == "oci":
@@ -233,6 +246,7 @@ async def test_a_script_longer_than_the_kernel_takes_in_a_word(master: FakeMaste
     assert master.stdout(end.attempt_id).endswith(b"\n11999\n0\n")
 
 
+@pytest.mark.by_day("host")
 async def test_a_failed_step_ends_its_sequence_and_says_so_of_the_rest(master: FakeMaster) -> None:
     steps = [
         script("false"),
@@ -247,6 +261,7 @@ async def test_a_failed_step_ends_its_sequence_and_says_so_of_the_rest(master: F
     assert end.result.state is State.FAILED
 
 
+@pytest.mark.by_day("host")
 async def test_steps_go_on_after_one_that_may_fail_as_after_a_success(master: FakeMaster) -> None:
     steps = [script("exit 3", may_fail=True), script("echo on", id="2"), script("true", id="3", when=When.FAILURE)]
     end = await master.run(task(*steps))
@@ -255,6 +270,7 @@ async def test_steps_go_on_after_one_that_may_fail_as_after_a_success(master: Fa
     assert end.result.state is State.SUCCEEDED
 
 
+@pytest.mark.by_day("host")
 async def test_the_failure_of_an_action_that_may_fail_ends_only_that_action(master: FakeMaster) -> None:
     action = Block(kind="sequence", children=(script("exit 3"), script("true", id="2")), may_fail=True)
     end = await master.run(task(action, script("exit 4", id="3")))
@@ -263,17 +279,20 @@ async def test_the_failure_of_an_action_that_may_fail_ends_only_that_action(mast
     assert end.result.reason == "step 3: the command ended with exit code 4"
 
 
+@pytest.mark.by_day("host")
 async def test_a_leg_has_its_values_in_its_environment(master: FakeMaster) -> None:
     end = await master.run(task(script('echo "$PISTAGE_MATRIX_PYTHON"')), matrix={"python": "3.12 $(id)"})
     assert master.stdout(end.attempt_id) == b"3.12 $(id)\n"
 
 
+@pytest.mark.by_day("host")
 async def test_a_step_for_failures_is_skipped_when_there_is_none(master: FakeMaster) -> None:
     end = await master.run(task(script("true"), script("true", id="2", when=When.FAILURE)))
     assert master.steps_of(end.attempt_id)["2"].result.reason == "no earlier step failed"
     assert end.result.state is State.SUCCEEDED
 
 
+@pytest.mark.by_day("host")
 async def test_a_condition_that_was_false_is_the_reason(master: FakeMaster) -> None:
     end = await master.run(task(script("false", skip_reason="not on this branch"), script("true", id="2")))
     assert master.steps_of(end.attempt_id)["1"].result.reason == "not on this branch"
@@ -291,6 +310,7 @@ async def test_branches_run_at_once_and_a_failure_leaves_the_others_alone(master
     assert end.result.exit_code == 3
 
 
+@pytest.mark.by_day("host")
 async def test_an_async_step_lets_the_next_start_and_is_waited_for(master: FakeMaster) -> None:
     steps = [
         script("while [ ! -e go ]; do sleep 0.05; done; echo last; exit 4", is_async=True),
@@ -325,6 +345,7 @@ async def test_tries_in_place_with_their_hooks(master: FakeMaster) -> None:
     master.check_output(end.attempt_id)
 
 
+@pytest.mark.by_day("host")
 async def test_a_step_whose_tries_all_fail_runs_its_last_hook_and_stays_failed(master: FakeMaster) -> None:
     end = await master.run(task(script("echo try; exit 5", retries=1, failed=("echo sorry", "echo again"))))
     assert master.stdout(end.attempt_id) == b"try\ntry\nsorry\nagain\n"
@@ -342,12 +363,14 @@ async def test_a_step_that_runs_too_long_is_stopped_and_what_follows_it_knows(ma
     master.check_output(end.attempt_id)
 
 
+@pytest.mark.parametrize("stop_grace", [0.3])
 async def test_a_step_that_ignores_the_stop_signal_is_killed(master: FakeMaster) -> None:
     end = await master.run(task(script("trap '' TERM; echo deaf; while :; do sleep 0.1; done", timeout_s=3.0)))
     assert end.result.failure is FailureClass.TIMEOUT
     assert master.stdout(end.attempt_id) == b"deaf\n"
 
 
+@pytest.mark.by_day("host")
 async def test_a_task_that_runs_too_long(master: FakeMaster) -> None:
     end = await master.run(task(script("sleep 100"), script("echo never", id="2"), timeout_s=1.0))
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.TIMEOUT)
@@ -438,6 +461,7 @@ async def test_a_shell_has_a_terminal_and_ends_with_its_task(
     assert master.stdout(assign.attempt_id) == b""
 
 
+@pytest.mark.by_day("host")
 async def test_a_repeated_assignment_is_not_a_second_execution(master: FakeMaster) -> None:
     assign = await master.assign(task(script("echo once; sleep 0.5")))
     await master.send(assign)
@@ -460,7 +484,7 @@ async def test_output_reaches_a_master_that_was_away(master: FakeMaster) -> None
 
 
 async def test_many_attempts_at_once_keep_their_output_apart(master: FakeMaster) -> None:
-    assigns = [await master.assign(task(script('echo "$PISTAGE_RUN_ID"'))) for _ in range(12)]
+    assigns = [await master.assign(task(script('echo "$PISTAGE_RUN_ID"'))) for _ in range(nightly.seeds(5, 12))]
     ends = await asyncio.gather(*(master.finished(assign) for assign in assigns))
     for assign, end in zip(assigns, ends, strict=True):
         assert master.stdout(end.attempt_id) == f"{assign.run_id}\n".encode()

@@ -31,7 +31,6 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 PYTHON = "3.13"
 ZIG = "0.14.1"
-GLIBC_MINOR = 17
 SIZE_BYTES_MAX = 45_000_000
 FRAME_BYTES = 32 << 20  # the launcher's buffer; the largest file must fit
 BLOCK_BYTES = 4096
@@ -46,13 +45,19 @@ UNUSED = re.compile(
 
 
 class Architecture(NamedTuple):
-    """Its names in wheels and Zig, and in conda."""
+    """Its names in wheels and Zig, and in conda, and the oldest glibc 2.N that is supported."""
 
     machine: str
     conda: str
+    glibc_minor: int
 
 
-ARCHITECTURES = {"amd64": Architecture("x86_64", "linux-64"), "arm64": Architecture("aarch64", "linux-aarch64")}
+ARCHITECTURES = {
+    "amd64": Architecture("x86_64", "linux-64", 17),
+    "arm64": Architecture("aarch64", "linux-aarch64", 18),  # for obstore
+}
+#: What `--upgrade` asks for beside the usual: the newest build of SQLite that is known to have no ICU.
+HELD_BACK = {"linux-aarch64": ["libsqlite==3.52.0=h022381a_0"]}
 
 
 def main() -> None:
@@ -85,7 +90,15 @@ def build(host: Architecture, target: Architecture, work: Path, output: Path) ->
         "FRAME_BYTES": FRAME_BYTES,
     }
     zig, cache = tools(host) / "ziglang/zig", str(tools(host) / "zig-cache")
-    options = ["-target", f"{target.machine}-linux-gnu.2.{GLIBC_MINOR}", "-std=gnu11", "-Os", "-s", "-fPIE", "-pie"]
+    options = [
+        "-target",
+        f"{target.machine}-linux-gnu.2.{target.glibc_minor}",
+        "-std=gnu11",
+        "-Os",
+        "-s",
+        "-fPIE",
+        "-pie",
+    ]
     options += ["-Wall", "-Wextra", "-Werror", *(f"-D{name}={value}" for name, value in defined.items())]
     caches = {"ZIG_GLOBAL_CACHE_DIR": cache, "ZIG_LOCAL_CACHE_DIR": str(work / "zig-cache")}
     run(zig, "cc", *options, HERE / "main.c", "-ldl", "-o", "pistage", directory=work, **caches)
@@ -131,7 +144,7 @@ def runtime_of(host: Architecture, target: Architecture) -> Path:
         for library in tree.glob(f"{SITE}/**/*.so"):
             library.write_bytes(stripped(library.read_bytes()))
         (tree / "lib/libzstd.so.1").rename(home / "libzstd.so")
-        check_glibc([home / "libzstd.so", *files_of(tree)])
+        check_glibc([home / "libzstd.so", *files_of(tree)], target)
         # The text of the GPL, to which GCC's exception refers, comes only with packages that are not bundled.
         gpl = conda_packages(conda)["readline"] / "info/licenses/COPYING"
         (tree / "LICENSES.txt").write_text(licenses(packages, tree, gpl), encoding="utf-8")
@@ -157,8 +170,11 @@ def kept(name: str, *inputs: str) -> Path:
 def write_lock(host: Architecture, work: Path, *, is_upgrade: bool) -> None:
     hashes = {name: digest for name, digest in read_lock().items() if not name.endswith(".whl") and not is_upgrade}
     for target in ARCHITECTURES.values() if is_upgrade else (host,):
-        specs = [f"python={PYTHON}", "pip", "libstdcxx", "zstd"] if is_upgrade else conda_specs(target)
-        hashes = install_conda(target, work / target.conda, specs) | hashes
+        newest = [f"python={PYTHON}", "pip", "libstdcxx", "zstd", *HELD_BACK.get(target.conda, ())]
+        hashes = install_conda(target, work / target.conda, newest if is_upgrade else conda_specs(target)) | hashes
+        if "icu" in conda_packages(work / target.conda):
+            # ICU changes what lower() returns, so masters would compute different states. It also adds 12 MB.
+            sys.exit(f"binary: SQLite for {target.conda} is linked to ICU; name a build without it in HELD_BACK")
     python = work / host.conda / "bin/python"
     for target in ARCHITECTURES.values():
         into = work / target.machine
@@ -187,7 +203,13 @@ def conda_specs(target: Architecture) -> list[str]:
 
 def install_conda(target: Architecture, prefix: Path, specs: list[str]) -> dict[str, str]:
     """Returns the hash of each package. The installer has compared it with the download."""
-    run(ROOT / "scripts/conda", prefix, *specs, CONDA_SUBDIR=target.conda, CONDA_OVERRIDE_GLIBC=f"2.{GLIBC_MINOR}")
+    run(
+        ROOT / "scripts/conda",
+        prefix,
+        *specs,
+        CONDA_SUBDIR=target.conda,
+        CONDA_OVERRIDE_GLIBC=f"2.{target.glibc_minor}",
+    )
     return {f"{target.conda}/{record['fn']}": record["sha256"] for record in conda_records(prefix)}
 
 
@@ -217,7 +239,7 @@ def download_zig(python: Path, target: Architecture, into: Path) -> Path:
 
 def download(python: Path, target: Architecture, into: Path, *wanted: str) -> None:
     # pip prefers the first. Some wheels are tagged with a newer glibc than they need; `check_glibc` has the last word.
-    tags = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 29))]
+    tags = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 29))]
     platforms = [f"--platform={tag}_{target.machine}" for tag in tags]
     quietly = ("--quiet", "--disable-pip-version-check", "--no-input")
     run(python, "-I", "-m", "pip", "download", *quietly, "--only-binary=:all:", *platforms, "--dest", into, *wanted)
@@ -266,12 +288,12 @@ def relocated(elf: bytes, placeholder: bytes) -> bytes:
     return strings.sub(lambda found: found[0].replace(placeholder, PREFIX).ljust(len(found[0]), b"\0"), elf)
 
 
-def check_glibc(files: list[Path]) -> None:
+def check_glibc(files: list[Path], target: Architecture) -> None:
     for file in files:
         content = file.read_bytes()
         minors = re.findall(rb"\0GLIBC_2\.(\d+)", content) if content.startswith(b"\x7fELF") else []
-        if (newest := max(map(int, minors), default=0)) > GLIBC_MINOR:
-            sys.exit(f"binary: {file.name} needs glibc 2.{newest}; the executable promises 2.{GLIBC_MINOR}")
+        if (newest := max(map(int, minors), default=0)) > target.glibc_minor:
+            sys.exit(f"binary: {file.name} needs glibc 2.{newest}; the executable promises 2.{target.glibc_minor}")
 
 
 def licenses(packages: set[Path], tree: Path, gpl: Path) -> str:

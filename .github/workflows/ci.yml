@@ -4,8 +4,8 @@ name: CI
 on:
   push:
     branches: [main]
-    tags: ['v*']
   pull_request:
+  workflow_call: # by release.yml, for tags
 
 permissions:
   contents: read

@@ -57,7 +57,7 @@ ARCHITECTURES = {
     "arm64": Architecture("aarch64", "linux-aarch64", 18),  # for obstore
 }
 #: What `--upgrade` asks for beside the usual: the newest build of SQLite that is known to have no ICU.
-HELD_BACK = {"linux-aarch64": ["libsqlite==3.52.0=h022381a_0"]}
+HELD_BACK = {"linux-aarch64": ["libsqlite ==3.52.0 h022381a_0"]}
 
 
 def main() -> None:
@@ -198,7 +198,7 @@ def verify(hashes: dict[str, str]) -> None:
 
 def conda_specs(target: Architecture) -> list[str]:
     files = (name.partition("/")[2] for name in read_lock() if name.startswith(f"{target.conda}/"))
-    return ["{}=={}={}".format(*re.sub(r"\.(conda|tar\.bz2)$", "", file).rsplit("-", 2)) for file in files]
+    return ["{} =={} {}".format(*re.sub(r"\.(conda|tar\.bz2)$", "", file).rsplit("-", 2)) for file in files]
 
 
 def install_conda(target: Architecture, prefix: Path, specs: list[str]) -> dict[str, str]:

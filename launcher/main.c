@@ -206,6 +206,7 @@ static bool hold(const char *tree) {
     if (!flock(lock, LOCK_SH) && !fstat(lock, &locked) && !stat(path, &named) && locked.st_ino == named.st_ino &&
         !access(join(tree, PYTHON), F_OK)) {
         futimens(lock, NULL); /* fails on a read-only file system, where nothing is removed either */
+        setenv("_PISTAGE_TREE_LOCK", text("%d", lock), true); /* for start.py */
         return true;
     }
     close(lock);

@@ -12,6 +12,9 @@ BUNDLES = (
     "/etc/ssl/cert.pem",
 )
 
+# The launcher's lock stays open here. Children that posix_spawn starts, such as runc, must not get it.
+os.set_inheritable(int(os.environ.pop("_PISTAGE_TREE_LOCK")), False)
+
 for variable, paths in (("SSL_CERT_FILE", BUNDLES), ("SSL_CERT_DIR", ("/etc/ssl/certs",))):
     found = next((path for path in paths if os.access(path, os.R_OK)), None)
     if found and variable not in os.environ:

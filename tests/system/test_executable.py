@@ -186,6 +186,8 @@ async def test_an_upgrade_removes_the_old_tree_once_it_is_out_of_use(place: Path
         )
     try:
         await until(lambda: "master listens" in log.read_text() or master.poll() is not None)
+        (lock,) = (fd for fd in Path(f"/proc/{master.pid}/fd").iterdir() if fd.resolve().name == "in-use")
+        assert int(Path(f"/proc/{master.pid}/fdinfo/{lock.name}").read_text().split()[3], 8) & os.O_CLOEXEC
         used = tree_in(base).rename(base / f"pistage-{'0' * 16}")
         recent, foreign = base / f"pistage-{'1' * 16}", base / "other"
         for directory in (recent, foreign):

@@ -1,5 +1,5 @@
-"""An image of this checkout, laid out as conf/deploy/Dockerfile does it, but of this machine's files: its base image
-and its packages would need the internet."""
+"""An image of this checkout, made of this machine's files: the base image and the packages of conf/deploy/Dockerfile
+would need the internet."""
 
 import importlib.metadata
 import io

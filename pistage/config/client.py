@@ -6,13 +6,10 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Final, Self
+from typing import Any, ClassVar, Self
 
 from pistage.config.texts import absolute_path, as_list, expand_home
 from pistage.errors import Code, PistageError
-
-#: Nothing is found below it and nothing can be created, so only commands that have to write there fail.
-NO_HOME: Final = Path("/proc/no-home")
 
 
 @dataclass(frozen=True)
@@ -25,15 +22,8 @@ class Key:
 
 def dev_data_dir(environ: Mapping[str, str]) -> Path:
     """The default data directory of `pistage dev`: $XDG_DATA_HOME/pistage, or ~/.local/share/pistage."""
-    return Path(environ.get("XDG_DATA_HOME") or home_of(environ) / ".local" / "share") / "pistage"
-
-
-def home_of(environ: Mapping[str, str]) -> Path:
-    """The user's home directory; NO_HOME if neither HOME nor the user database names one."""
-    try:
-        return Path(environ.get("HOME", "~")).expanduser()
-    except RuntimeError:
-        return NO_HOME
+    base = environ.get("XDG_DATA_HOME") or str(Path(environ.get("HOME", "~")).expanduser() / ".local" / "share")
+    return Path(base) / "pistage"
 
 
 class ClientConfig:

@@ -76,6 +76,7 @@ def contents_of(tree: Path) -> dict[Path, int]:
 @as_root
 @pytest.mark.engine
 def test_the_example_of_the_readme_runs_in_a_root_without_python_or_shell(place: Path) -> None:
+    """Also without HOME, and without /etc/passwd to name one."""
     socket = require_engine().removeprefix("unix://")
     readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Run a pipeline")[2]
     definition, commands, _ = re.findall(r"(?ms)^```\w+\n(.*?)^```", readme)[:3]
@@ -83,12 +84,12 @@ def test_the_example_of_the_readme_runs_in_a_root_without_python_or_shell(place:
     copy_glibc(place, require_executable())
     shutil.copy(require_executable(), place / "pistage")
     (place / "build.yaml").write_text(definition, encoding="utf-8")
-    for name in ("proc", "dev", "home"):
-        (place / name).mkdir()
+    for name in ("proc", "dev", "var/tmp"):
+        (place / name).mkdir(parents=True)
     bound = {"/dev/null": "dev/null", socket: "engine.sock"}
     mounts = [f"touch {place / name}; mount --bind {source} {place / name}" for source, name in bound.items()]
     script = "\n".join([f"mount -t proc proc {place}/proc", *mounts])
-    inside = ("env", "-i", "HOME=/home", "DOCKER_HOST=unix:///engine.sock", shutil.which("chroot") or "chroot", place)
+    inside = ("env", "-i", "DOCKER_HOST=unix:///engine.sock", shutil.which("chroot") or "chroot", place)
 
     ran = run_after(script, *inside, "/pistage", *running[1:], "--runtime", "docker")
     assert ran.returncode == 0, ran.stdout + ran.stderr
@@ -260,9 +261,6 @@ def test_a_damaged_executable_says_so(place: Path) -> None:
 @as_root
 def test_without_a_home_and_a_user_name_a_run_says_what_to_set(tree: Path, tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("name: A\nrun: echo hello\n")
-    nameless = {"after": "mount -t tmpfs etc /etc", "PISTAGE_UNPACK_DIR": tree.parent}
-    running = ("run", tmp_path / "a.yaml", "--runtime", "host")
-    refused = pistage(*running, **nameless)
-    assert refused.stderr == "error: you have no home directory to keep runs in\nhint: set HOME or --data-dir\n"
-    ran = pistage(*running, "--data-dir", tmp_path / "data", **nameless)
-    assert ran.returncode == 0, ran.stderr
+    nameless = {"after": "mount -t tmpfs etc /etc; mount -o remount,bind,ro /", "PISTAGE_UNPACK_DIR": tree.parent}
+    refused = pistage("run", tmp_path / "a.yaml", "--runtime", "host", **nameless)
+    assert re.fullmatch(r"error: .*/\.local/share/pistage.*\nhint: .*--data-dir.*\n", refused.stderr), refused.stderr

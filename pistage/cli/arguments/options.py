@@ -13,7 +13,6 @@ import click
 
 from pistage.cli.arguments.parsed import Parsed
 from pistage.config import ClientConfig, load
-from pistage.config.client import home_of
 
 if TYPE_CHECKING:
     from pistage.config import Config
@@ -98,7 +97,7 @@ def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bo
 
 def user_config_file() -> Path:
     """The user's configuration file: $XDG_CONFIG_HOME/pistage/client.yaml, by default below ~/.config."""
-    base = os.environ.get("XDG_CONFIG_HOME") or home_of(os.environ) / ".config"
+    base = os.environ.get("XDG_CONFIG_HOME") or Path("~").expanduser() / ".config"
     return Path(base) / "pistage" / "client.yaml"
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from pistage.client.blocking import pause
-from pistage.config.client import NO_HOME
 from pistage.config.opened import close_paths
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file
@@ -127,8 +126,6 @@ class Home:
                 os.close(fd)
 
     def _try_lock(self, name: str, operation: int) -> int | None:
-        if self.path.is_relative_to(NO_HOME):
-            raise PistageError(Code.USAGE, "you have no home directory to keep runs in", hint="set HOME or --data-dir")
         try:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             fd = os.open(self.path / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

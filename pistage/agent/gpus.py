@@ -6,9 +6,10 @@ import asyncio
 import re
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
+
+from pistage.value import Frozen, Mutable, replace
 
 Vendor = Literal["nvidia", "amd"]
 _UUID = re.compile(r"^GPU UUID:\s*(GPU-[0-9a-fA-F-]{8,64})\s*$", re.MULTILINE)
@@ -18,8 +19,7 @@ KFD = "/dev/kfd"
 DESCRIBED = "nvidia.com/gpu="
 
 
-@dataclass(slots=True, kw_only=True, unsafe_hash=True)
-class Gpu:
+class Gpu(Mutable, not_compared="engine_name"):
     """A GPU. `id` is the name its vendor's tools use: UUID or index (nvidia), path of the render node (amd).
 
     `engine_name` is what the engine calls it. It is set when the engine has been asked, and is no part of the identity.
@@ -28,7 +28,7 @@ class Gpu:
     vendor: Vendor
     id: str
     index: int
-    engine_name: str = field(default="", compare=False)
+    engine_name: str = ""
 
 
 def found_below(root: Path = Path("/")) -> tuple[Gpu, ...]:
@@ -182,8 +182,7 @@ class GpuPool:
             request.assigned.set_result(None)
 
 
-@dataclass(frozen=True, slots=True)
-class _Request:
+class _Request(Frozen, kw_only=False):
     holder: str
     count: int
     assigned: asyncio.Future[None]

@@ -7,10 +7,10 @@ import shlex
 from collections.abc import Mapping
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self, get_args, get_type_hints
+from typing import Annotated, Any, Literal, Self
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from msgspec import Meta
 
 from pistage.config.addresses import DEFAULT_PORT, DEFAULT_SERVER, is_loopback
 from pistage.config.texts import absolute_path, as_list, expand_home
@@ -22,6 +22,8 @@ from pistage.core.values.documents import read_tree
 from pistage.core.values.durations import seconds_of
 from pistage.core.values.nodes import UnreadableError, text_values
 from pistage.errors import Code, PistageError
+from pistage.validation import AfterValidator, BeforeValidator, InvalidValueError, Model
+from pistage.value import Hidden, field
 
 _SIZE = re.compile(r"(?P<number>\d+(?:\.\d+)?)\s*(?P<unit>[KMGT]?)(?P<binary>i?)B?", re.IGNORECASE)
 #: A URL to which a path can be added: no user, query or fragment, and nothing that would need an escape.
@@ -48,7 +50,7 @@ def _as_bytes(value: object) -> object:
 
 
 def _as_seconds(value: object) -> object:
-    """ "90s", "1h30m", "5 m" -> seconds, read as in definitions; anything else is left to pydantic."""
+    """ "90s", "1h30m", "5 m" -> seconds, read as in definitions; anything else is left as it is."""
     if not isinstance(value, str):
         return value
     seconds = seconds_of(_BLANKS_BEFORE_UNIT.sub("", value.strip()))
@@ -125,29 +127,27 @@ FilePath = Annotated[Path, AfterValidator(expand_home)]
 DataPath = Annotated[Path, AfterValidator(absolute_path)]
 Strings = Annotated[tuple[str, ...], BeforeValidator(as_list)]
 Words = Annotated[tuple[str, ...], BeforeValidator(_as_words)]
-Endings = Annotated[tuple[Annotated[str, Field(pattern=r"^\.?[A-Za-z0-9]{1,10}$")], ...], BeforeValidator(as_list)]
+Endings = Annotated[tuple[Annotated[str, Meta(pattern=r"^\.?[A-Za-z0-9]{1,10}$")], ...], BeforeValidator(as_list)]
 Labels = Annotated[dict[str, str], BeforeValidator(_as_mapping)]
-Bytes = Annotated[int, BeforeValidator(_as_bytes), Field(ge=0)]
-Seconds = Annotated[float, BeforeValidator(_as_seconds), Field(gt=0)]
-Wait = Annotated[float, BeforeValidator(_as_seconds), Field(ge=0)]  # 0: not at all
+Bytes = Annotated[int, BeforeValidator(_as_bytes), Meta(ge=0)]
+Seconds = Annotated[float, BeforeValidator(_as_seconds), Meta(gt=0)]
+Wait = Annotated[float, BeforeValidator(_as_seconds), Meta(ge=0)]  # 0: not at all
 
 
-class _Section(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
-
+class _Section(Model, forbid_unknown_fields=True):
     @classmethod
     def resolved(cls, values: Mapping[str, Any], origins: Mapping[str, str]) -> Self:
         """Make the settings; PistageError `usage` names a wrong key and the origin of its value."""
         try:
             return cls.model_validate(values)
-        except ValidationError as error:
+        except InvalidValueError as error:
             raise _refusal(cls, error, origins) from None
 
 
 class Interpretation(_Section):
     """Settings of masters for a language of scripts. Absent keys keep their defaults."""
 
-    image: str | None = Field(None, max_length=500)
+    image: Annotated[str, Meta(max_length=500)] | None = None
     command: Words | None = None
     endings: Endings | None = None
     installer: Literal["pip", "npm", "none"] | None = None
@@ -158,24 +158,24 @@ class Interpreter(_Section):
 
     command: Words | None = None
     packages: FilePath | None = None
-    index: Annotated[str, AfterValidator(_checked_url)] | None = Field(None, max_length=500)
+    index: Annotated[str, AfterValidator(_checked_url), Meta(max_length=500)] | None = None
 
 
 class SingleSignOn(_Section):
     """Settings of masters for a provider of OpenID Connect, and the roles that its groups give."""
 
-    issuer: Annotated[str, AfterValidator(_checked_provider_url)] = Field(max_length=500)
-    client_id: str = Field(min_length=1, max_length=500)
+    issuer: Annotated[str, AfterValidator(_checked_provider_url), Meta(max_length=500)]
+    client_id: Annotated[str, Meta(min_length=1, max_length=500)]
     client_secret_file: FilePath
-    groups: dict[str, dict[str, Role]] = Field(default_factory=dict)  # by group, by project
+    groups: dict[str, dict[str, Role]] = field(default_factory=dict)  # by group, by project
     operators: Strings = ()
-    label: str = Field("single sign-on", min_length=1, max_length=50)
-    scopes: Annotated[tuple[Annotated[str, Field(pattern=r"^[!-~]+$")], ...], BeforeValidator(_as_scopes)] = (
+    label: Annotated[str, Meta(min_length=1, max_length=50)] = "single sign-on"
+    scopes: Annotated[tuple[Annotated[str, Meta(pattern=r"^[!-~]+$")], ...], BeforeValidator(_as_scopes)] = (
         "profile",
         "groups",
     )
-    name_claim: str = Field("preferred_username", min_length=1)
-    groups_claim: str = Field("groups", min_length=1)
+    name_claim: Annotated[str, Meta(min_length=1)] = "preferred_username"
+    groups_claim: Annotated[str, Meta(min_length=1)] = "groups"
     userinfo: bool = True  # whether claims that the ID token lacks are asked for there
     ca: FilePath | None = None
 
@@ -183,278 +183,311 @@ class SingleSignOn(_Section):
 class MasterConfig(_Section):
     """The settings of `pistage serve --role master`. Descriptions appear in the manual."""
 
-    data_dir: DataPath = Field(
-        Path("/var/lib/pistage/master"), description="where raft.db, the state and the logs live"
-    )
-    listen: str = Field(f"127.0.0.1:{DEFAULT_PORT}", description="address and port of the one HTTP port")
-    peers: Strings = Field((), description="URLs of the masters that bootstrap the cluster; a single master unless set")
-    bootstrap_expect: int | None = Field(
-        None, ge=1, le=9, description="how many masters bootstrap the cluster; unless set, as many as peers has"
-    )
-    rejoin: bool = Field(
-        False,
-        description="with an empty data_dir and peers that have a group, join that as after `pistage cluster join`,"
+    data_dir: Annotated[DataPath, "where raft.db, the state and the logs live"] = Path("/var/lib/pistage/master")
+    listen: Annotated[str, "address and port of the one HTTP port"] = f"127.0.0.1:{DEFAULT_PORT}"
+    peers: Annotated[Strings, "URLs of the masters that bootstrap the cluster; a single master unless set"] = ()
+    bootstrap_expect: Annotated[
+        int | None,
+        Meta(ge=1, le=9),
+        "how many masters bootstrap the cluster; unless set, as many as peers has",
+    ] = None
+    rejoin: Annotated[
+        bool,
+        "with an empty data_dir and peers that have a group, join that as after `pistage cluster join`,"
         " instead of refusing to start",
-    )
-    advertise: str = Field("", description="URL at which the other masters reach this one; that of LISTEN unless set")
-    public_url: Annotated[str, AfterValidator(_checked_public_url)] = Field(
-        "",
-        max_length=500,
-        description="URL at which people reach the cluster, for links and single sign-on; it may have a path; the same"
+    ] = False
+    advertise: Annotated[str, "URL at which the other masters reach this one; that of LISTEN unless set"] = ""
+    public_url: Annotated[
+        str,
+        AfterValidator(_checked_public_url),
+        Meta(max_length=500),
+        "URL at which people reach the cluster, for links and single sign-on; it may have a path; the same"
         " on every master",
-    )
-    election_timeout: Seconds = Field(
-        0.6, description="masters elect a new leader after one to two times this without contact to the old one"
-    )
-    log_entries_kept: int = Field(
-        10_000,
-        ge=0,
-        description="entries of the Raft log that masters keep, in memory too, for lagging masters; fewer if they have"
+    ] = ""
+    election_timeout: Annotated[
+        Seconds,
+        "masters elect a new leader after one to two times this without contact to the old one",
+    ] = 0.6
+    log_entries_kept: Annotated[
+        int,
+        Meta(ge=0),
+        "entries of the Raft log that masters keep, in memory too, for lagging masters; fewer if they have"
         " over 2 KiB on average. A master that lags further is sent a snapshot",
-    )
-    token: str | None = Field(None, description="the cluster token; prefer token_file", repr=False)
-    token_file: FilePath | None = Field(None, description="file that holds the cluster token")
-    cluster_key_file: FilePath | None = Field(
-        None,
-        description="file with the cluster key, which encrypts secrets; `pistage cluster key FILE` writes one; the same"
+    ] = 10_000
+    token: Hidden[Annotated[str | None, "the cluster token; prefer token_file"]] = None
+    token_file: Annotated[FilePath | None, "file that holds the cluster token"] = None
+    cluster_key_file: Annotated[
+        FilePath | None,
+        "file with the cluster key, which encrypts secrets; `pistage cluster key FILE` writes one; the same"
         " on every master, and on no agent",
-    )
-    lost_cluster_keys: Strings = Field(
-        (), description="fingerprints of cluster keys that are lost: the master starts without what they encrypted"
-    )
-    secret_files: FilePath | None = Field(
-        None,
-        description="directory with files that secrets may be taken from, by `pistage secret set --from file:NAME`",
-    )
-    secret_variables: Strings = Field(
-        (), description="variables of this process that secrets may be taken from, by `--from env:NAME`"
-    )
-    vault: Annotated[str, AfterValidator(_checked_url_if_set)] = Field(
-        "", description="URL of a Vault or OpenBao that secrets may be taken from, by `--from vault:MOUNT/PATH#FIELD`"
-    )
-    vault_token_file: FilePath | None = Field(
-        None, description="file with the token for it, which the master renews; the file may be replaced at any time"
-    )
-    vault_ca: FilePath | None = Field(
-        None, description="file with the authority of its certificate; those that the system trusts unless set"
-    )
-    tls: Literal["off", "migrate", "on"] = Field(
-        "off",
-        description="`on`: the port speaks TLS, with certificates that the masters make from the cluster key;"
+    ] = None
+    lost_cluster_keys: Annotated[
+        Strings,
+        "fingerprints of cluster keys that are lost: the master starts without what they encrypted",
+    ] = ()
+    secret_files: Annotated[
+        FilePath | None,
+        "directory with files that secrets may be taken from, by `pistage secret set --from file:NAME`",
+    ] = None
+    secret_variables: Annotated[
+        Strings, "variables of this process that secrets may be taken from, by `--from env:NAME`"
+    ] = ()
+    vault: Annotated[
+        str,
+        AfterValidator(_checked_url_if_set),
+        "URL of a Vault or OpenBao that secrets may be taken from, by `--from vault:MOUNT/PATH#FIELD`",
+    ] = ""
+    vault_token_file: Annotated[
+        FilePath | None,
+        "file with the token for it, which the master renews; the file may be replaced at any time",
+    ] = None
+    vault_ca: Annotated[
+        FilePath | None,
+        "file with the authority of its certificate; those that the system trusts unless set",
+    ] = None
+    tls: Annotated[
+        Literal["off", "migrate", "on"],
+        "`on`: the port speaks TLS, with certificates that the masters make from the cluster key;"
         " `migrate`: TLS and plain HTTP",
-    )
-    tls_cert: FilePath | None = Field(
-        None, description="certificate for browsers, with its chain, in PEM; read again when it changes"
-    )
-    tls_key: FilePath | None = Field(None, description="the key of tls_cert")
-    issuer: str = Field(
-        "",
-        description="https:// URL at which clouds reach the masters to check the identity tokens of steps; the same on"
+    ] = "off"
+    tls_cert: Annotated[
+        FilePath | None,
+        "certificate for browsers, with its chain, in PEM; read again when it changes",
+    ] = None
+    tls_key: Annotated[FilePath | None, "the key of tls_cert"] = None
+    issuer: Annotated[
+        str,
+        "https:// URL at which clouds reach the masters to check the identity tokens of steps; the same on"
         " every master",
-    )
-    issuer_algorithm: Literal["ES256", "RS256"] = Field(
-        "ES256", description="how identity tokens are signed; Microsoft Entra needs RS256; the same on every master"
-    )
-    sso: Annotated[SingleSignOn | None, BeforeValidator(_as_document)] = Field(
-        None,
-        description="single sign-on by OpenID Connect, with issuer, client_id, client_secret_file, groups, operators,"
+    ] = ""
+    issuer_algorithm: Annotated[
+        Literal["ES256", "RS256"],
+        "how identity tokens are signed; Microsoft Entra needs RS256; the same on every master",
+    ] = "ES256"
+    sso: Annotated[
+        SingleSignOn | None,
+        BeforeValidator(_as_document),
+        "single sign-on by OpenID Connect, with issuer, client_id, client_secret_file, groups, operators,"
         " label, scopes, name_claim, groups_claim and ca; the same on every master",
-    )
-    heartbeat: Seconds = Field(2.0, description="how often agents send a heartbeat")
-    lease: Seconds = Field(
-        20.0,
-        description="after this long without contact to a master an agent stops its work, and soon counts as lost;"
+    ] = None
+    heartbeat: Annotated[Seconds, "how often agents send a heartbeat"] = 2.0
+    lease: Annotated[
+        Seconds,
+        "after this long without contact to a master an agent stops its work, and soon counts as lost;"
         " the same on every master",
+    ] = 20.0
+    lost_agents_kept: Annotated[
+        Wait,
+        "how long a lost agent stays in the list, unless it is drained; the same on every master",
+    ] = 7 * 86400.0
+    audit_kept: Annotated[Seconds, "how long rows of the audit trail are kept; the same on every master"] = (
+        400 * 86400.0
     )
-    lost_agents_kept: Wait = Field(
-        7 * 86400.0,
-        description="how long a lost agent stays in the list, unless it is drained; the same on every master",
+    disk_free_min: Annotated[Bytes, "with less free disk space than this, output and submissions are refused"] = (
+        256 * 1024**2
     )
-    audit_kept: Seconds = Field(
-        400 * 86400.0, description="how long rows of the audit trail are kept; the same on every master"
-    )
-    disk_free_min: Bytes = Field(
-        256 * 1024**2, description="with less free disk space than this, output and submissions are refused"
-    )
-    run_log_max: Bytes = Field(
-        1024**3, description="output kept of one run; beyond that, only the end of what each step prints is kept"
-    )
-    step_log_max: Bytes = Field(1024**3, description="output kept of one step; beyond that, only the end is kept")
-    repository_max: Bytes = Field(2 * 1024**3, description="the largest Git repository that a master reads, packed")
-    log_replicas: int = Field(
-        2, ge=1, le=9, description="how many masters have output before it is acknowledged; the same on every master"
-    )
-    archive: str = Field(
-        "",
-        description="object store for output and artifacts, for example s3://bucket/prefix; the same on every master",
-    )
-    archive_after: Seconds = Field(
-        7 * 86400.0, description="how long masters also keep archived output on their own disks after the end of a run"
-    )
-    run_artifacts_max: Bytes = Field(
-        10 * 1024**3,
-        description="size of all artifacts of one run; a task that would store more fails; the same on every master",
-    )
-    cache_share: float = Field(
-        0.2,
-        gt=0,
-        le=1,
-        description="share of the masters' disks for caches; beyond it, the least recently used ones are removed; the"
+    run_log_max: Annotated[
+        Bytes, "output kept of one run; beyond that, only the end of what each step prints is kept"
+    ] = 1024**3
+    step_log_max: Annotated[Bytes, "output kept of one step; beyond that, only the end is kept"] = 1024**3
+    repository_max: Annotated[Bytes, "the largest Git repository that a master reads, packed"] = 2 * 1024**3
+    log_replicas: Annotated[
+        int,
+        Meta(ge=1, le=9),
+        "how many masters have output before it is acknowledged; the same on every master",
+    ] = 2
+    archive: Annotated[
+        str,
+        "object store for output and artifacts, for example s3://bucket/prefix; the same on every master",
+    ] = ""
+    archive_after: Annotated[
+        Seconds,
+        "how long masters also keep archived output on their own disks after the end of a run",
+    ] = 7 * 86400.0
+    run_artifacts_max: Annotated[
+        Bytes,
+        "size of all artifacts of one run; a task that would store more fails; the same on every master",
+    ] = 10 * 1024**3
+    cache_share: Annotated[
+        float,
+        Meta(gt=0, le=1),
+        "share of the masters' disks for caches; beyond it, the least recently used ones are removed; the"
         " same on every master",
-    )
-    upload_grace: Wait = Field(
-        6 * 3600.0,
-        description="how long an upload of files may take; after that, parts that belong to nothing are removed",
-    )
-    notice_allow: Strings = Field(
-        (),
-        description="ranges of addresses that notices may be sent to besides the open internet, such as 10.0.0.0/8; the"
+    ] = 0.2
+    upload_grace: Annotated[
+        Wait,
+        "how long an upload of files may take; after that, parts that belong to nothing are removed",
+    ] = 6 * 3600.0
+    notice_allow: Annotated[
+        Strings,
+        "ranges of addresses that notices may be sent to besides the open internet, such as 10.0.0.0/8; the"
         " same on every master",
-    )
-    trusted_proxies: Strings = Field(
-        (), description="addresses or networks of proxies whose X-Forwarded-For names the client of a request"
-    )
-    projects: Strings = Field(("default",), description="projects that exist besides those of `pistage project add`")
-    default_image: str = Field(
-        "",
-        max_length=500,
-        description="image of steps that start a container without naming one; unless set, agents without containers"
+    ] = ()
+    trusted_proxies: Annotated[
+        Strings,
+        "addresses or networks of proxies whose X-Forwarded-For names the client of a request",
+    ] = ()
+    projects: Annotated[Strings, "projects that exist besides those of `pistage project add`"] = ("default",)
+    default_image: Annotated[
+        str,
+        Meta(max_length=500),
+        "image of steps that start a container without naming one; unless set, agents without containers"
         " run them; the same on every master",
-    )
-    languages: Annotated[dict[str, Interpretation], BeforeValidator(_as_document)] = Field(
-        default_factory=dict,
-        description="languages of scripts by name, each with image, command, endings of files and installer (pip, npm"
+    ] = ""
+    languages: Annotated[
+        dict[str, Interpretation],
+        BeforeValidator(_as_document),
+        "languages of scripts by name, each with image, command, endings of files and installer (pip, npm"
         " or none); python, node, sh and bash are known; the same on every master",
-    )
+    ] = field(default_factory=dict)
 
 
 class AgentConfig(_Section):
     """The settings of `pistage serve --role agent`. Descriptions appear in the manual."""
 
-    data_dir: DataPath = Field(Path("/var/lib/pistage/agent"), description="where the agent's id and journal live")
-    masters: Strings = Field((DEFAULT_SERVER,), description="URLs of masters; one that answers is enough")
-    token: str | None = Field(None, description="the cluster token; prefer token_file", repr=False)
-    token_file: FilePath | None = Field(None, description="file that holds the cluster token")
-    tls_ca: str = Field(
-        "",
-        description="authority of the masters' certificates, as `pistage cluster authority` prints it, or a file with"
+    data_dir: Annotated[DataPath, "where the agent's id and journal live"] = Path("/var/lib/pistage/agent")
+    masters: Annotated[Strings, "URLs of masters; one that answers is enough"] = (DEFAULT_SERVER,)
+    token: Hidden[Annotated[str | None, "the cluster token; prefer token_file"]] = None
+    token_file: Annotated[FilePath | None, "file that holds the cluster token"] = None
+    tls_ca: Annotated[
+        str,
+        "authority of the masters' certificates, as `pistage cluster authority` prints it, or a file with"
         " it; those that the system trusts unless set",
-    )
-    join: str = Field(
-        "",
-        repr=False,
-        description="a join token from `pistage agent token`: at its first start the agent joins that cluster, and"
-        " needs no other token, masters and tls_ca",
-    )
-    name: str = Field("", description="name shown to people; the host's name unless set")
-    labels: Labels = Field(
-        default_factory=dict,
-        description="labels that tasks may ask for, besides os, arch, host, gpu and gpu_vendor; with join, those of"
+    ] = ""
+    join: Hidden[
+        Annotated[
+            str,
+            "a join token from `pistage agent token`: at its first start the agent joins that cluster, and"
+            " needs no other token, masters and tls_ca",
+        ]
+    ] = ""
+    name: Annotated[str, "name shown to people; the host's name unless set"] = ""
+    labels: Annotated[
+        Labels,
+        "labels that tasks may ask for, besides os, arch, host, gpu and gpu_vendor; with join, those of"
         " the invitation count instead",
+    ] = field(default_factory=dict)
+    runtime: Annotated[RuntimeName, "how steps are run"] = "docker"
+    ephemeral: Annotated[bool, "the machine will not come back: the masters remove the agent as soon as it is lost"] = (
+        False
     )
-    runtime: RuntimeName = Field("docker", description="how steps are run")
-    ephemeral: bool = Field(
-        False, description="the machine will not come back: the masters remove the agent as soon as it is lost"
-    )
-    allow_host_runtime: bool = Field(False, description="let steps run as plain processes of the agent's user")
-    allow_shells: bool = Field(True, description="let editors open shells beside its steps, by `pistage debug`")
-    allow_host_shells: bool = Field(False, description="also on the `host` runtime for tasks of strict projects")
-    allow_untrusted: bool = Field(True, description="take tasks of untrusted runs, such as those of forks")
-    ignore_images: bool = Field(False, description="sandbox and host only: run steps that name an image without it")
-    engine: str = Field("", description="engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set")
-    oci_best_effort: bool = Field(
-        False,
-        description="oci only: run tasks without the limits, the image's user and the drivers that the machine cannot"
+    allow_host_runtime: Annotated[bool, "let steps run as plain processes of the agent's user"] = False
+    allow_shells: Annotated[bool, "let editors open shells beside its steps, by `pistage debug`"] = True
+    allow_host_shells: Annotated[bool, "also on the `host` runtime for tasks of strict projects"] = False
+    allow_untrusted: Annotated[bool, "take tasks of untrusted runs, such as those of forks"] = True
+    ignore_images: Annotated[bool, "sandbox and host only: run steps that name an image without it"] = False
+    engine: Annotated[str, "engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set"] = ""
+    oci_best_effort: Annotated[
+        bool,
+        "oci only: run tasks without the limits, the image's user and the drivers that the machine cannot"
         " give, with a note, instead of refusing them",
-    )
-    oci_outbound: bool = Field(
-        True,
-        description="oci only: let containers reach servers outside their networks, but for the machine's loopback",
-    )
-    oci_subnet: Annotated[str, AfterValidator(_checked_subnet)] = Field(
-        "10.213.0.0/20",
-        description="oci only: the addresses of containers; they cannot reach other servers that have these",
-    )
-    kubeconfig: FilePath | None = Field(
-        None, description="how Kubernetes is reached; unless set, by KUBECONFIG, the agent's own pod, or ~/.kube/config"
-    )
-    kubernetes_context: str = Field("", description="context of the kubeconfig; its current one unless set")
-    kubernetes_namespace: str = Field(
-        "",
-        pattern=r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$",
-        description="namespace of the pods of tasks; unless set, that of the context or of the agent's own pod",
-    )
-    kubernetes_template: FilePath | None = Field(
-        None, description="file with what all pods have, and what those have whose tasks ask for a label"
-    )
-    kubernetes_security: Literal["restricted", "baseline"] = Field(
-        "restricted", description="the level of Pod Security that pods keep to; only `baseline` has root"
-    )
-    kubernetes_user: int = Field(
-        1000, gt=0, lt=2**31, description="with `restricted`, the user and group of steps that name none"
-    )
-    kubernetes_lease: Seconds = Field(
-        60.0, ge=5, le=LEASE_MAX_S, description="a pod that does not hear from its agent for this long ends its steps"
-    )
-    kubernetes_abandon_after: Seconds = Field(
-        900.0, ge=10, description="Kubernetes removes the pods and volumes of an agent that is away for this long"
-    )
-    kubernetes_pending_max: int = Field(100, gt=0, description="pods that may wait for a node or an image at one time")
-    kubernetes_volume_class: str = Field("", description="storage class of the volumes of runs; the default unless set")
-    kubernetes_volume_size: Bytes = Field(10 * 1024**3, gt=0, description="size of each volume of a run")
-    kubernetes_volume_access: Literal["ReadWriteOnce", "ReadWriteMany"] = Field(
-        "ReadWriteOnce", description="with ReadWriteOnce, tasks that have a volume at the same time share a node"
-    )
-    kubernetes_gpu_resource: str = Field("nvidia.com/gpu", min_length=1, description="what Kubernetes calls a GPU")
-    cpus: float | None = Field(
-        None, gt=0, description="cores offered to tasks; unless set, the available ones minus reserve_cpus"
-    )
-    reserve_cpus: float = Field(0.0, ge=0, description="cores reserved for the agent and the engine")
-    memory: Bytes | None = Field(None, description="memory offered to tasks; unless set, the machine's minus a reserve")
-    gpus: int | None = Field(None, ge=0, description="GPUs offered to tasks; unless set, all that are found")
-    slots: int | None = Field(None, gt=0, description="tasks at one time; unless set, four for each core")
-    bind_paths: Annotated[Strings, AfterValidator(_of_home_each)] = Field(
-        (), description="directories of this host that tasks may mount; none unless set"
-    )
-    stop_grace: Seconds = Field(10.0, description="time between the stop signal and the kill")
-    drain_timeout: Wait = Field(
-        30.0, description="how long an agent waits for its running tasks after SIGTERM; it takes no new ones"
-    )
-    pull_timeout: Seconds = Field(
-        1800.0, description="how long the pull of an image, or a fetch for a checkout, may take"
-    )
-    registry_mirrors: Annotated[Labels, AfterValidator(_checked_mirrors)] = Field(
-        default_factory=dict,
-        description="URLs at which the agent itself asks for images, instead of their registries and with their"
+    ] = False
+    oci_outbound: Annotated[
+        bool,
+        "oci only: let containers reach servers outside their networks, but for the machine's loopback",
+    ] = True
+    oci_subnet: Annotated[
+        str,
+        AfterValidator(_checked_subnet),
+        "oci only: the addresses of containers; they cannot reach other servers that have these",
+    ] = "10.213.0.0/20"
+    kubeconfig: Annotated[
+        FilePath | None,
+        "how Kubernetes is reached; unless set, by KUBECONFIG, the agent's own pod, or ~/.kube/config",
+    ] = None
+    kubernetes_context: Annotated[str, "context of the kubeconfig; its current one unless set"] = ""
+    kubernetes_namespace: Annotated[
+        str,
+        Meta(pattern=r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$"),
+        "namespace of the pods of tasks; unless set, that of the context or of the agent's own pod",
+    ] = ""
+    kubernetes_template: Annotated[
+        FilePath | None,
+        "file with what all pods have, and what those have whose tasks ask for a label",
+    ] = None
+    kubernetes_security: Annotated[
+        Literal["restricted", "baseline"],
+        "the level of Pod Security that pods keep to; only `baseline` has root",
+    ] = "restricted"
+    kubernetes_user: Annotated[
+        int, Meta(gt=0, lt=2**31), "with `restricted`, the user and group of steps that name none"
+    ] = 1000
+    kubernetes_lease: Annotated[
+        Seconds,
+        Meta(ge=5, le=LEASE_MAX_S),
+        "a pod that does not hear from its agent for this long ends its steps",
+    ] = 60.0
+    kubernetes_abandon_after: Annotated[
+        Seconds,
+        Meta(ge=10),
+        "Kubernetes removes the pods and volumes of an agent that is away for this long",
+    ] = 900.0
+    kubernetes_pending_max: Annotated[int, Meta(gt=0), "pods that may wait for a node or an image at one time"] = 100
+    kubernetes_volume_class: Annotated[str, "storage class of the volumes of runs; the default unless set"] = ""
+    kubernetes_volume_size: Annotated[Bytes, Meta(gt=0), "size of each volume of a run"] = 10 * 1024**3
+    kubernetes_volume_access: Annotated[
+        Literal["ReadWriteOnce", "ReadWriteMany"],
+        "with ReadWriteOnce, tasks that have a volume at the same time share a node",
+    ] = "ReadWriteOnce"
+    kubernetes_gpu_resource: Annotated[str, Meta(min_length=1), "what Kubernetes calls a GPU"] = "nvidia.com/gpu"
+    cpus: Annotated[
+        float | None,
+        Meta(gt=0),
+        "cores offered to tasks; unless set, the available ones minus reserve_cpus",
+    ] = None
+    reserve_cpus: Annotated[float, Meta(ge=0), "cores reserved for the agent and the engine"] = 0.0
+    memory: Annotated[Bytes | None, "memory offered to tasks; unless set, the machine's minus a reserve"] = None
+    gpus: Annotated[int | None, Meta(ge=0), "GPUs offered to tasks; unless set, all that are found"] = None
+    slots: Annotated[int | None, Meta(gt=0), "tasks at one time; unless set, four for each core"] = None
+    bind_paths: Annotated[
+        Strings,
+        AfterValidator(_of_home_each),
+        "directories of this host that tasks may mount; none unless set",
+    ] = ()
+    stop_grace: Annotated[Seconds, "time between the stop signal and the kill"] = 10.0
+    drain_timeout: Annotated[
+        Wait, "how long an agent waits for its running tasks after SIGTERM; it takes no new ones"
+    ] = 30.0
+    pull_timeout: Annotated[Seconds, "how long the pull of an image, or a fetch for a checkout, may take"] = 1800.0
+    registry_mirrors: Annotated[
+        Labels,
+        AfterValidator(_checked_mirrors),
+        "URLs at which the agent itself asks for images, instead of their registries and with their"
         " logins, such as docker.io=https://mirror.example.org; engines and nodes pull by their own settings",
-    )
-    image_archives: Annotated[tuple[DataPath, ...], BeforeValidator(as_list)] = Field(
-        (), description="oci only: files of `docker save`, or OCI layouts, whose images are taken instead of pulled"
-    )
-    images_dir: DataPath | None = Field(
-        None, description="oci only: where images are kept; agents of one user may share it; in data_dir unless set"
-    )
-    images_max: Bytes = Field(
-        20 * 1024**3, gt=0, description="oci only: disk space for images that are not in use; no image may be larger"
-    )
-    images_keep: Seconds = Field(14 * 86400.0, description="oci only: an image that is unused for this long is removed")
-    languages: Annotated[dict[str, Interpreter], BeforeValidator(_as_document)] = Field(
-        default_factory=dict,
-        description="languages of scripts by name, each with command (the interpreter for scripts without an image),"
+    ] = field(default_factory=dict)
+    image_archives: Annotated[
+        tuple[DataPath, ...],
+        BeforeValidator(as_list),
+        "oci only: files of `docker save`, or OCI layouts, whose images are taken instead of pulled",
+    ] = ()
+    images_dir: Annotated[
+        DataPath | None,
+        "oci only: where images are kept; agents of one user may share it; in data_dir unless set",
+    ] = None
+    images_max: Annotated[
+        Bytes, Meta(gt=0), "oci only: disk space for images that are not in use; no image may be larger"
+    ] = 20 * 1024**3
+    images_keep: Annotated[Seconds, "oci only: an image that is unused for this long is removed"] = 14 * 86400.0
+    languages: Annotated[
+        dict[str, Interpreter],
+        BeforeValidator(_as_document),
+        "languages of scripts by name, each with command (the interpreter for scripts without an image),"
         " packages (a directory with requirements) and index (a URL to get requirements from)",
+    ] = field(default_factory=dict)
+    output_wait: Annotated[
+        Seconds,
+        "how long a step may be blocked because no master can store its output; then it fails",
+    ] = 120.0
+    cache_max: Annotated[
+        Bytes, "disk space for caches of tasks that stay on this machine, so that they come quickly"
+    ] = 10 * 1024**3
+    mirror_max: Annotated[Bytes, Meta(gt=0), "disk space for mirrors of repositories; no checkout may be larger"] = (
+        20 * 1024**3
     )
-    output_wait: Seconds = Field(
-        120.0, description="how long a step may be blocked because no master can store its output; then it fails"
-    )
-    cache_max: Bytes = Field(
-        10 * 1024**3, description="disk space for caches of tasks that stay on this machine, so that they come quickly"
-    )
-    mirror_max: Bytes = Field(
-        20 * 1024**3, gt=0, description="disk space for mirrors of repositories; no checkout may be larger"
-    )
-    output_codec: Literal["none", "zlib", "zstd"] = Field(
-        "none", description="compression of output on its way to the masters, for agents with slow connections"
-    )
+    output_codec: Annotated[
+        Literal["none", "zlib", "zstd"],
+        "compression of output on its way to the masters, for agents with slow connections",
+    ] = "none"
 
 
 def as_written(kind: type, key: str, value: object) -> object:
@@ -474,21 +507,19 @@ def as_written(kind: type, key: str, value: object) -> object:
 
 
 def _unit(kind: type, key: str) -> Literal["size", "duration", ""]:
-    hint = get_type_hints(kind, include_extras=True).get(key)
-    kinds = (hint, *get_args(hint))
-    if Bytes in kinds:
-        return "size"
-    return "duration" if Seconds in kinds or Wait in kinds else ""
+    notes = kind.model_fields[key].notes if isinstance(kind, type(Model)) and key in kind.model_fields else ()
+    return (
+        "size" if BeforeValidator(_as_bytes) in notes else "duration" if BeforeValidator(_as_seconds) in notes else ""
+    )
 
 
-def _refusal(kind: type[BaseModel], error: ValidationError, origins: Mapping[str, str]) -> PistageError:
-    first = error.errors(include_url=False, include_input=False)[0]
-    key = str(first["loc"][0]) if first["loc"] else ""
+def _refusal(kind: type[Model], error: InvalidValueError, origins: Mapping[str, str]) -> PistageError:
+    key = str(error.path[0]) if error.path else ""
     described = kind.model_fields[key].description if key in kind.model_fields else None
     wanted = {"size": "expected a size such as 512Mi", "duration": "expected a duration such as 90s or 1h30m"}
-    message = wanted.get(_unit(kind, key)) or first["msg"]
+    message = wanted.get(_unit(kind, key)) or error.problem
     return PistageError(
         Code.USAGE,
-        f"{'.'.join(map(str, first['loc']))} ({origins.get(key, 'unknown key')}): {message}",
+        f"{'.'.join(map(str, error.path))} ({origins.get(key, 'unknown key')}): {message}",
         hint=f"{key}: {described}" if described else "",
     )

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final
 
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, field
 
 DEFAULT_PROJECT: Final = "default"
 #: Owners that are no users: who shows the cluster's token, who needs none, and who shows nothing.
@@ -46,8 +46,7 @@ class UserKind(StrEnum):
     SERVICE = auto()  # never: it only has tokens
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Account:
+class Account(Frozen):
     """A user, with the roles that were given by hand and by groups of single sign-on."""
 
     name: str
@@ -63,8 +62,7 @@ class Account:
         return Role.ADMIN if self.is_operator else self.roles.get(project)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Token:
+class Token(Frozen):
     """A user's token. `project` and `role` narrow what the user has at the time of a request; None narrows nothing."""
 
     id: str
@@ -87,8 +85,7 @@ class Token:
         return role if self.role is None or self.role.includes(role) else self.role
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Session:
+class Session(Frozen):
     """A browser that is logged in."""
 
     digest: str  # of the secret in its cookie
@@ -98,8 +95,7 @@ class Session:
     is_invited: bool = False  # it began with an invitation, and may set a password without the current one
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Project:
+class Project(Frozen):
     """A project. Anybody may read the runs of a public one."""
 
     name: str

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 Address = IPv4Address | IPv6Address
 AddressRange = IPv4Network | IPv6Network
@@ -71,11 +71,10 @@ _CARRIES_V4: Final = (IPv6Network("::ffff:0:0/96"), IPv6Network("64:ff9b::/96"))
 _NUMBER: Final = re.compile(r"(?:0x[0-9a-f]*|[0-9]+)", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True)
-class AddressRules:
+class AddressRules(Frozen, kw_only=False):
     """Allows all addresses of the open internet, and those in `allowed`."""
 
-    allowed: tuple[AddressRange, ...] = field(default=())
+    allowed: tuple[AddressRange, ...] = ()
 
     @classmethod
     def of(cls, texts: Iterable[str]) -> AddressRules:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Account, Role, UserKind, refuse_bad_user_name
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 #: How an item of `by` is written, for hints.
 APPROVERS: Final = "the name of a user, role:runner, role:editor, role:admin or group:GROUP"
@@ -29,8 +29,7 @@ class ApprovalState(StrEnum):
     WITHDRAWN = "withdrawn"  # its task ended for another reason, such as a cancel
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ApprovalTerms:
+class ApprovalTerms(Frozen):
     """What limits who decides: `by` and `self` of the definition, who started the run, and the task's secrets."""
 
     by: tuple[str, ...] = ()
@@ -40,8 +39,7 @@ class ApprovalTerms:
     is_of_fork: bool = False  # it is for the commit of a fork, whose author is its starter
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Approver:
+class Approver(Frozen):
     """Somebody at the time of a decision. `kind` is None for an owner that is no user."""
 
     name: str

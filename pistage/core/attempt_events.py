@@ -7,52 +7,32 @@ stand outside `pistage.core.commands`, so that an agent starts without importing
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated
 
-from pydantic import AfterValidator, Discriminator, Field
+from msgspec import Meta
 
 from pistage.core.limits import HOLDS_MAX
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
 from pistage.core.usage import StepUsage
+from pistage.value import Tagged
+
+# Reports of agents are validated before they are proposed: a command in the log that cannot be applied would stop the
+# master at every start. The events check these types when they are made or read.
+Ended = Result  # of a terminal state
+AttemptEnded = Result  # the same, and not skipped
+OutputsText = str  # a JSON object, or ""
 
 
-def _ended(result: Result) -> Result:
+def _check_ended(result: Result) -> None:
     if not result.state.is_terminal:
         raise ValueError(f"nothing ends {result.state}")
     if result.state is State.SUCCEEDED and result.failure is not None:
         raise ValueError("a success has no class of failure")
-    return result
 
 
-def _attempt_ended(result: Result) -> Result:
-    if result.state is State.SKIPPED:
-        raise ValueError("an attempt that was assigned is not skipped")
-    return result
-
-
-# Reports of agents are validated before they are proposed: a command in the log that cannot be applied would stop the
-# master at every start.
-Ended = Annotated[Result, AfterValidator(_ended)]
-
-
-AttemptEnded = Annotated[Ended, AfterValidator(_attempt_ended)]
-
-
-def _outputs_text(text: str) -> str:
-    if text and not isinstance(json.loads(text), dict):
-        raise ValueError("outputs are an object")
-    return text
-
-
-OutputsText = Annotated[str, AfterValidator(_outputs_text)]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Accepted:
+class Accepted(Tagged, tag="accepted"):
     """The agent has written the assignment to its journal, and will run it."""
 
-    kind: Literal["accepted"] = "accepted"
     at: Instant
     attempt_id: str
     fence: int
@@ -60,25 +40,21 @@ class Accepted:
     notes: tuple[str, ...] = ()  # notes for people, such as "images were not used"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AttemptWaits:
+class AttemptWaits(Tagged, tag="attempt_waits", since=4):
     """The attempt waits for a place that its runtime does not have yet. `reason` says why; "" once it has one."""
 
-    kind: Literal["attempt_waits"] = "attempt_waits"
     at: Instant
     attempt_id: str
     fence: int
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepStarted:
+class StepStarted(Tagged, tag="step_started"):
     """A step started. `container` is the id of its container, "" if there is none.
 
     `note` tells of its cache, and that of the first step of the checkout.
     """
 
-    kind: Literal["step_started"] = "step_started"
     at: Instant
     attempt_id: str
     fence: int
@@ -88,14 +64,12 @@ class StepStarted:
 
 
 #: The holds of an attempt are counted from 1, over all its steps.
-HoldNumber = Annotated[int, Field(ge=1, le=HOLDS_MAX)]
+HoldNumber = Annotated[int, Meta(ge=1, le=HOLDS_MAX)]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepHeld:
+class StepHeld(Tagged, tag="step_held", since=4):
     """A step has failed with `result`. It does not end, and its container stays, at most `until` then."""
 
-    kind: Literal["step_held"] = "step_held"
     at: Instant
     attempt_id: str
     fence: int
@@ -106,11 +80,9 @@ class StepHeld:
     result: Result
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HoldEnded:
+class HoldEnded(Tagged, tag="hold_ended", since=4):
     """The step of a hold runs again, or goes on to its end. `by` is the person who said so, "" if nobody did."""
 
-    kind: Literal["hold_ended"] = "hold_ended"
     at: Instant
     attempt_id: str
     fence: int
@@ -119,11 +91,9 @@ class HoldEnded:
     by: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShellOpened:
+class ShellOpened(Tagged, tag="shell_opened", since=4):
     """`by` gets a first shell in the attempt. That is news only to masters that went back to before `MarkDebugged`."""
 
-    kind: Literal["shell_opened"] = "shell_opened"
     at: Instant
     attempt_id: str
     fence: int
@@ -131,11 +101,9 @@ class ShellOpened:
     by: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepFinished:
+class StepFinished(Tagged, tag="step_finished"):
     """A step ended or was skipped. `stdout` and `stderr` have the size and hash of its output."""
 
-    kind: Literal["step_finished"] = "step_finished"
     at: Instant
     attempt_id: str
     fence: int
@@ -145,12 +113,13 @@ class StepFinished:
     stderr: StreamEnd | None = None
     usage: StepUsage | None = None  # of all its commands
 
+    def __post_init__(self) -> None:
+        _check_ended(self.result)
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Finished:
+
+class Finished(Tagged, tag="finished"):
     """The attempt ended, and the agent has verified that its processes are gone."""
 
-    kind: Literal["finished"] = "finished"
     at: Instant
     attempt_id: str
     fence: int
@@ -159,15 +128,20 @@ class Finished:
     reports: OutputsText = ""  # JSON: what the reports of its tests say
     notes: tuple[str, ...] = ()  # for people, such as "the cache was not stored: …"
 
+    def __post_init__(self) -> None:
+        _check_ended(self.result)
+        if self.result.state is State.SKIPPED:
+            raise ValueError("an attempt that was assigned is not skipped")
+        if any(text and not isinstance(json.loads(text), dict) for text in (self.outputs, self.reports)):
+            raise ValueError("outputs are an object")
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ArtifactStored:
+
+class ArtifactStored(Tagged, tag="artifact_stored", since=2):
     """An artifact is on the masters' disks. `bundle` is the SHA-256 of the index of its files, in hex.
 
     It is kept for `keep_ms`, or as long as the output of its run.
     """
 
-    kind: Literal["artifact_stored"] = "artifact_stored"
     at: Instant
     attempt_id: str
     fence: int
@@ -178,11 +152,9 @@ class ArtifactStored:
     keep_ms: Count | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheStored:
+class CacheStored(Tagged, tag="cache_stored", since=2):
     """The cache of a step is on the masters' disks, for later runs; `files_hash` is that of the files that it names."""
 
-    kind: Literal["cache_stored"] = "cache_stored"
     at: Instant
     attempt_id: str
     fence: int
@@ -193,7 +165,7 @@ class CacheStored:
     size: Count
 
 
-AttemptEvent = Annotated[
+AttemptEvent = (
     Accepted
     | AttemptWaits
     | StepStarted
@@ -203,6 +175,5 @@ AttemptEvent = Annotated[
     | StepFinished
     | Finished
     | ArtifactStored
-    | CacheStored,
-    Discriminator("kind"),
-]
+    | CacheStored
+)

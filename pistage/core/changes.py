@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal
 
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.model import AgentInfo
 from pistage.core.quotas import Quota
+from pistage.value import Frozen
 
 #: A task: the id of its run, and its position in it.
 TaskId = tuple[str, int]
 Placing = Literal["spread", "pack"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WaitingTask:
+class WaitingTask(Frozen):
     """A queued task. Times are milliseconds UTC.
 
     `created_at` is that of its run, and orders the waiting tasks. The task may be placed from `ready_at` on, and has
@@ -45,31 +44,27 @@ class WaitingTask:
         return self.run_id, self.position
 
 
-@dataclass(frozen=True, slots=True)
-class TaskQueued:
+class TaskQueued(Frozen, kw_only=False):
     """A task waits for a place, or something about a waiting task has changed."""
 
     task: WaitingTask
 
 
-@dataclass(frozen=True, slots=True)
-class TaskUnqueued:
+class TaskUnqueued(Frozen, kw_only=False):
     """A task no longer waits: it was cancelled, skipped or expired."""
 
     run_id: str
     position: int
 
 
-@dataclass(frozen=True, slots=True)
-class RunReprioritised:
+class RunReprioritised(Frozen, kw_only=False):
     """A run, and so all its waiting tasks, has a new priority."""
 
     run_id: str
     priority: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AttemptBegun:
+class AttemptBegun(Frozen):
     """A task was placed on an agent, where these resources are reserved until the attempt ends."""
 
     attempt_id: str
@@ -84,15 +79,13 @@ class AttemptBegun:
     project: str = DEFAULT_PROJECT
 
 
-@dataclass(frozen=True, slots=True)
-class AttemptEnded:
+class AttemptEnded(Frozen, kw_only=False):
     """An attempt ended, and its reserved resources are free again."""
 
     attempt_id: str
 
 
-@dataclass(frozen=True, slots=True)
-class RunBegun:
+class RunBegun(Frozen, kw_only=False):
     """A run started. Until its end it counts towards the limits of its queue, its group and its project."""
 
     run_id: str
@@ -102,15 +95,13 @@ class RunBegun:
     is_apart: bool = False  # it is untrusted, and so takes no place of a trusted run
 
 
-@dataclass(frozen=True, slots=True)
-class RunEnded:
+class RunEnded(Frozen, kw_only=False):
     """A run ended, and no longer counts towards any limit."""
 
     run_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentChanged:
+class AgentChanged(Frozen):
     """The current state of an agent. `reason` says why it is lost or draining. Without `projects` it is shared."""
 
     info: AgentInfo
@@ -122,15 +113,13 @@ class AgentChanged:
     projects: frozenset[str] | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class AgentRemoved:
+class AgentRemoved(Frozen, kw_only=False):
     """An agent was removed from the cluster."""
 
     agent_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueSettings:
+class QueueSettings(Frozen):
     """The settings of a queue: its priority, how many of its runs may run at one time, and how tasks are placed."""
 
     name: str
@@ -139,22 +128,19 @@ class QueueSettings:
     placing: Placing = "spread"
 
 
-@dataclass(frozen=True, slots=True)
-class QueueChanged:
+class QueueChanged(Frozen, kw_only=False):
     """A queue has new settings."""
 
     queue: QueueSettings
 
 
-@dataclass(frozen=True, slots=True)
-class QueuesCounted:
+class QueuesCounted(Frozen, kw_only=False):
     """How the limits of queues count runs: for each project, or, before projects are kept apart, all together."""
 
     is_by_project: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProjectChanged:
+class ProjectChanged(Frozen):
     """A project has new settings."""
 
     name: str
@@ -162,8 +148,7 @@ class ProjectChanged:
     uses_shared_agents: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class StoredChanged:
+class StoredChanged(Frozen, kw_only=False):
     """The size of a project's output, artifacts and caches has changed."""
 
     project: str

@@ -7,10 +7,10 @@ clocks run, and changes when one of them is set. All times are milliseconds, wal
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import limits
+from pistage.value import Frozen
 
 #: How long a reading is valid. If a master is down, its clock may be set without notice.
 READING_MS: Final = 3_600_000
@@ -23,8 +23,7 @@ _SURE_AFTER_MS: Final = 3_600_000
 STARTING_MS: Final = 120_000
 
 
-@dataclass(frozen=True, slots=True)
-class Reading:
+class Reading(Frozen, kw_only=False):
     """The base of another clock, measured by a round trip at `at_ms`, with an error of at most `error_ms`."""
 
     base_ms: int

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from pistage.core import codec
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DebugMark:
+class DebugMark(Frozen):
     """Who had a shell, and when and where the first one was. `run` is a title, such as CI#12.
 
     `is_of_cause`: its run comes after one with the mark, so no retry is rid of it.

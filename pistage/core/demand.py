@@ -6,7 +6,6 @@ Tasks with equal requirements have a demand with equal JSON, by which the schedu
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core import codec
@@ -17,6 +16,7 @@ from pistage.core.plans.secrets import kept_passwords
 from pistage.core.plans.users import is_root, numbers_of
 from pistage.core.runtimes import WITH_IMAGES
 from pistage.core.values.structures import INSIDE
+from pistage.value import Frozen, replace
 
 _FEATURES: Final = {
     Feature.WORKSPACE: "shared workspaces",
@@ -46,8 +46,7 @@ REFUSALS: Final[Mapping[str, str]] = {
 PROGRAMS: Final = {Feature.CHECKOUT: "git", Feature.LFS: "git-lfs"}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Demand:
+class Demand(Frozen):
     """The resources to reserve for a task, and the properties that its agent must have.
 
     `whole` is what the agent must have in total. For a task of a gang it is the most that any task of the gang asks

@@ -54,7 +54,7 @@ LEGS_MAX: Final = 1_000  # of a matrix; making them is one entry of the Raft log
 RUN_TASKS_MAX: Final = 5_000  # of a run with all its legs; each change of a run may read all of them
 
 # --- execution -------------------------------------------------------------------------------------------
-TASK_TIMEOUT_DEFAULT_S: Final = 3_600
+TASK_TIMEOUT_DEFAULT_S: Final = 3_600.0
 TASK_TIMEOUT_MAX_S: Final = 7 * 24 * 3_600
 HOLD_MAX_S: Final = 24 * 3_600  # for which a failed step keeps its container and its reservation
 HOLDS_MAX: Final = 100  # of one attempt
@@ -251,7 +251,7 @@ DEBUGGERS_MAX: Final = 50  # people who have had a shell in one run
 ENTRY_BYTES_MAX: Final = 8 * MIB  # enough for a plan and its document; masters send an entry in one message
 UNCOMMITTED_BYTES_MAX: Final = 64 * MIB  # beyond that requests get 503 with Retry-After
 APPLY_BATCH_MAX: Final = 256
-RECENT_PLANS_BYTES_MAX: Final = 512 * KIB  # of text, in each place that keeps plans for their next run
+RECENT_PLANS_BYTES_MAX: Final = 512 * KIB  # of the texts of definitions that the planner keeps parsed
 PEER_MESSAGE_BYTES_MAX: Final = 16 * MIB  # an append of 1 MiB, or of one entry that is larger
 PEER_QUEUE_BYTES_MAX: Final = 32 * MIB  # beyond that messages to the master are dropped, and Raft repeats them
 

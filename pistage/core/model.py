@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Final
 
-from pydantic import Field
+from msgspec import Meta
 
 from pistage.core.limits import LEASE_MAX_S
 from pistage.core.plans.plan import FailureClass
+from pistage.value import Frozen, field
 
 COUNT_MAX: Final = 1 << 53
 INSTANT_MAX: Final = 253_402_300_799_999  # the end of the year 9999, where Python's and RFC 3339's dates end
 #: Milliseconds UTC, from another process.
-Instant = Annotated[int, Field(ge=0, le=INSTANT_MAX)]
+Instant = Annotated[int, Meta(ge=0, le=INSTANT_MAX)]
 #: A number from another process. It is exact in JSON and SQLite, and so are sums of such numbers.
-Count = Annotated[int, Field(ge=0, le=COUNT_MAX)]
+Count = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 
 
 class State(StrEnum):
@@ -112,8 +112,7 @@ class Starter(StrEnum):
     REPOSITORY = "repository"  # a push, a tag or a pull request
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Trigger:
+class Trigger(Frozen):
     """What started a run.
 
     `name` is that of the schedule, webhook or repository, or `name#42` of the run that ended. `nominal` is the time of
@@ -128,8 +127,7 @@ class Trigger:
     depth: Count = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Capacity:
+class Capacity(Frozen):
     """What an agent offers to tasks: thousandths of a core, bytes, devices, and the number of tasks at one time."""
 
     cpus_milli: Count
@@ -138,8 +136,7 @@ class Capacity:
     slots: Count = 1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentInfo:
+class AgentInfo(Frozen):
     """The description that an agent sends when it registers.
 
     `incarnation` is new at each start of the process, so that masters notice a restart.
@@ -160,11 +157,10 @@ class AgentInfo:
     ignores_images: bool = False  # `dev` without an engine: steps run in a sandbox, and the run says so
     refuses_untrusted: bool = False  # it is kept free of untrusted runs
     refuses: tuple[str, ...] = ()  # names of each `Trait` that its runtime cannot give
-    lease_s: Annotated[int, Field(ge=0, le=LEASE_MAX_S)] = 0  # it needs a lease this long, if the masters' is shorter
+    lease_s: Annotated[int, Meta(ge=0, le=LEASE_MAX_S)] = 0  # it needs a lease this long, if the masters' is shorter
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StreamEnd:
+class StreamEnd(Frozen):
     """The size of a finished stream of output in bytes, its SHA-256 in hex, and how many bytes are missing."""
 
     length: Count
@@ -172,11 +168,10 @@ class StreamEnd:
     missing: Count = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Result:
+class Result(Frozen):
     """How an attempt or a step ended; `failure` is None exactly when the state is succeeded, cancelled or skipped."""
 
     state: State
     failure: FailureClass | None = None
-    exit_code: Annotated[int, Field(ge=-(1 << 31), lt=1 << 32)] | None = None
+    exit_code: Annotated[int, Meta(ge=-(1 << 31), lt=1 << 32)] | None = None
     reason: str = ""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 from urllib.parse import SplitResult, urlsplit
 
 from pistage.core import limits
 from pistage.core.addresses import literal_in
+from pistage.core.since import Since
+from pistage.value import Frozen, Hidden, field
 
 
 class End(StrEnum):
@@ -28,8 +29,7 @@ ENDS_DEFAULT: Final = (End.FAILED, End.LOST)
 ON_APPROVAL: Final = "approval"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Notify:
+class Notify(Frozen):
     """An item of `notify` in a definition: send a notice to the receiver called `to`, or to `url`, after these ends.
 
     Without `on` those of the receiver apply, else failed and lost. Without `body` that of the receiver, else a JSON
@@ -37,14 +37,13 @@ class Notify:
     """
 
     to: str = ""
-    url: str = field(default="", repr=False)
+    url: Hidden[str] = ""
     on: tuple[End, ...] = ()
     body: str = ""
-    on_approval: bool = False
+    on_approval: Annotated[bool, Since(4)] = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Receiver:
+class Receiver(Frozen):
     """A receiver of notices about runs of a project: of all pipelines (None), or of those in `pipelines`.
 
     Definitions that name it in `notify` also send notices to it. `url`, `headers` and `secret` may contain credentials:
@@ -52,15 +51,15 @@ class Receiver:
     them, and what is left here is for people.
     """
 
-    url: str = field(repr=False)
+    url: Hidden[str]
     on: tuple[End, ...] = ENDS_DEFAULT
     pipelines: tuple[str, ...] | None = None
     body: str = ""
-    headers: Mapping[str, str] = field(default_factory=dict, repr=False)
-    secret: str = field(default="", repr=False)
+    headers: Hidden[Mapping[str, str]] = field(default_factory=dict)
+    secret: Hidden[str] = ""
     kept_as: tuple[str, str] | None = None
-    on_approval: bool = False  # it is also told when a task waits for an approval
-    allows_untrusted: bool = False  # strangers may name it, and so write what is sent
+    on_approval: Annotated[bool, Since(4)] = False  # it is also told when a task waits for an approval
+    allows_untrusted: Annotated[bool, Since(5)] = False  # strangers may name it, and so write what is sent
 
     def is_told_of(self, pipeline: str, end: str) -> bool:
         """Whether it gets a notice about this end, or about ON_APPROVAL, without being named by the definition."""

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 _NAMED_MAX = 20
 #: States of tasks that must run again. A skipped task is not among them: its state follows from other tasks.
 _FAILED = frozenset({State.FAILED, State.LOST, State.CANCELLED})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndedTask:
+class EndedTask(Frozen):
     """A task of the run to retry: how it ended, what it needs, and its gang, the tasks that share its agent."""
 
     name: str

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 
 from pistage.core.model import Count
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Quota:
+class Quota(Frozen):
     """The most that a project may use; None is no limit. Cores, memory and GPUs are those that its tasks reserve."""
 
     runs: Count | None = None

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
 
 from pistage.core import limits
+from pistage.core.since import Since
+from pistage.value import Frozen
 
 #: The name for the retention of all pipelines of a project that have none of their own.
 ALL_PIPELINES: Final = "*"
@@ -23,8 +24,7 @@ _UNITS_OF_TIME: Final = ((86_400_000, "day"), (3_600_000, "hour"), (60_000, "min
 _UNITS_OF_SIZE: Final = ((limits.GIB, "GiB"), (limits.MIB, "MiB"), (limits.KIB, "KiB"))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Retention:
+class Retention(Frozen):
     """How much output of a pipeline's ended runs is kept. None means no limit.
 
     All limits apply at the same time, and the oldest runs go first. Pinned runs stay and do not count. The newest run
@@ -34,8 +34,8 @@ class Retention:
     age_ms: int | None = AGE_DEFAULT_MS  # since the run ended
     bytes_max: int | None = None
     runs_max: int | None = None
-    history_age_ms: int | None = None  # how long the runs themselves are kept; for ever by default
-    history_runs_max: int | None = None
+    history_age_ms: Annotated[int | None, Since(2)] = None  # how long the runs themselves are kept; for ever by default
+    history_runs_max: Annotated[int | None, Since(2)] = None
 
     @property
     def history(self) -> Retention | None:
@@ -45,8 +45,7 @@ class Retention:
         return Retention(age_ms=self.history_age_ms, runs_max=self.history_runs_max)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndedRun:
+class EndedRun(Frozen):
     """An ended run whose output still exists. Times are milliseconds UTC.
 
     `is_read`: another run kept tasks of this one and shows their output; that run is pinned or has not ended. The
@@ -60,24 +59,21 @@ class EndedRun:
     is_read: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Kept:
+class Kept(Frozen):
     """The number of a pipeline's ended runs that have output, and its size. Pinned runs are not counted."""
 
     runs: int
     output_bytes: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Drop:
+class Drop(Frozen):
     """A run whose output is to be dropped, and the reason, for people."""
 
     run_id: str
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RetentionDecision:
+class RetentionDecision(Frozen):
     """The drops among the given runs, what is kept after them, and whether the decision is final."""
 
     drops: tuple[Drop, ...]

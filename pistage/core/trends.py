@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from statistics import median
 from typing import Any, Final
 
 from pistage.core.model import State
 from pistage.core.reports import passed_on_repeat
+from pistage.value import Frozen
 
 _DECIDED: Final = frozenset({State.SUCCEEDED, State.FAILED, State.LOST})
 _HALF_MIN: Final = 3  # fewer durations are chance, not a trend
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Timing:
+class Timing(Frozen):
     """How a run, a task or a step stands, and how long it took; None unless it began and ended."""
 
     state: str
@@ -53,8 +52,7 @@ def median_s(durations_ms: Sequence[int]) -> float | None:
     return median(durations_ms) / 1000 if durations_ms else None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReportOfRun:
+class ReportOfRun(Frozen):
     """The summary of an attempt's reports. Runs with the same `subject` have tested the same code."""
 
     run_id: str

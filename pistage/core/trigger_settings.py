@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
 from math import isfinite
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from pistage.core import limits
 from pistage.core.model import State
+from pistage.core.since import Since
+from pistage.value import Frozen, field
 
 WINDOW_DEFAULT_MS: Final = 24 * 3_600_000
 
@@ -35,8 +36,7 @@ def problem_of_stored(parameters: object) -> str | None:
     return f"what is nested deeper than {limits.DOCUMENT_DEPTH_MAX} levels cannot be kept: write it as text"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Webhook:
+class Webhook(Frozen):
     """Which deliveries of a webhook make a run, and with which parameters.
 
     `inputs` has an expression for each input; `parameters` are given to each run in addition. A delivery makes a run
@@ -48,12 +48,12 @@ class Webhook:
 
     inputs: Mapping[str, str] = field(default_factory=dict)
     parameters: Mapping[str, Any] = field(default_factory=dict)
-    written: str = ""  # the parameters as written: see `core.values.parameters.to_stored`
+    written: Annotated[str, Since(2)] = ""  # the parameters as written: see `core.values.parameters.to_stored`
     when: Mapping[str, tuple[Any, ...]] = field(default_factory=dict)
     events: tuple[str, ...] = ()
     window_ms: int = WINDOW_DEFAULT_MS
-    untrusted: bool | Mapping[str, tuple[Any, ...]] = False
-    changes: tuple[str, ...] = ()
+    untrusted: Annotated[bool | Mapping[str, tuple[Any, ...]], Since(2)] = False
+    changes: Annotated[tuple[str, ...], Since(3)] = ()
 
 
 class Ending(StrEnum):
@@ -64,8 +64,7 @@ class Ending(StrEnum):
     ENDED = "ended"  # in any way, also cancelled
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class After:
+class After(Frozen):
     """A definition is run after each run of `pipeline` that ends in this way.
 
     Of a repository's pipeline the runs of the default branch count, unless there are patterns of `branches` or `tags`.
@@ -73,8 +72,8 @@ class After:
 
     pipeline: str
     state: Ending = Ending.SUCCEEDED
-    branches: tuple[str, ...] = ()
-    tags: tuple[str, ...] = ()
+    branches: Annotated[tuple[str, ...], Since(4)] = ()
+    tags: Annotated[tuple[str, ...], Since(4)] = ()
 
     def is_met_by(self, state: State) -> bool:
         """Whether a run that ended in `state` matches."""
@@ -87,10 +86,9 @@ class After:
                 return state.is_terminal
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AfterRule:
+class AfterRule(Frozen):
     """After which runs a definition is run, and the parameters for it."""
 
     afters: tuple[After, ...]
     parameters: Mapping[str, Any] = field(default_factory=dict)
-    written: str = ""  # the parameters as written: see `core.values.parameters.to_stored`
+    written: Annotated[str, Since(2)] = ""  # the parameters as written: see `core.values.parameters.to_stored`

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.model import Count
 from pistage.core.plans.plan import Resources
 from pistage.core.values.sizes import size_text
+from pistage.value import Frozen
 
 _LITTLE, _NEARLY_ALL = 0.25, 0.9  # of a reservation
 #: Less than this is not worth a change of the definition.
@@ -18,8 +18,7 @@ _SPARE_CPUS_MIN: Final = 1.0
 _TELLING_MS: Final = 10_000
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepUsage:
+class StepUsage(Frozen):
     """The processor time of all of a step's processes, and the most resident memory that they had at one time."""
 
     cpu_ms: Count
@@ -32,8 +31,7 @@ class StepUsage:
         return StepUsage(cpu_ms=self.cpu_ms + other.cpu_ms, memory_bytes=max(self.memory_bytes, other.memory_bytes))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepLoad:
+class StepLoad(Frozen):
     """What a step needed while it ran: its peak memory, and its mean number of processors; 0 if it was short."""
 
     memory_bytes: int = 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
 from types import MethodType, SimpleNamespace
 from typing import Any
 
@@ -18,6 +17,7 @@ from pistage.master.api.runs import sources
 from pistage.master.web.console import PAGES
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import OPEN, Permission
+from pistage.value import Frozen, replace
 
 LOGIN_PATH = "/api/v1/session"
 PEER_PATHS = "/raft/"
@@ -27,13 +27,12 @@ _OPEN = {route.template for route in routes.declared_routes() if route.permissio
 OPEN_ROUTES = frozenset({*_OPEN, *HOOK_PATHS, "/console/{file}", *PAGES}) - OPEN_PATHS - {LOGIN_PATH}
 
 
-@dataclass(frozen=True, slots=True)
-class Exchange:
+class Exchange(Frozen, kw_only=False):
     """The types of the answers of a route, and of its body."""
 
     answers: Mapping[int, Any]
     body: Any = None
-    needs_body: bool = field(default=True, kw_only=True)
+    needs_body: bool = True
 
 
 EXCHANGES = {

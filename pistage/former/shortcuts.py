@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
-from pydantic import TypeAdapter
+import msgspec
 
 FIRST_INSTANCES: Final = 0
 IMPORT: Final = re.compile(rb"^import ?(\{.*?\}) ?from ?'(\..+?)'$", re.MULTILINE)
@@ -29,8 +29,8 @@ def first_init(cls: type, *, is_keyword_only: bool, real: Callable[[], Callable[
 
 
 def schema_of(kind: Any) -> Schema:
-    """The schema that pydantic makes for `kind`."""
-    return dict(TypeAdapter(kind).core_schema)
+    """The JSON Schema of `kind`."""
+    return msgspec.json.schema(kind)
 
 
 def as_sent(name: str, content: bytes) -> bytes:

@@ -12,7 +12,6 @@ import shutil
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -29,6 +28,7 @@ from pistage.master.state.directories import locked, sync_directory
 from pistage.master.state.layout import MasterPath, OnRepair, find_entries, find_undeclared, state_path
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.snapshots import copy_state, read_position
+from pistage.value import Frozen, replace
 
 #: Nobody knows how many runs a pipeline had after the state was saved: these many numbers are not used again.
 _SKIPPED_MIN, _SKIPPED_PER_S = 10_000, 10
@@ -36,16 +36,14 @@ _COPY_BYTES: Final = 1 << 20
 _SHA256_BYTES: Final = 32  # appended to snapshots that the API sends; no SQLite page is that small
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GroupDescription:
+class GroupDescription(Frozen):
     """A group of masters: its id, and its members' ids and URLs."""
 
     group_id: str
     members: Mapping[str, str]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MasterFiles:
+class MasterFiles(Frozen):
     """The undamaged contents of a master's directory: a Raft log, and the state that belongs to it."""
 
     identity: Identity
@@ -58,8 +56,7 @@ class MasterFiles:
     generation: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PreparedMaster:
+class PreparedMaster(Frozen):
     """A master that is ready to start. `aside` has the former data."""
 
     identity: Identity
@@ -67,8 +64,7 @@ class PreparedMaster:
     aside: Path | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RestoreChoices:
+class RestoreChoices(Frozen):
     """How to restore. `is_replacing` moves a master aside that is there; `skipped_numbers` is estimated unless set."""
 
     is_trial: bool = False

@@ -7,7 +7,6 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -62,7 +61,6 @@ from pistage.master.output.sealer import Sealer
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.recent_plans import RecentPlans
 from pistage.master.planning.resolver import Resolver
 from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.remotes import Remotes
@@ -76,7 +74,6 @@ from pistage.master.secrets.rsa_keys import RsaKeys
 from pistage.master.secrets.store import SecretStore
 from pistage.master.secrets.stored_passwords import StoredPasswords
 from pistage.master.secrets.vault import VaultReader
-from pistage.master.sso.provider import IdentityProvider, provider_of
 from pistage.master.sso.refusal_page import explain_to_people
 from pistage.master.state.directories import locked, refuse_unless_space
 from pistage.master.state.layout import MasterPath
@@ -97,6 +94,10 @@ from pistage.master.web.credentials import credential_of
 from pistage.master.web.outbound import OutboundHttp
 from pistage.master.web.permissions import Permission, Permissions
 from pistage.master.web.server import PortTls, listening
+from pistage.value import replace
+
+if TYPE_CHECKING:
+    from pistage.master.sso.provider import IdentityProvider
 
 if TYPE_CHECKING:
     from pistage.master.tls.certificates import MasterCertificates
@@ -158,7 +159,10 @@ class Master:
                 hint="set lease to several times the heartbeat",
             )
         AddressRules.of(self._settings.notice_allow)  # raises PistageError before anything is opened
-        self._identity_provider = provider_of(self._settings, has_token=bool(self._token))
+        if self._settings.sso is not None:
+            from pistage.master.sso.provider import provider_of  # noqa: PLC0415 - most masters have none
+
+            self._identity_provider = provider_of(self._settings, has_token=bool(self._token))
         if (key_file := self._settings.cluster_key_file) is not None:
             self._cluster_keys = read_cluster_keys(key_file)
         self.url = bootstrap.advertised_url(self._settings)
@@ -445,7 +449,6 @@ def _planner(
         takes_working_trees=takes_working_trees,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
         knows_fingerprints=lambda: replica.command_version >= versions.RESULTS_SINCE,
-        recent=RecentPlans(replica.reader),
     )
 
 

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
 
 from pistage.raft.log import Base
 from pistage.raft.messages import Entry, Message
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HardState:
+class HardState(Frozen):
     """What a node must never forget (figure 2): the term it is in, and whom it voted for there."""
 
     term: int = 0
     vote: str | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Persist:
+class Persist(Frozen):
     """Write all of this in one transaction, after every earlier one, sync, then say `Durable(seq, term, last_index)`.
 
     In this order: `install` empties the log and makes its snapshot the state; `base` drops the entries it covers;
@@ -35,23 +33,20 @@ class Persist:
     entries: tuple[Entry, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Send:
+class Send(Frozen):
     """Send once `Persist(after_seq)` is durable; at once if None. May be lost; must not be altered."""
 
     message: Message
     after_seq: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Apply:
+class Apply(Frozen):
     """These are committed and durable here: apply them in order, all kinds, then say `Applied`."""
 
     entries: tuple[Entry, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReadReady:
+class ReadReady(Frozen):
     """The read `token` may be served from a state at `index` or later, and from no older one."""
 
     token: int
@@ -72,8 +67,7 @@ class Refusal(StrEnum):
     TIMED_OUT = "timed_out"  # the leader did not answer a forwarded read
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reply:
+class Reply(Frozen):
     """The answer to a request. Taken: the first entry is at (`index`, `term`), and is done when that is applied.
 
     If another term's entry is applied at `index`, the request is lost and was not done.
@@ -86,8 +80,7 @@ class Reply:
     leader: str | None = None  # the node to ask instead, if it is known
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InstallSnap:
+class InstallSnap(Frozen):
     """Fetch a snapshot at `index` or later from `source`; then `SnapInstalled` or `SnapFailed`.
 
     It takes the place of an earlier one that has not ended: there is another leader.
@@ -106,8 +99,7 @@ class RoleName(StrEnum):
     LEADER = "leader"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoleChanged:
+class RoleChanged(Frozen):
     """Role, term or known leader changed."""
 
     role: RoleName
@@ -115,8 +107,7 @@ class RoleChanged:
     leader: str | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Fatal:
+class Fatal(Frozen):
     """Going on could break a promise: stop the process, and say why. The core is deaf from here on."""
 
     reason: str

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 from operator import attrgetter
 
 from pistage.raft.messages import Entry, EntryKind
 from pistage.raft.quorum import EMPTY, Membership
+from pistage.value import Frozen
 
 _term = attrgetter("term")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Base:
+class Base(Frozen):
     """A place of the log that is covered by a state: its index and term, and the membership as of there (§7)."""
 
     index: int = 0

@@ -6,9 +6,10 @@ Every message names its sender, its receiver and the sender's term; there is no 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, get_args
+
+from pistage.value import Frozen
 
 _ENTRY_BYTES: Final = 128
 
@@ -21,8 +22,7 @@ class EntryKind(StrEnum):
     CONFIG = "config"  # a new membership, in force from the moment it is appended (§4.1 of the dissertation)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Entry:
+class Entry(Frozen):
     """One place of the log. Two entries with the same index and term are the same entry (§5.3)."""
 
     index: int
@@ -36,14 +36,12 @@ def weight_of(payloads: Iterable[bytes]) -> int:
     return sum(len(payload) + _ENTRY_BYTES for payload in payloads)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Message:
+class _Message(Frozen):
     src: str
     dst: str
     term: int  # the sender's, when it was sent
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PreVote(_Message):
     """Would you vote for me in term + 1? Asking changes nobody's term (§9.6 of the dissertation)."""
 
@@ -51,7 +49,6 @@ class PreVote(_Message):
     last_term: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PreVoteResp(_Message):
     """`for_term` is the term that was asked for, so that an answer to an older question is known as such."""
 
@@ -59,7 +56,6 @@ class PreVoteResp(_Message):
     is_granted: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Vote(_Message):
     """Vote for me in this term (§5.2). `is_transfer` says that the leader asked for it: its lease is no obstacle."""
 
@@ -68,14 +64,12 @@ class Vote(_Message):
     is_transfer: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class VoteResp(_Message):
     """A grant is a promise: it leaves only after the vote is durable."""
 
     is_granted: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Append(_Message):
     """Entries that follow (`prev_index`, `prev_term`); none of them is a probe, or news of `commit` (§5.3)."""
 
@@ -85,14 +79,12 @@ class Append(_Message):
     commit: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AppendResp(_Message):
     """`match_index`: I hold the leader's log through here, durably. A promise, like a vote."""
 
     match_index: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class AppendReject(_Message):
     """I do not hold (`prev_index`, its term). No entry of mine at or below `hint_index` has a term above `hint_term`.
 
@@ -104,7 +96,6 @@ class AppendReject(_Message):
     hint_term: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat(_Message):
     """The leader is here. `round` is the newest round of reads; `digest` is of the leader's state at `applied`."""
 
@@ -115,7 +106,6 @@ class Heartbeat(_Message):
     same_at: int = 0  # the newest index at which a majority was found to have this leader's state
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class HeartbeatResp(_Message):
     """Sent past the disk's queue: it says that the sender is in this term, not that its disk works."""
 
@@ -126,19 +116,16 @@ class HeartbeatResp(_Message):
     differs: bool = False  # and whether it was ever found not to be
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class TimeoutNow(_Message):
     """Campaign at once; I hand over (§3.10 of the dissertation)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ReadIndex(_Message):
     """A follower asks how far it must have applied before it may answer a read. `ticket` is never used twice."""
 
     ticket: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ReadIndexResp(_Message):
     """The answer to `ticket`: apply through `index`, then read."""
 
@@ -146,7 +133,6 @@ class ReadIndexResp(_Message):
     index: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class SnapOffer(_Message):
     """My log begins after `index` and you are behind that: fetch a snapshot at `index` or later (§7)."""
 

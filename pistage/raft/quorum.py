@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
+from msgspec.structs import force_setattr
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Membership:
+from pistage.value import Frozen, replace
+
+
+class Membership(Frozen):
     """A membership. Learners receive the log and decide nothing. Both are kept sorted: equal sets are equal values."""
 
     voters: tuple[str, ...] = ()
@@ -18,7 +20,7 @@ class Membership:
 
     def __post_init__(self) -> None:
         for name in ("voters", "learners"):
-            object.__setattr__(self, name, tuple(sorted(set(getattr(self, name)))))
+            force_setattr(self, name, tuple(sorted(set(getattr(self, name)))))
         if both := set(self.voters) & set(self.learners):
             raise ValueError(f"both voter and learner: {sorted(both)}")
 
@@ -58,8 +60,7 @@ class ChangeKind(StrEnum):
     REMOVE = "remove"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Change:
+class Change(Frozen):
     """One member, one step. Any two majorities before and after one step share a member (§4.1)."""
 
     kind: ChangeKind

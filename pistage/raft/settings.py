@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RaftSettings:
+class RaftSettings(Frozen):
     """Times are in ticks; an election begins after `election_ticks` to twice that without a leader."""
 
     heartbeat_ticks: int = 2

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from pistage.raft import actions as a
@@ -16,6 +15,7 @@ from pistage.raft.messages import Entry
 from pistage.raft.progress import FollowerProgress
 from pistage.raft.settings import RaftSettings
 from pistage.raft.writes import Writes
+from pistage.value import Frozen
 
 if TYPE_CHECKING:
     from random import Random
@@ -203,16 +203,14 @@ class Leadership:
         return progress.match > 0 and progress.match + node.settings.promote_lag_max >= node.log.last_index
 
 
-@dataclass(frozen=True, slots=True)
-class Handover:
+class Handover(Frozen, kw_only=False):
     """The next leader, and until when we wait for it to take over; meanwhile proposals are refused."""
 
     target: str
     due_tick: int
 
 
-@dataclass(frozen=True, slots=True)
-class WaitingRead:
+class WaitingRead(Frozen, kw_only=False):
     """A read that waits at the leader."""
 
     node_id: str | None  # None: here

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+
+from pistage.value import Mutable
 
 
-@dataclass(slots=True)
-class _Write:
+class _Write(Mutable, kw_only=False):
     seq: int
     last_index: int  # how much of the log, as it is now, is durable with this write
     tick: int

@@ -8,7 +8,6 @@ The root lists both; its digest names the bundle. No block has more than `BLOCK_
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from hashlib import sha256
 from typing import Any, Final
@@ -16,6 +15,7 @@ from typing import Any, Final
 from pistage.core import limits
 from pistage.core.paths.containment import is_clean
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 from pistage.wire.packing import pack_value, unpack_value
 
 BLOCK_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX
@@ -32,8 +32,7 @@ class FileKind(IntEnum):
     LINK = 2
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BundleEntry:
+class BundleEntry(Frozen):
     """A file, directory or symbolic link. Its `path` is relative; bytes that are no UTF-8 are surrogates in it."""
 
     path: str
@@ -45,8 +44,7 @@ class BundleEntry:
     is_growing: bool = False  # for who reads the file: its first `size` bytes are enough. It is not stored
 
 
-@dataclass(frozen=True, slots=True)
-class FileBlock:
+class FileBlock(Frozen, kw_only=False):
     """A block by its SHA-256, and its length in bytes."""
 
     digest: bytes
@@ -58,8 +56,7 @@ class FileBlock:
         return self.digest.hex()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BundleRoot:
+class BundleRoot(Frozen):
     """The content of a bundle: the blocks of its files, and those of its entries. `size` is that of all files.
 
     `top` is the directory below the workspace that all of them were in, and that their paths begin at.

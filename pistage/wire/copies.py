@@ -7,16 +7,15 @@ from then on.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
 from operator import attrgetter
 from typing import Any, Final
 
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 from pistage.wire.packing import pack_value, unpack_value
 
 
-@dataclass(frozen=True, slots=True)
-class Extent:
+class Extent(Frozen, kw_only=False):
     """How much output of a run a master has: the number of records in its index, and the term of the last one."""
 
     run_id: str
@@ -29,8 +28,7 @@ class Extent:
         return (self.term, self.count)
 
 
-@dataclass(frozen=True, slots=True)
-class RecordBatch:
+class RecordBatch(Frozen, kw_only=False):
     """Records of a run from number `start` on, with their bytes. `before` is the record before them, b"" if none.
 
     `stubs` are pairs of attempt and stub, and replace the bytes of attempts that only the archive has.
@@ -44,30 +42,26 @@ class RecordBatch:
     stubs: tuple[tuple[str, bytes], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Fit:
+class Fit(Frozen, kw_only=False):
     """Whether a batch follows what the master has. `count` is the length of its copy then, else where to try next."""
 
     is_taken: bool
     count: int
 
 
-@dataclass(frozen=True, slots=True)
-class Extents:
+class Extents(Frozen, kw_only=False):
     """The answer to Survey and Inventory."""
 
     extents: tuple[Extent, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Copied:
+class Copied(Frozen, kw_only=False):
     """The answer to Copy: a Fit for each batch."""
 
     fits: tuple[Fit, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Fetched:
+class Fetched(Frozen, kw_only=False):
     """The answer to Fetch: the next records with their bytes; if the records before differ, only `fit` counts."""
 
     fit: Fit
@@ -76,16 +70,14 @@ class Fetched:
     stubs: tuple[tuple[str, bytes], ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Survey:
+class Survey(Frozen, kw_only=False):
     """Asks how much output of these runs there is."""
 
     term: int
     run_ids: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Inventory:
+class Inventory(Frozen, kw_only=False):
     """Asks for all runs with output, the newest first: at most `limit` before run `before`, "" for the newest."""
 
     term: int
@@ -93,16 +85,14 @@ class Inventory:
     limit: int
 
 
-@dataclass(frozen=True, slots=True)
-class Copy:
+class Copy(Frozen, kw_only=False):
     """Asks to store these batches."""
 
     term: int
     batches: tuple[RecordBatch, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Fetch:
+class Fetch(Frozen, kw_only=False):
     """Asks for the records from `start` on. `before` is the record before them in the leader's copy."""
 
     term: int
@@ -115,10 +105,8 @@ CopyQuestion = Survey | Inventory | Copy | Fetch
 CopyAnswer = Extents | Copied | Fetched
 
 _QUESTIONS: Final[tuple[type[Any], ...]] = (Survey, Inventory, Copy, Fetch)
-_VALUES: Final = {
-    kind: attrgetter(*(field.name for field in fields(kind)))
-    for kind in (*_QUESTIONS, Fetched, Extent, RecordBatch, Fit)
-}
+_RECORDS: Final[tuple[type[Any], ...]] = (*_QUESTIONS, Fetched, Extent, RecordBatch, Fit)
+_VALUES: Final = {kind: attrgetter(*kind.__struct_fields__) for kind in _RECORDS}
 
 
 def pack_copy_question(group_id: str, question: CopyQuestion) -> bytes:

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from dataclasses import dataclass, replace
 from typing import Any
 
 from pistage.core import codec
 from pistage.core.model import Instant
+from pistage.value import Frozen, replace
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AcceptedDelivery:
+class AcceptedDelivery(Frozen):
     """A delivery whose signature was correct.
 
     `payload` is JSON with only the values that the webhook uses; without one, `refusal` says why. `proof` shows the

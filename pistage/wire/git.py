@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from dataclasses import dataclass, field
+
+from pistage.value import Frozen, Hidden
 
 CHECKOUT_PATH = "/agent/v1/checkouts"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GitRemote:
+class GitRemote(Frozen):
     """A repository at an HTTP or HTTPS `url`. `authority` is the PEM of who vouches for it; "" for the system's."""
 
     url: str
     username: str = ""
-    password: str = field(default="", repr=False)
-    authority: str = field(default="", repr=False)
+    password: Hidden[str] = ""
+    authority: Hidden[str] = ""
 
     @property
     def authorization(self) -> str:
@@ -23,8 +23,7 @@ class GitRemote:
         return f"Basic {b64encode(f'{self.username}:{self.password}'.encode()).decode()}" if self.password else ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckoutRequest:
+class CheckoutRequest(Frozen):
     """The attempt that begins with a checkout, and the process of the agent that has it."""
 
     attempt_id: str
@@ -33,8 +32,7 @@ class CheckoutRequest:
     submodule: str = ""  # its address; "" for the repository of the run
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckoutAccess:
+class CheckoutAccess(Frozen):
     """What an attempt fetches from. It shares mirrors only with those of the same `repository_id` and `stranger`."""
 
     remote: GitRemote

@@ -6,11 +6,11 @@ import base64
 import hashlib
 import hmac
 import json
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, Hidden
 
 #: Where an invitation is accepted.
 JOIN_PATH: Final = "/agent/v1/join"
@@ -20,13 +20,12 @@ PROOF: Final = "Pistage-Agent-Proof"
 _PREFIX: Final = "pistage-agent-"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Invitation:
+class Invitation(Frozen):
     """What `pistage agent token` prints, and `pistage serve --role agent --join` takes."""
 
     masters: tuple[str, ...]
     authority: str = ""  # as `tls_ca` of agents has it
-    secret: str = field(repr=False)
+    secret: Hidden[str]
 
     def line(self) -> str:
         """The invitation as one word."""

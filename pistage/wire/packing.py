@@ -36,7 +36,7 @@ def continue_ids_after(last: str) -> None:
 
 
 def pack_value(value: Any) -> bytes:
-    """Plain values (no dataclass) as msgpack."""
+    """Plain values (see `codec.to_plain`) as msgpack."""
     packed: bytes = msgpack.packb(value, use_bin_type=True)
     return packed
 
@@ -54,15 +54,3 @@ def unpack_value(raw: bytes) -> Any:
         return msgpack.unpackb(raw, raw=False)
     except (ValueError, msgpack.UnpackException) as error:
         raise PistageError(Code.INVALID, f"not msgpack: {error}") from None
-
-
-def end_of_value(raw: bytes, start: int) -> int:
-    """Where the packed value ends that begins at `start`. PistageError `invalid` if none does."""
-    reader = msgpack.Unpacker(max_buffer_size=len(raw))
-    try:
-        reader.feed(raw[start:])
-        reader.skip()
-    except (ValueError, msgpack.UnpackException) as error:
-        raise PistageError(Code.INVALID, f"not msgpack: {error}") from None
-    end: int = start + reader.tell()
-    return end

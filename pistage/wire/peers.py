@@ -7,7 +7,6 @@ kind, payload]`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
 from functools import cache
 from operator import attrgetter
 from typing import Any, Final, get_args, get_origin, get_type_hints
@@ -17,13 +16,13 @@ from pistage.core.model import Instant
 from pistage.errors import Code, PistageError
 from pistage.raft.messages import Append, Entry, EntryKind, Message
 from pistage.raft.quorum import Membership
+from pistage.value import Frozen
 from pistage.wire.packing import pack_value, unpack_value
 
 PEER_PROTOCOL: Final = 1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PeerHello:
+class PeerHello(Frozen):
     """How a master introduces itself. `group_id` is "" while it belongs to no group.
 
     `founders` are the node ids and URLs that the group began with: a founder that missed the start learns them here.
@@ -88,7 +87,7 @@ def _is_clock_message(raw: bytes) -> bool:
 #: The position of a message class here is its kind on the wire: append new ones.
 _KINDS: Final[tuple[type[Any], ...]] = get_args(Message)
 _CODE: Final[Mapping[type[Any], int]] = {kind: n for n, kind in enumerate(_KINDS)}
-_NAMES_OF: Final = [tuple(field.name for field in fields(kind)) for kind in _KINDS]
+_NAMES_OF: Final = [kind.__struct_fields__ for kind in _KINDS]
 _VALUES_OF: Final = [attrgetter(*names) for names in _NAMES_OF]
 _NUMBER_MAX: Final = 1 << 63  # what SQLite holds
 _APPEND: Final = _CODE[Append]

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+
+from pistage.value import Frozen, Hidden
 
 SECRETS_PATH = "/agent/v1/secrets"
 SECRETS_OF_MANY_PATH = "/agent/v1/secrets/many"
 REGISTRY_LOGIN_PATH = "/agent/v1/registries"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SecretsRequest:
+class SecretsRequest(Frozen):
     """The attempt that is about to begin, and the process of the agent that has it."""
 
     attempt_id: str
@@ -19,30 +19,26 @@ class SecretsRequest:
     incarnation: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GivenSecrets:
+class GivenSecrets(Frozen):
     """The values of all secrets that the steps of the attempt name."""
 
-    values: Mapping[str, str] = field(repr=False)
+    values: Hidden[Mapping[str, str]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ManySecretsRequest:
+class ManySecretsRequest(Frozen):
     """Attempts that begin at one time, with their fences, and the process of the agent that has them."""
 
     attempts: Mapping[str, int]
     incarnation: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ManyGivenSecrets:
+class ManyGivenSecrets(Frozen):
     """The values by attempt and name. For an attempt that is not in it the agent asks alone: it is told the reason."""
 
-    values: Mapping[str, Mapping[str, str]] = field(repr=False)
+    values: Hidden[Mapping[str, Mapping[str, str]]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegistryLoginRequest:
+class RegistryLoginRequest(Frozen):
     """The attempt for which an image is pulled from a registry, and the process of the agent that has it."""
 
     attempt_id: str
@@ -51,9 +47,8 @@ class RegistryLoginRequest:
     registry: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegistryLogin:
+class RegistryLogin(Frozen):
     """The login of a registry."""
 
     username: str
-    password: str = field(repr=False)
+    password: Hidden[str]

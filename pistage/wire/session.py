@@ -1,6 +1,6 @@
 """The session protocol between an agent and the leader.
 
-A message is a frozen dataclass with a `kind`. On the session's socket each WebSocket message is one msgpack list:
+A message is a frozen value with a `kind`. On the session's socket each WebSocket message is one msgpack list:
 `[kind, fields]`, but an `OutputFrame` is `["log", attempt, step, stream, offset, at, codec, data]`, so that its bytes
 are copied once. `PROTOCOL` is raised when a meaning changes; both ends refuse what they do not speak.
 """
@@ -8,11 +8,10 @@ are copied once. `PROTOCOL` is raised when a meaning changes; both ends refuse w
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final
 
-from pydantic import Field
+from msgspec import Meta
 
 from pistage.core import codec, limits
 from pistage.core.attempt_events import AttemptEvent
@@ -20,6 +19,7 @@ from pistage.core.model import INSTANT_MAX, AgentInfo, HoldOutcome, Instant
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Network, Task, Volume
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, Tagged, field
 from pistage.wire.codecs import Codec, compress, decompress
 from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 
@@ -29,8 +29,7 @@ PROTOCOL: Final = 2
 # --- agent -> master -------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeldAttempt:
+class HeldAttempt(Frozen):
     """An attempt in the agent's journal whose end is not acknowledged yet."""
 
     attempt_id: str
@@ -38,11 +37,9 @@ class HeldAttempt:
     fence: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Hello:
+class Hello(Tagged, tag="hello"):
     """The agent's first message: who it is and what it still holds."""
 
-    kind: Literal["hello"] = "hello"
     protocol: int = PROTOCOL
     info: AgentInfo
     held: tuple[HeldAttempt, ...] = ()
@@ -50,34 +47,27 @@ class Hello:
     refusal: str = ""  # and why
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentHeartbeat:
+class AgentHeartbeat(Tagged, tag="heartbeat"):
     """Sent every `heartbeat_s` of the Welcome. An answer renews the lease from the time when the heartbeat was sent."""
 
-    kind: Literal["heartbeat"] = "heartbeat"
     number: int
     clock_offset_ms: int | None = None  # how far its machine's clock is ahead of the masters' time, once it knows
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Leaving:
+class Leaving(Tagged, tag="leaving"):
     """The agent accepts no more work, until it says hello again. It may stop when its work is done."""
 
-    kind: Literal["leaving"] = "leaving"
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventReport:
+class EventReport(Tagged, tag="report"):
     """Events in order; `number` rises by one with each report of a session and comes back in `Reported`."""
 
-    kind: Literal["report"] = "report"
     number: int
-    events: Annotated[tuple[AttemptEvent, ...], Field(max_length=limits.REPORT_BATCH_MAX)]
+    events: Annotated[tuple[AttemptEvent, ...], Meta(max_length=limits.REPORT_BATCH_MAX)]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputFrame:
+class OutputFrame(Frozen):
     """Bytes of one stream (1 stdout, 2 stderr) of one step, starting at byte `offset` of that stream.
 
     `at` is when the agent read them, milliseconds UTC. At most `limits.FRAME_BYTES_MAX` bytes; on the way they may be
@@ -100,14 +90,12 @@ class GapReason(StrEnum):
     LOST = "lost"  # the masters that had it are gone
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputGap:
+class OutputGap(Tagged, tag="log_gap"):
     """`length` bytes of a stream from byte `offset` on are missing for good; 0 if the agent does not know how many.
 
     A gap is part of the stream like a frame: the next frame begins at `offset + length`.
     """
 
-    kind: Literal["log_gap"] = "log_gap"
     attempt_id: str
     step: str
     stream: int
@@ -125,8 +113,7 @@ class OutputGap:
 # --- master -> agent -------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeldVerdict:
+class HeldVerdict(Frozen):
     """What to do with a held attempt: continue, or stop it and remove its objects."""
 
     attempt_id: str
@@ -134,11 +121,9 @@ class HeldVerdict:
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Welcome:
+class Welcome(Tagged, tag="welcome"):
     """The master's answer to Hello. `live_runs` are the runs whose networks and volumes this agent must keep."""
 
-    kind: Literal["welcome"] = "welcome"
     protocol: int = PROTOCOL
     cluster_id: str
     epoch: int
@@ -153,32 +138,27 @@ class Welcome:
     note: str = ""  # for the agent's log: what it has claimed and is not granted
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatAck:
+class HeartbeatAck(Tagged, tag="heartbeat_ack"):
     """The answer to heartbeat `number`, sent only while a quorum follows this master."""
 
-    kind: Literal["heartbeat_ack"] = "heartbeat_ack"
     number: int
     heard_at: Instant | None = None  # by the masters' time
     answered_at: Instant | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredFiles:
+class StoredFiles(Frozen):
     """Files on the masters' disks, and their directory below the workspace; with "" they go where they came from."""
 
     directory: str
     bundle: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Assign:
+class Assign(Tagged, tag="assign"):
     """Execute `task` as attempt `attempt_id`. A repeat for an attempt the agent has is answered with its events.
 
     An agent refuses it if a field that it does not know, at any depth, is not empty. So new fields default to empty.
     """
 
-    kind: Literal["assign"] = "assign"
     attempt_id: str
     fence: int
     run_id: str
@@ -198,51 +178,42 @@ class Assign:
     run_url: str = ""  # the page of the run
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UnknownAssign:
+class UnknownAssign(Tagged, tag="assign"):
     """What is read of an `Assign` with a `part` that this version does not know."""
 
-    kind: Literal["assign"] = "assign"
     attempt_id: str
     fence: int
     part: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cancel:
+class Cancel(Tagged, tag="cancel"):
     """Stop the attempt: stop signal, grace period, kill. A `Finished` follows once its processes are certainly gone.
 
     Its cleanup steps may take `cleanup_s` from then on. If several messages come, the shortest time counts.
     """
 
-    kind: Literal["cancel"] = "cancel"
     attempt_id: str
     reason: str
     cleanup_s: float = limits.CLEANUP_S
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Evict:
+class Evict(Tagged, tag="evict"):
     """Stop the attempt like `Cancel`, but report it as lost, so that it is retried on another agent."""
 
-    kind: Literal["evict"] = "evict"
     attempt_id: str
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndHold:
+class EndHold(Tagged, tag="end_hold"):
     """End the hold `number` of a failed step like this, for the person `by`. A `HoldEnded` follows."""
 
-    kind: Literal["end_hold"] = "end_hold"
     attempt_id: str
     number: int
     outcome: HoldOutcome
     by: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShellTerminal:
+class ShellTerminal(Frozen):
     """The terminal of a shell: its size at first, and its value of TERM."""
 
     rows: int
@@ -250,11 +221,9 @@ class ShellTerminal:
     name: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OpenShell:
+class OpenShell(Tagged, tag="open_shell"):
     """Run `command`, else a shell, beside a step. The agent connects to this master once more, for its frames alone."""
 
-    kind: Literal["open_shell"] = "open_shell"
     shell_id: str
     attempt_id: str
     step: str
@@ -263,17 +232,14 @@ class OpenShell:
     terminal: ShellTerminal | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reported:
+class Reported(Tagged, tag="reported"):
     """The events of report `number` are committed. `refused` attempts have a stale fence: stop and remove them."""
 
-    kind: Literal["reported"] = "reported"
     number: int
     refused: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputAck:
+class OutputAck(Tagged, tag="log_ack"):
     """The stream is durable up to byte `length`, except for the `missing` bytes of its gaps.
 
     `is_gap`: the last frame began beyond `length`, so send again from there. `is_full`: the limit is reached, and only
@@ -281,7 +247,6 @@ class OutputAck:
     bytes.
     """
 
-    kind: Literal["log_ack"] = "log_ack"
     attempt_id: str
     step: str
     stream: int
@@ -291,14 +256,12 @@ class OutputAck:
     is_full: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputRefused:
+class OutputRefused(Tagged, tag="log_refused"):
     """The master cannot store this stream now, for example because its disk is full. The agent waits and tries again.
 
     With `is_final` it never will, because the attempt does not belong to the agent: the step ends with this reason.
     """
 
-    kind: Literal["log_refused"] = "log_refused"
     attempt_id: str
     step: str
     stream: int
@@ -306,19 +269,15 @@ class OutputRefused:
     is_final: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Release:
+class Release(Tagged, tag="release"):
     """The run has ended: remove its networks, volumes and other objects."""
 
-    kind: Literal["release"] = "release"
     run_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Goodbye:
+class Goodbye(Tagged, tag="goodbye"):
     """The sender ends the session and says why. The agent connects to `leader` next, if one is named."""
 
-    kind: Literal["goodbye"] = "goodbye"
     reason: str
     leader: str = ""  # the URL of the leader
     is_taken: bool = False  # another process has the agent's id: this one needs another id

@@ -2,32 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Annotated, Any, TypeVar
 
-from pydantic import Field
+from msgspec import Meta
 
 from pistage.core import codec, limits
 from pistage.core.model import Count
+from pistage.value import Frozen
 from pistage.wire.packing import pack_value, unpack_value
 
-Digest = Annotated[bytes, Field(min_length=32, max_length=32)]  # SHA-256
+Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]  # SHA-256
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UploadRequest:
+class UploadRequest(Frozen):
     """An attempt is about to store files: an `artifact`, or a cache if that is ""."""
 
     attempt_id: str
     fence: int
     size: Count  # bytes
     files: Count
-    artifact: Annotated[str, Field(max_length=limits.NAME_CHARS_MAX)] = ""
+    artifact: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheRequest:
+class CacheRequest(Frozen):
     """An attempt looks for a cache with `key`, best with the same hash of the files that it names."""
 
     attempt_id: str
@@ -36,8 +34,7 @@ class CacheRequest:
     files_hash: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FoundCache:
+class FoundCache(Frozen):
     """The best cache that there is. Unless `is_exact`, its files had another hash."""
 
     bundle: str  # the digest of its root, in hex

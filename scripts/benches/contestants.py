@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import sys
@@ -34,10 +35,12 @@ class Work:
     name: str
     image: str | None = None
     steps: int = 1
-    script: str = "true"
+    script: str = "true"  # with `{{ .n }}` each submission to Pistage has another number
 
 
 SHELL, CONTAINER, TEN = Work("shell"), Work("container", IMAGE), Work("ten", IMAGE, 10)
+NUMBERED = Work("numbered", script="true {{ .n }}")
+_NUMBERS = itertools.count()
 
 
 class Served(ABC):
@@ -79,11 +82,11 @@ class Served(ABC):
 
     async def submit_singly(self, work: Work, count: int) -> tuple[list[str], float]:
         """The same with the ids of the runs, which are still to be checked."""
-        raw, left, run_ids = self.submission(work), iter(range(count)), []
+        left, run_ids = iter([self.submission(work) for _ in range(count)]), []
 
         async def submit() -> None:
             with closing(await Connection.to(self.url)) as connection:
-                for _ in left:
+                for raw in left:
                     status, answer = await connection.ask(raw)
                     if status >= 300:
                         raise RefusedError(f"{self.url} answered {status}: {answer[:300]!r}")
@@ -176,7 +179,10 @@ def definition_of(work: Work) -> str:
 
 def submission_of(work: Work) -> bytes:
     """The request that submits it to Pistage."""
-    return request("POST", "/api/v1/runs", definition_of(work).encode(), token=TOKEN)
+    body = definition_of(work)
+    if "{{ .n }}" in work.script:
+        body = json.dumps({"definition": body, "with": {"n": next(_NUMBERS)}})
+    return request("POST", "/api/v1/runs", body.encode(), token=TOKEN)
 
 
 def a_master(directory: Path, program: Path) -> Pistage:

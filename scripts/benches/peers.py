@@ -20,6 +20,7 @@ from pathlib import Path
 
 from benches.contestants import (
     CONTAINER,
+    NUMBERED,
     OWN_PROGRAM,
     SHELL,
     TEN,
@@ -72,7 +73,7 @@ class Options:
 def add_options(parser: argparse.ArgumentParser) -> None:
     """The options of `peers`; `--parts` and `--quick` are shared with `raft`."""
     earlier = parser.add_mutually_exclusive_group()
-    earlier.add_argument("--against", default="0bcaf88", metavar="COMMIT", help="peers: an earlier commit of ours")
+    earlier.add_argument("--against", default="a0cac2ee", metavar="COMMIT", help="peers: an earlier commit of ours")
     earlier.add_argument("--against-program", metavar="PATH", help="peers: an installed pistage instead of a commit")
     parser.add_argument("--dagu", metavar="PATH", help="peers: Dagu's program, unless it is on PATH")
     parser.add_argument("--woodpecker", metavar="PATH", help="peers: woodpecker-cli, unless it is on PATH")
@@ -133,7 +134,7 @@ async def submissions(field: _Field) -> None:
     masters = {name: a_master(next(field.directories), path) for name, path in reversed(field.options.ours.items())}
     same, numbers = submission_of(SHELL), itertools.count()
     texts: dict[str, Request] = {
-        "of one text (target ≥ 4)": lambda _: same,
+        "of one definition, each with another parameter": lambda _: submission_of(NUMBERED),
         "each of another text": lambda _: submission_of(Work(SHELL.name, script=f"true {next(numbers)}")),
     }
     async with running(*masters.values()):
@@ -144,7 +145,7 @@ async def submissions(field: _Field) -> None:
             _show_runs(f"single submissions {what}, {_CONNECTIONS} connections, no agent", await in_turn(calls, rounds))
     ours = await field.ours("host")
     calls = {name: partial(_whole, ours[name], sizes.whole_runs) for name in masters}
-    title = f"{sizes.whole_runs} whole runs of `true` on the host (target ≥ 2), {AT_ONCE} connections"
+    title = f"{sizes.whole_runs} whole runs of `true` on the host, each with another parameter, {AT_ONCE} connections"
     _show_runs(title, await in_turn(calls, rounds))
 
 
@@ -160,9 +161,9 @@ async def _queued(master: Pistage, make: Request, seconds: float) -> tuple[float
 async def _whole(served: ServedPistage, count: int) -> tuple[float, float]:
     """The same with an agent."""
     before = served.master.cpu_s()
-    run_ids, seconds = await served.submit_singly(SHELL, count)
+    run_ids, seconds = await served.submit_singly(NUMBERED, count)
     used_s = served.master.cpu_s() - before
-    return count / (seconds + await served.check(SHELL, run_ids)), used_s / count
+    return count / (seconds + await served.check(NUMBERED, run_ids)), used_s / count
 
 
 def _show_runs(title: str, results: dict[str, list[tuple[float, float]]]) -> None:

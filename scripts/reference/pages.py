@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-from pydantic import BaseModel
 
 from pistage.cli.root import VERBS, declared
 from pistage.config import AgentConfig, ClientConfig, MasterConfig
@@ -21,6 +20,8 @@ from pistage.config.services import as_written
 from pistage.master.api.declaration import routes_in
 from pistage.master.api.routes import ROUTE_CLASSES
 from pistage.master.web.permissions import INTERNAL, Permission
+from pistage.validation import Model
+from pistage.value import default_of
 from scripts.reference.actions import actions
 from scripts.reference.definition_keys import keys_of_definitions, keys_of_pipeline_json
 from scripts.reference.markdown import cell, code, prose, sentence, table
@@ -141,7 +142,7 @@ def keys_of(kind: Any, owner: str) -> Callable[[], str]:
         rows = []
         for key, field in kind.model_fields.items():
             default = (
-                "~/.local/share/pistage" if (kind, key) == (ClientConfig, "data_dir") else _default(kind, key, field)
+                "~/.local/share/pistage" if (kind, key) == (ClientConfig, "data_dir") else _default(kind, key)
             )
             rows.append((code(key), code(default) if default else "", cell(sentence(field.description))))
         return table((f"{owner} key", "default", "is"), *rows)
@@ -149,10 +150,10 @@ def keys_of(kind: Any, owner: str) -> Callable[[], str]:
     return made
 
 
-def _default(kind: Any, key: str, field: Any) -> str:
-    if not issubclass(kind, BaseModel):
+def _default(kind: Any, key: str) -> str:
+    if not issubclass(kind, Model):
         return ""
-    match value := field.get_default(call_default_factory=True):
+    match value := default_of(kind, key):
         case None | "" | () | {}:
             return ""
         case bool():

@@ -91,9 +91,9 @@ def test_languages_read_the_same_from_a_file_and_as_yaml_in_a_variable(tmp_path:
     [
         ("{python: {imge: x}}", "languages.python.imge"),
         ("{python: {endings: [../x]}}", "languages.python.endings.0"),
-        ("{python: {installer: cargo}}", "'pip', 'npm' or 'none'"),
+        ("{python: {installer: cargo}}", "one of pip, npm, none"),
         ("[", "not valid YAML"),
-        ("ruby", "valid dictionary"),
+        ("ruby", "expected a mapping"),
     ],
 )
 def test_invalid_languages_are_refused_with_their_origin(text: str, message: str) -> None:

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import click
 import pytest
-from pydantic import BaseModel
 
 from pistage.cli.root import CLOSED_PIPE, INTERRUPTED, VERBS, cli
 from pistage.config import AgentConfig, ClientConfig, MasterConfig
 from pistage.errors import TABLE
 from pistage.master.api.routes import declared_routes
+from pistage.validation import Model
 from scripts.reference.pages import with_reference
 from tests.support.claims import assert_none
 from tests.support.manual import PAGES, TABLES, TEXT
@@ -40,7 +40,7 @@ def test_every_verb_is_documented() -> None:
 @pytest.mark.parametrize(
     ("section", "owner"), [(MasterConfig, "master"), (AgentConfig, "agent"), (ClientConfig, "client")]
 )
-def test_every_configuration_key_is_documented_where_it_belongs(section: type[BaseModel], owner: str) -> None:
+def test_every_configuration_key_is_documented_where_it_belongs(section: type[Model], owner: str) -> None:
     assert [key for key, *_ in TABLES[f"{owner} key"]] == list(section.model_fields)
 
 

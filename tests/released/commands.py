@@ -8,30 +8,32 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from pydantic import TypeAdapter
+import msgspec
 
 from pistage.core.commands import Command
 
 
 def fields() -> set[str]:
     """Every field by its path from the `kind` of the command on, such as `submit_run.plan.tasks.name`."""
-    schema = TypeAdapter(Command).json_schema()
+    schema = msgspec.json.schema(Command)
     return set(_below(schema, "", schema["$defs"], frozenset()))
 
 
 def _below(node: dict[str, Any], path: str, types: dict[str, Any], above: frozenset[str]) -> Iterator[str]:
     if reference := node.get("$ref"):
         name = reference.rpartition("/")[2]
-        if name not in above:  # a type may hold others of its own
-            yield from _below(types[name], path, types, above | {name})
+        family = "Block" if name.endswith("Block") else name
+        if family not in above:  # a type may hold others of its own
+            yield from _below(types[name], path, types, above | {family})
         return
     several = [one for key in ("anyOf", "oneOf", "prefixItems") for one in node.get(key, ())]
     for inner in (*several, node.get("items"), node.get("additionalProperties")):
         if isinstance(inner, dict):
             yield from _below(inner, path, types, above)
     properties = node.get("properties", {})
-    if kind := properties.get("kind", {}).get("const"):
-        path = f"{path}[{kind}]" if path else kind
+    kinds = properties.get("kind", {}).get("enum", ())
+    if len(kinds) == 1 and "children" not in properties:  # the records have one class for both kinds of blocks
+        path = f"{path}[{kinds[0]}]" if path else kinds[0]
     for name, value in properties.items():
         if name != "kind":
             yield f"{path}.{name}"

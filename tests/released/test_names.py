@@ -1,6 +1,7 @@
 """Programs that were written against a release find its modules, functions and classes, wherever they stand today."""
 
 import importlib
+import importlib.util
 import subprocess
 import sys
 from pathlib import Path
@@ -39,6 +40,14 @@ GONE = {
     "pistage.master.state.Applied",
     "pistage.master.tenure.Dropped",
 }
+#: The internal caches of plans, and the second way of answering a submission, which only 0.3.0 had.
+GONE_WITH_CACHES = {
+    "pistage.core.codec.to_plain_without",
+    "pistage.core.machine.outcome.WrittenRun",
+    "pistage.master.api.views.runs.show_new_run",
+    "pistage.master.planning.recent_plans",
+    "pistage.wire.packing.end_of_value",
+}
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
@@ -46,9 +55,12 @@ def test_every_name_of_a_release_is_found(record: Path) -> None:
     missing = set()
     for line in record.read_text(encoding="ascii").splitlines():
         module, *names = line.split()
+        if importlib.util.find_spec(module) is None:
+            missing.add(module)
+            continue
         found = importlib.import_module(module)
         missing |= {f"{module}.{name}" for name in names if not hasattr(found, name)}
-    assert missing == (GONE if record.stem == "names-fdf35c0" else set())
+    assert missing == {"names-fdf35c0": GONE, "names-a0cac2ee": GONE_WITH_CACHES}.get(record.stem, set())
 
 
 def test_a_name_that_never_was_is_an_error_as_ever() -> None:

@@ -28,7 +28,9 @@ TELLING = {
     "google-re2": ["tests/integration/cli/test_logs_search.py"],
     "jinja2": ["tests/unit/core/definition/templates/test_templates.py"],
     "msgpack": ["tests/unit/wire/test_peers.py"],
-    "pydantic": [
+    "msgspec": [
+        "tests/unit/test_value.py",
+        "tests/unit/test_validation.py",
         "tests/integration/test_config.py",
         "tests/unit/core/definition/keys/test_settings.py",
         "tests/unit/wire/test_packing.py",

@@ -24,18 +24,20 @@ TEST_FILES = sorted(TESTS.rglob("*.py"))
 MAY_IMPORT: dict[str, set[str]] = {
     "errors": set(),
     "value": set(),
+    "validation": set(),
     "core": {"errors"},
     "raft": {"errors"},
     "predefined": {"errors"},
     "wire": {"core", "raft", "errors"},
     "files": {"core", "errors"},
-    "config": {"files", "core", "errors"},
+    "config": {"validation", "files", "core", "errors"},
     "background": set(),
     "git": {"wire", "core", "errors"},
-    "api_types": {"core", "errors"},
+    "api_types": {"validation", "core", "errors"},
     "client": {"api_types", "wire", "core", "errors", "background"},
-    "agent": {"client", "config", "git", "wire", "core", "errors", "background"},
+    "agent": {"validation", "client", "config", "git", "wire", "core", "errors", "background"},
     "master": {
+        "validation",
         "api_types",
         "client",
         "config",
@@ -240,7 +242,7 @@ def test_the_room_table_is_the_one_that_is_kept() -> None:
         if said == "all":
             assert allowed >= set(MAY_IMPORT) - {room}
         elif said == "all but raft":
-            assert allowed >= set(MAY_IMPORT) - {"raft", "value", "cli", "__main__", "__init__"}
+            assert allowed >= set(MAY_IMPORT) - {"raft", "value", "validation", "cli", "__main__", "__init__"}
         else:
             assert set(said.split(", ")) - {"nothing of ours"} == allowed, room
 

@@ -7,7 +7,6 @@ import hashlib
 import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
@@ -24,6 +23,7 @@ from pistage.core.paths.selection import Selection
 from pistage.core.plans.kept_files import Cache
 from pistage.core.plans.plan import Step
 from pistage.core.values.sizes import size_text
+from pistage.value import Frozen, replace
 from pistage.wire import now_ms, pack_value
 from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import CacheRequest, UploadRequest
@@ -33,8 +33,7 @@ _HOME: Final = "~"
 _PATHS_DIGEST_CHARS: Final = 16
 
 
-@dataclass(frozen=True, slots=True)
-class _Before:
+class _Before(Frozen, kw_only=False):
     """What a step began with: the hash of the cache's `files` and, if it was put back, what that was."""
 
     files_hash: str

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import replace
 from datetime import UTC, datetime
 
 from pistage.core.ids import is_id, time_of
@@ -12,6 +11,7 @@ from pistage.core.plans.environment import environment_of, matrix_variable_of, o
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Step, Task, When
 from pistage.core.plans.plugin_variables import OF_COMMITS, PluginFacts, plugin_variables
+from pistage.value import replace
 from pistage.wire import Assign
 
 _RESERVED = "PISTAGE_"

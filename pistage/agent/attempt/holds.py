@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
 
 from pistage.agent.attempt.output import OutputPlace
 from pistage.agent.attempt.stop import Brake, StoppedError
@@ -16,13 +15,13 @@ from pistage.core import codec, limits
 from pistage.core.attempt_events import AttemptEvent, HoldEnded, StepFinished, StepHeld
 from pistage.core.model import HoldOutcome, Result
 from pistage.core.plans.plan import Block, Node, Step
+from pistage.value import Frozen
 from pistage.wire import EndHold, now_ms
 
 _NOTE = "hold:"  # journal key, before the number of a hold: the tries of its step so far, and the place of its output
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepHold:
+class StepHold(Frozen):
     """A hold, with all that its step needs to go on: a later agent process looks at none of the earlier tries."""
 
     event: StepHeld

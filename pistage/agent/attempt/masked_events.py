@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from typing import Any, assert_never
 
 from pistage.agent.attempt import results
@@ -11,6 +10,7 @@ from pistage.agent.output.masking import Masks
 from pistage.core import attempt_events as events
 from pistage.core import limits
 from pistage.core.attempt_events import AttemptEvent
+from pistage.value import replace
 
 
 def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 - one arm an event

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 from pistage.agent.output.masking import Masker, Masks
 from pistage.agent.output.outbox import Outbox, StreamKey
@@ -17,13 +16,13 @@ from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionErro
 from pistage.core import limits
 from pistage.core.model import StreamEnd
 from pistage.core.plans.plan import FailureClass
+from pistage.value import Frozen
 from pistage.wire import GapReason
 
 _TAIL_BYTES = 1_000  # searched for why a step failed
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputPlace:
+class OutputPlace(Frozen):
     """How far the master holds a step's output after some `commands`; each tuple is of stdout and stderr."""
 
     commands: int

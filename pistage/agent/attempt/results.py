@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterable
-from dataclasses import replace
 
 from pistage.agent.output.masking import Masks
 from pistage.agent.runtimes.common.contract import Exit
 from pistage.core import limits
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import Context, FailureClass, When
+from pistage.value import replace
 
 _ENDS_NO_PROCESS = {"SIGCHLD", "SIGCONT", "SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGURG", "SIGWINCH"}
 

@@ -6,7 +6,6 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, no_login
@@ -14,6 +13,7 @@ from pistage.agent.session.master_calls import MasterCalls
 from pistage.core.plans.plan import FailureClass, Step
 from pistage.core.plans.secrets import SECRET_NAME, kept_passwords
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, field
 from pistage.wire import Assign
 from pistage.wire.secrets import (
     REGISTRY_LOGIN_PATH,
@@ -104,8 +104,7 @@ class _SecretCalls:
             self._answered.set()
 
 
-@dataclass(frozen=True, slots=True)
-class _Together:
+class _Together(Frozen, kw_only=False):
     """Attempts with their fences, and the secrets of those that the masters gave some."""
 
     attempts: dict[str, int]

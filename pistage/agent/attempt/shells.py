@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
@@ -14,6 +13,7 @@ from pistage.background import running
 from pistage.client.shells.line import ShellLine
 from pistage.core.plans.plan import Context
 from pistage.errors import Code, PistageError
+from pistage.value import Mutable, field
 from pistage.wire import OpenShell
 from pistage.wire.shells import ShellAnswer, ShellFrame
 
@@ -24,8 +24,7 @@ _REASON_S: Final = 3.0  # a container may be gone before its step is known to ha
 _TIDY_S: Final = 10.0
 
 
-@dataclass(slots=True, eq=False)
-class _Open:
+class _Open(Mutable, kw_only=False, eq=False):
     context_id: str
     to_end: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     is_gone: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())

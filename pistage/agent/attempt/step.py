@@ -6,7 +6,6 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from dataclasses import replace
 
 from pistage.agent.attempt import checkout, environment, hints, results
 from pistage.agent.attempt.caches import StepCaches
@@ -27,6 +26,7 @@ from pistage.core.inner_secrets import with_inner_secrets
 from pistage.core.model import HoldOutcome, Result, State, StreamEnd
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.core.usage import StepUsage
+from pistage.value import replace
 from pistage.wire import now_ms
 
 _STOP = "stop"  # journal key: the stop that has changed how a step ended

@@ -6,19 +6,18 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
+from pistage.value import Frozen
 
 #: The `when` of a step and of the blocks around it: in which cases it runs.
 Cases = frozenset[When]
 NO_CASES: Final[Cases] = frozenset()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stop:
+class Stop(Frozen):
     """Why the attempt ends early, and how the attempt and its running steps are reported."""
 
     state: State

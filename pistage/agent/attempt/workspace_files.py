@@ -6,7 +6,6 @@ import asyncio
 import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import Any, Final
@@ -27,6 +26,7 @@ from pistage.core.paths.containment import stays_inside
 from pistage.core.paths.selection import Selection, root_of
 from pistage.core.plans.kept_files import Artifact, KeepWhen
 from pistage.core.plans.plan import FailureClass
+from pistage.value import replace
 from pistage.wire import now_ms
 from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.stored_files import UploadRequest

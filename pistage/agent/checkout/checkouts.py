@@ -5,7 +5,6 @@ from __future__ import annotations
 import posixpath
 import time
 from contextlib import aclosing
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -26,6 +25,7 @@ from pistage.config.opened import opened_trees
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 from pistage.wire import Assign, new_id
 from pistage.wire.bundles import FileKind
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest
@@ -40,8 +40,7 @@ _REFUSALS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WrittenCheckout:
+class WrittenCheckout(Frozen):
     """How many files a checkout has beside those of `.git`, and their bytes."""
 
     files: int

@@ -6,7 +6,6 @@ import os
 import shutil
 from collections.abc import AsyncGenerator, Collection, Generator, Iterator, Sequence
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +16,7 @@ from pistage.core import limits
 from pistage.core.paths.containment import is_clean
 from pistage.core.plans.plan import FailureClass
 from pistage.core.values.sizes import size_text
+from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _PIECE_BYTES: Final = 1 * limits.MIB

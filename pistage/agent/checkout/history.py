@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Protocol
 
 from pistage.agent.checkout.files import CheckoutFiles
 from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.value import Frozen, field
 
 #: The branches of the server, in mirrors and in checkouts.
 REMOTE_BRANCHES: Final = "refs/remotes/origin/"
@@ -26,8 +26,7 @@ class RunGit(Protocol):
         """`variables` are added to its environment."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class History:
+class History(Frozen):
     """What `commit` and `refs` reach, without the parents of the commits in `boundary`.
 
     It `is_short` if the repository lacks some of the commits that were asked for.
@@ -39,8 +38,7 @@ class History:
     is_short: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckoutPlace:
+class CheckoutPlace(Frozen):
     """A repository in a checkout. `prefix` is "" or ends with a slash. Without a `branch` its HEAD is detached."""
 
     prefix: str = ""

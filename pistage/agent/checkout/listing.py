@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from pistage.agent.checkout.files import refusal
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.core.paths.containment import is_clean
+from pistage.value import Frozen
 
 DIRECTORY: Final = "040000"
 EXECUTABLE: Final = "100755"
@@ -26,8 +26,7 @@ class TreeEntry(NamedTuple):
     path: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Submodule:
+class Submodule(Frozen):
     """A section of `.gitmodules`."""
 
     name: str

@@ -7,7 +7,6 @@ import os
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +19,7 @@ from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.values.sizes import size_text
 from pistage.errors import Code, PistageError
 from pistage.git.program import GitError, run_git
+from pistage.value import Frozen, replace
 from pistage.wire.git import GitRemote
 
 _OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # the tree of a million files
@@ -40,8 +40,7 @@ class UnreachableError(PistageError):
     """The server does not answer, or refuses: nothing is wrong with the mirror."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MirrorLimits:
+class MirrorLimits(Frozen):
     """How large all mirrors may be, and how long one call of Git may take."""
 
     bytes_max: int

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +23,7 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.submodule_urls import is_same_server, submodule_url
 from pistage.errors import PistageError
 from pistage.git.program import GitError
+from pistage.value import Frozen, Mutable, field
 from pistage.wire import Assign
 from pistage.wire.git import CheckoutAccess, GitRemote
 
@@ -35,8 +35,7 @@ _SUBMODULES_MAX: Final = 500  # of one checkout, at all levels
 FetchAccess = Callable[[Assign, str], Awaitable[CheckoutAccess]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Part:
+class _Part(Frozen):
     """One repository of a checkout. `url` is "" for that of the run."""
 
     commit: str
@@ -47,8 +46,7 @@ class _Part:
     pull_request: int | None = None
 
 
-@dataclass(slots=True)
-class _Collection:
+class _Collection(Mutable, kw_only=False):
     """A checkout that is under way. An untrusted one takes submodules only from the servers of `allowed`."""
 
     checkout: Checkout

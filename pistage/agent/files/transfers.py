@@ -6,7 +6,6 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.agent.files.cutting import block_lengths
@@ -19,6 +18,7 @@ from pistage.background import run_in_thread
 from pistage.config import AgentConfig
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
+from pistage.value import Frozen, replace
 from pistage.wire.bundles import (
     BundleEntry,
     BundleRoot,
@@ -40,8 +40,7 @@ _FETCHED_AHEAD: Final = 4  # blocks, for each download
 Renamed = Callable[[str], str]
 
 
-@dataclass(frozen=True, slots=True)
-class StoredBundle:
+class StoredBundle(Frozen, kw_only=False):
     """A set of files that the masters have, by the digest of its root in hex."""
 
     name: str

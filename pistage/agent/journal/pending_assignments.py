@@ -7,16 +7,15 @@ attempt has begun.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 from pistage.agent.journal.entries import Journal, JournalEntry
+from pistage.value import Mutable
 from pistage.wire import Assign, Cancel, Evict
 
 _SETTLED_MAX = 4096
 
 
-@dataclass(slots=True)
-class PendingAssignment:
+class PendingAssignment(Mutable, kw_only=False):
     """An assignment that is being written to the journal."""
 
     assign: Assign

@@ -16,11 +16,11 @@ import time
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import count
 
 from pistage.agent.output.stream import OutputStream, StreamKey
 from pistage.core import limits
+from pistage.value import Mutable
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap, OutputRefused, now_ms
 
 __all__ = ["Outbox", "OutputRefusedError", "StreamKey"]
@@ -34,8 +34,7 @@ class OutputRefusedError(Exception):
     """No master accepted a stream for too long, or none ever will; the message is the master's reason."""
 
 
-@dataclass(slots=True, eq=False)
-class _WaitingPut:
+class _WaitingPut(Mutable, kw_only=False, eq=False):
     """A call of `put` that waits for room; the room is reserved once `is_in`."""
 
     key: StreamKey

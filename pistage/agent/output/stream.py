@@ -8,11 +8,11 @@ rest waits for its answer: so the answer cannot be confused with that of a frame
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
 from pistage.core import limits
+from pistage.value import Mutable
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap
 
 #: A tail may be kept for long: smaller pieces share one time stamp, so that there are not too many.
@@ -39,8 +39,7 @@ class StreamKey(NamedTuple):
     stream: int
 
 
-@dataclass(slots=True)
-class QueuedChunk:
+class QueuedChunk(Mutable, kw_only=False):
     """Output bytes from `offset` on, collected in pieces that are joined once, when they are sent."""
 
     offset: int
@@ -77,8 +76,7 @@ class QueuedChunk:
             self.pieces[0] = self.pieces[0][count:]
 
 
-@dataclass(slots=True)
-class QueuedGap:
+class QueuedGap(Mutable, kw_only=False):
     """Missing output; `length` is 0 if it is not known how much."""
 
     offset: int

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 import aiohttp
@@ -13,16 +12,16 @@ from pistage.client.aio import through_proxy
 from pistage.client.network import untrusted
 from pistage.client.trust import trusting
 from pistage.config import AgentConfig, read_authority
+from pistage.value import Frozen, Hidden
 
 _JOIN: Final = "start it with --join and a new join token from `pistage agent token`"
 _NO_PROXY: Final = "list the masters in NO_PROXY to reach them directly"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MasterAccess:
+class MasterAccess(Frozen):
     """Credentials for all connections of an agent. Without `tls` the system says whose certificates are good."""
 
-    token: str | None = field(default=None, repr=False)
+    token: Hidden[str | None] = None
     tls: ssl.SSLContext | None = None
 
     @classmethod

@@ -14,9 +14,9 @@ import json
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 
+from pistage.value import Frozen
 from pistage.wire.clock import boot_id
 
 log = logging.getLogger(__name__)
@@ -33,8 +33,7 @@ def boottime_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Expiry:
+class Expiry(Frozen):
     """An expired lease: how long no master has answered, and how much grace running work has left."""
 
     unanswered_s: float

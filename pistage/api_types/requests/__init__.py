@@ -1,1 +1,1 @@
-"""The pydantic models of request bodies, in a module for each subject. The client does not import them."""
+"""The models of request bodies, in a module for each subject. The client does not import them."""

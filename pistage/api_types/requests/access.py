@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
-from pydantic import Field
+from msgspec import Meta
 
 from pistage.api_types.requests.common import Body, OneLine
 from pistage.core import limits
+from pistage.value import Hidden
 
 RoleName = Literal["viewer", "runner", "editor", "admin"]
 
@@ -16,35 +17,35 @@ class UserBody(Body):
     """A new user. One of single sign-on needs the `subject` by which the provider knows them."""
 
     kind: Literal["local", "sso", "service"] = "local"
-    subject: str | None = Field(None, min_length=1, max_length=limits.SSO_SUBJECT_CHARS_MAX)
+    subject: Annotated[str, Meta(min_length=1, max_length=limits.SSO_SUBJECT_CHARS_MAX)] | None = None
     is_operator: bool = False
-    password: str | None = Field(None, max_length=limits.LOGIN_BODY_BYTES_MAX, repr=False)
+    password: Hidden[Annotated[str, Meta(max_length=limits.LOGIN_BODY_BYTES_MAX)] | None] = None
 
 
 class LinkBody(Body):
     """An account at the `forge` with this URL, by its id, its login or both; or the `subject` of single sign-on."""
 
-    forge: OneLine = Field("", max_length=500)
-    account_id: OneLine = Field("", max_length=limits.SSO_SUBJECT_CHARS_MAX)
-    login: OneLine = Field("", max_length=limits.NAME_CHARS_MAX)
-    subject: OneLine = Field("", max_length=limits.SSO_SUBJECT_CHARS_MAX)
+    forge: Annotated[OneLine, Meta(max_length=500)] = ""
+    account_id: Annotated[OneLine, Meta(max_length=limits.SSO_SUBJECT_CHARS_MAX)] = ""
+    login: Annotated[OneLine, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
+    subject: Annotated[OneLine, Meta(max_length=limits.SSO_SUBJECT_CHARS_MAX)] = ""
 
 
 class RenameBody(Body):
     """The new name of a user."""
 
-    name: str = Field(max_length=limits.NAME_CHARS_MAX)
+    name: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)]
 
 
 class TokenBody(Body):
     """Whose a new token is, what it is for, and for how many seconds. By default it is the caller's, for 90 days."""
 
-    user: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
-    project: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
+    user: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
+    project: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     all_projects: bool = False
     role: RoleName | None = None
-    age_s: float | None = Field(None, ge=1, le=limits.TOKEN_S_MAX, allow_inf_nan=False)
-    name: OneLine = Field("", max_length=limits.NAME_CHARS_MAX)
+    age_s: Annotated[float, Meta(ge=1, le=limits.TOKEN_S_MAX)] | None = None
+    name: Annotated[OneLine, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
 
 
 class MemberBody(Body):

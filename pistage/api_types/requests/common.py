@@ -4,28 +4,27 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, WithJsonSchema
+from msgspec import Meta
 
 from pistage.core import limits
 from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import read_parameters
 from pistage.errors import Code, PistageError
+from pistage.validation import AfterValidator, BeforeValidator, Model
 
-#: The same limit as in definitions; a test compares them.
 
-
-class Body(BaseModel):
+class Body(Model, forbid_unknown_fields=True):
     """The base of all models: unknown keys are errors."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, defer_build=True)
+    is_lax = False
 
 
 class RunSource(Body):
     """The part of a body that says what to run: the name of an action, or the text of a definition."""
 
-    # A limit of length also makes pydantic look at the string: half a surrogate pair is refused.
-    action: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
-    definition: str | None = Field(None, max_length=limits.DOCUMENT_BYTES_MAX)
+    # A string with a limit of length is also refused for half a surrogate pair.
+    action: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
+    definition: Annotated[str, Meta(max_length=limits.DOCUMENT_BYTES_MAX)] | None = None
 
     def refuse_unless_one(self, *, hint: str = "name an action or send a text") -> None:
         """PistageError `invalid` unless exactly one of the two is given."""
@@ -45,7 +44,7 @@ def parameters_in(value: object) -> object:
 
 #: `with`: an object, or the text of a file of parameters.
 Parameters = Annotated[
-    dict[str, Any], BeforeValidator(parameters_in), WithJsonSchema({"type": ["object", "string"], "default": {}})
+    dict[str, Any], BeforeValidator(parameters_in), Meta(extra_json_schema={"type": ["object", "string"]})
 ]
 
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from pydantic import Field
-
 from pistage.api_types.requests.common import Body
 from pistage.core.model import Count
+from pistage.value import field
 
 
 class QuotaBody(Body):
@@ -24,4 +23,4 @@ class ProjectBody(Body):
     is_public: bool = False
     is_strict: bool = False
     uses_shared_agents: bool = True
-    quota: QuotaBody = Field(default_factory=QuotaBody)
+    quota: QuotaBody = field(default_factory=QuotaBody)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import posixpath
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, StrictBool
+from msgspec import Meta
 
 from pistage.api_types.requests.common import Body, Parameters, RunSource
 from pistage.core import limits
 from pistage.core.limits import PRIORITY_MAX
 from pistage.core.model import COUNT_MAX
 from pistage.core.retention import AGE_DEFAULT_MS, AGE_MAX_MS, RUNS_MAX, Retention
+from pistage.validation import AfterValidator
+from pistage.value import field
 
 
 def _normalised_path(path: str) -> str:
@@ -21,87 +23,81 @@ def _normalised_path(path: str) -> str:
     return straight
 
 
-_AbsolutePath = Annotated[str, Field(max_length=4096), AfterValidator(_normalised_path)]
+_AbsolutePath = Annotated[str, Meta(max_length=4096), AfterValidator(_normalised_path)]
 
 
 #: For how many seconds a step that fails is held; 0 for not at all.
-_HoldSeconds = Annotated[int, Field(ge=0, le=limits.HOLD_MAX_S, strict=True)]
+_HoldSeconds = Annotated[int, Meta(ge=0, le=limits.HOLD_MAX_S)]
 
 
-class MountBody(BaseModel):
+class MountBody(Body):
     """A directory or file of the agent's host, and its path in the containers."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
+    is_lax = True
 
     source: _AbsolutePath
     target: _AbsolutePath
     read_only: bool = False
 
 
-_GitName = Annotated[str, Field(max_length=1000)]
+_GitName = Annotated[str, Meta(max_length=1000)]
 
 
 class WorkingTreeBody(Body):
     """The working tree that a definition is `file` of, and its other `files`. Only the cluster of a laptop takes it."""
 
     directory: _AbsolutePath
-    file: str = Field(max_length=4096)
-    files: dict[_GitName, Annotated[str, Field(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = Field(default_factory=dict)
-    commit: str = Field("", pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")
+    file: Annotated[str, Meta(max_length=4096)]
+    files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
+    commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
     branch: _GitName = ""
     default_branch: _GitName = ""
-    message: str = Field("", max_length=limits.COMMIT_MESSAGE_CHARS_MAX)
-    author: str = Field("", max_length=limits.COMMIT_MESSAGE_CHARS_MAX)
+    message: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
+    author: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
 
 
 class SubmissionBody(RunSource):
     """`{"action": name, "with": {...}}` or `{"definition": text, "with": {...}}`."""
 
-    model_config = ConfigDict(strict=False)
-
-    parameters: Parameters = Field(default_factory=dict, alias="with")
-    start_node: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
-    mounts: tuple[MountBody, ...] = Field((), max_length=20)
-    untrusted: StrictBool = False
+    parameters: Parameters = field(default_factory=dict, name="with")
+    start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
+    mounts: Annotated[tuple[MountBody, ...], Meta(max_length=20)] = ()
+    untrusted: bool = False
     hold_s: _HoldSeconds = 0
     working_tree: WorkingTreeBody | None = None
 
 
-class BatchRunBody(BaseModel):
+class BatchRunBody(Body):
     """The input of one run of a batch."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
-
-    parameters: Parameters = Field(default_factory=dict, alias="with")
-    start_node: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
+    parameters: Parameters = field(default_factory=dict, name="with")
+    start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
 
 
 class BatchBody(RunSource):
     """A definition or an action, and the input of each run."""
 
-    model_config = ConfigDict(strict=False)
-
-    runs: list[BatchRunBody] = Field(min_length=1, max_length=limits.BATCH_RUNS_MAX)
+    runs: Annotated[list[BatchRunBody], Meta(min_length=1, max_length=limits.BATCH_RUNS_MAX)]
 
 
 class ScriptBody(Body):
     """The keys of a definition that has only a `script`. The planner checks their values."""
 
-    script: str = Field(max_length=limits.SCRIPT_BYTES_MAX)
+    script: Annotated[str, Meta(max_length=limits.SCRIPT_BYTES_MAX)]
     name: str | None = None
     file: str | None = None
     language: str | None = None
-    args: list[Any] = Field(default_factory=list)
+    args: list[Any] = field(default_factory=list)
     stdin: str | dict[str, Any] | None = None
-    requirements: list[Any] = Field(default_factory=list)
-    env: dict[str, Any] = Field(default_factory=dict)
+    requirements: list[Any] = field(default_factory=list)
+    env: dict[str, Any] = field(default_factory=dict)
     image: str | None = None
     timeout: str | int | float | None = None
     queue_timeout: str | int | float | None = None
     retry: int | dict[str, Any] | None = None
     workdir: str | None = None
     user: str | None = None
-    resources: dict[str, Any] = Field(default_factory=dict)
+    resources: dict[str, Any] = field(default_factory=dict)
     agent: str | list[Any] | dict[str, Any] | None = None
     queue: str | None = None
     priority: int | None = None
@@ -111,47 +107,47 @@ class RetryBody(Body):
     """What to run again: the whole run, what failed, or everything from a task on."""
 
     failed: bool = False
-    start: str | None = Field(None, alias="from", max_length=limits.NAME_CHARS_MAX)
+    start: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = field(default=None, name="from")
     hold_s: _HoldSeconds = 0
 
 
 class ResumeBody(Body):
     """The task whose held steps run again, or fail; `step` is the id of one of them."""
 
-    task: str = Field(max_length=limits.REASON_CHARS_MAX)
-    step: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
+    task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
+    step: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     fail: bool = False
 
 
 class ApprovalBody(Body):
     """The decision on a task that waits for an approval. It names the task, so that a repeat approves no other."""
 
-    task: str = Field(max_length=limits.REASON_CHARS_MAX)
+    task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
     reject: bool = False
-    parameters: Parameters = Field(default_factory=dict, alias="with")
-    comment: str = Field("", max_length=limits.APPROVAL_TEXT_CHARS_MAX)
+    parameters: Parameters = field(default_factory=dict, name="with")
+    comment: Annotated[str, Meta(max_length=limits.APPROVAL_TEXT_CHARS_MAX)] = ""
 
 
 class AcceptanceBody(Body):
     """The acceptance of an action. It names the text that was read, so that it accepts no later one."""
 
-    sha256: str = Field(pattern="^[0-9a-f]{64}$")
+    sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]
 
 
 class PriorityBody(Body):
     """The priority of a run: higher ones go first."""
 
-    priority: int = Field(ge=0, le=PRIORITY_MAX)
+    priority: Annotated[int, Meta(ge=0, le=PRIORITY_MAX)]
 
 
 class RetentionBody(Body):
     """The retention settings of a pipeline; null means no limit."""
 
-    age_s: float | None = Field(AGE_DEFAULT_MS / 1000, ge=0.001, le=AGE_MAX_MS / 1000)
-    bytes_max: int | None = Field(None, ge=1, le=COUNT_MAX)
-    runs_max: int | None = Field(None, ge=1, le=RUNS_MAX)
-    history_age_s: float | None = Field(None, ge=0.001, le=AGE_MAX_MS / 1000)
-    history_runs_max: int | None = Field(None, ge=1, le=RUNS_MAX)
+    age_s: Annotated[float, Meta(ge=0.001, le=AGE_MAX_MS / 1000)] | None = AGE_DEFAULT_MS / 1000
+    bytes_max: Annotated[int, Meta(ge=1, le=COUNT_MAX)] | None = None
+    runs_max: Annotated[int, Meta(ge=1, le=RUNS_MAX)] | None = None
+    history_age_s: Annotated[float, Meta(ge=0.001, le=AGE_MAX_MS / 1000)] | None = None
+    history_runs_max: Annotated[int, Meta(ge=1, le=RUNS_MAX)] | None = None
 
     def bounds(self, known: Retention) -> Retention:
         """The new settings. Limits for the runs themselves stay as `known` unless the body has them."""

@@ -4,32 +4,33 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pydantic import Field
+from msgspec import Meta
 
 from pistage.api_types.requests.common import Body
 from pistage.core import limits
+from pistage.value import Hidden
 
-_Name = Annotated[str, Field(min_length=1, max_length=limits.NAME_CHARS_MAX)]
-_Approver = Annotated[str, Field(min_length=1, max_length=2 * limits.NAME_CHARS_MAX)]
+_Name = Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
+_Approver = Annotated[str, Meta(min_length=1, max_length=2 * limits.NAME_CHARS_MAX)]
 
 
 class SecretBody(Body):
     """The value of a secret, and who may use it. What is left out stays as it is."""
 
-    value: str | None = Field(None, min_length=1, max_length=limits.SECRET_BYTES_MAX, repr=False)
-    source: str | None = Field(None, min_length=1, max_length=limits.SECRET_SOURCE_CHARS_MAX)
-    actions: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
-    agents: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
+    value: Hidden[Annotated[str, Meta(min_length=1, max_length=limits.SECRET_BYTES_MAX)] | None] = None
+    source: Annotated[str, Meta(min_length=1, max_length=limits.SECRET_SOURCE_CHARS_MAX)] | None = None
+    actions: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
+    agents: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
     untrusted: bool | None = None
-    approved_by: list[_Approver] | None = Field(None, max_length=limits.APPROVERS_MAX)
-    repositories: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
-    branches: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
-    tags: list[_Name] | None = Field(None, max_length=limits.SECRET_RULE_ITEMS_MAX)
+    approved_by: Annotated[list[_Approver], Meta(max_length=limits.APPROVERS_MAX)] | None = None
+    repositories: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
+    branches: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
+    tags: Annotated[list[_Name], Meta(max_length=limits.SECRET_RULE_ITEMS_MAX)] | None = None
 
 
 class RegistryLoginBody(Body):
     """The login of a registry. With `untrusted` runs that are marked so pull with it, too."""
 
-    username: str = Field(min_length=1, max_length=limits.NAME_CHARS_MAX)
-    password: str = Field(min_length=1, max_length=limits.SECRET_BYTES_MAX // 4, repr=False)
+    username: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
+    password: Hidden[Annotated[str, Meta(min_length=1, max_length=limits.SECRET_BYTES_MAX // 4)]]
     untrusted: bool = False

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from typing import Annotated, Final
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from msgspec import Meta
 
 from pistage.api_types.requests.common import Body
 from pistage.core import limits
+from pistage.validation import AfterValidator
+from pistage.value import field
 
 _NO_TEXT: Final = re.compile(r"[\0\ud800-\udfff]")
 
@@ -21,20 +23,20 @@ def _checked(words: list[str]) -> list[str]:
     return words
 
 
-class TerminalBody(BaseModel):
+class TerminalBody(Body):
     """The size of a terminal, and its value of TERM."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
+    is_lax = True
 
-    rows: int = Field(ge=0, le=65_535)
-    columns: int = Field(ge=0, le=65_535)
-    name: str = Field("xterm", pattern=r"^[A-Za-z0-9._+-]{1,64}$")
+    rows: Annotated[int, Meta(ge=0, le=65_535)]
+    columns: Annotated[int, Meta(ge=0, le=65_535)]
+    name: Annotated[str, Meta(pattern=r"^[A-Za-z0-9._+-]{1,64}$")] = "xterm"
 
 
 class ShellBody(Body):
     """Where to open a shell. `step` is an id or a name; without a `command` it is bash or sh."""
 
-    task: str = Field(max_length=limits.REASON_CHARS_MAX)
-    step: str | None = Field(None, max_length=limits.REASON_CHARS_MAX)
-    command: Annotated[list[str], AfterValidator(_checked)] = Field(default_factory=list)
+    task: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)]
+    step: Annotated[str, Meta(max_length=limits.REASON_CHARS_MAX)] | None = None
+    command: Annotated[list[str], AfterValidator(_checked)] = field(default_factory=list)
     terminal: TerminalBody | None = None

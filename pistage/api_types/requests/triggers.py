@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Annotated, Any, Final, Literal
 
-from pydantic import BeforeValidator, Field
+from msgspec import Meta
 
 from pistage.api_types.requests.common import Body, Parameters, RunSource, parameters_in
 from pistage.core import limits
 from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, End, Receiver
+from pistage.validation import BeforeValidator
+from pistage.value import Hidden, field
 
 _PIPELINES_MAX: Final = 100
 
@@ -25,36 +27,41 @@ def _with_parameters(schedule: object) -> object:
 class ScheduleBody(RunSource):
     """What a schedule runs, and when: `schedule` is the same as in a definition."""
 
-    start_node: str | None = Field(None, max_length=limits.NAME_CHARS_MAX)
+    start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     schedule: Annotated[dict[str, Any], BeforeValidator(_with_parameters)]
 
 
 class WebhookBody(RunSource):
     """What deliveries run, and which of their values it uses."""
 
-    inputs: dict[str, str] = Field(default_factory=dict)
-    parameters: Parameters = Field(default_factory=dict, alias="with")
-    when: dict[str, Any] = Field(default_factory=dict)
-    events: list[str] = Field(default_factory=list)
-    window_s: float | None = Field(None, ge=0, le=1e9)
+    inputs: dict[str, str] = field(default_factory=dict)
+    parameters: Parameters = field(default_factory=dict, name="with")
+    when: dict[str, Any] = field(default_factory=dict)
+    events: list[str] = field(default_factory=list)
+    window_s: Annotated[float, Meta(ge=0, le=1e9)] | None = None
     untrusted: bool | dict[str, Any] = False
-    changes: list[str] = Field(default_factory=list)
-    secret: str | None = Field(
-        None, min_length=limits.WEBHOOK_SECRET_CHARS_MIN, max_length=limits.WEBHOOK_SECRET_CHARS_MAX, repr=False
-    )
+    changes: list[str] = field(default_factory=list)
+    secret: Hidden[
+        Annotated[str, Meta(min_length=limits.WEBHOOK_SECRET_CHARS_MIN, max_length=limits.WEBHOOK_SECRET_CHARS_MAX)]
+        | None
+    ] = None
 
 
 class ReceiverBody(Body):
     """Where notices go, for which runs, and what they contain."""
 
-    url: str = Field(max_length=limits.NOTICE_URL_CHARS_MAX)
-    on: list[Literal["succeeded", "failed", "cancelled", "lost", "always", "approval"]] | None = Field(
-        None, min_length=1, max_length=10
-    )
-    pipelines: list[str] | None = Field(None, max_length=_PIPELINES_MAX)
-    body: str = Field("", max_length=limits.NOTICE_TEMPLATE_BYTES_MAX)
-    headers: dict[str, str] = Field(default_factory=dict)
-    secret: str = ""
+    url: Annotated[str, Meta(max_length=limits.NOTICE_URL_CHARS_MAX)]
+    on: (
+        Annotated[
+            list[Literal["succeeded", "failed", "cancelled", "lost", "always", "approval"]],
+            Meta(min_length=1, max_length=10),
+        ]
+        | None
+    ) = None
+    pipelines: Annotated[list[str], Meta(max_length=_PIPELINES_MAX)] | None = None
+    body: Annotated[str, Meta(max_length=limits.NOTICE_TEMPLATE_BYTES_MAX)] = ""
+    headers: Hidden[dict[str, str]] = field(default_factory=dict)
+    secret: Hidden[str] = ""
     allows_untrusted: bool = False
 
     @property

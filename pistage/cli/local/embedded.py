@@ -6,7 +6,6 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from pistage.cli.local import oci_probes, probes
@@ -17,6 +16,7 @@ from pistage.config import AgentConfig, MasterConfig, load
 from pistage.core.plans.languages import DEFAULTS, SHELL
 from pistage.core.runtimes import RUNTIMES, WITH_IMAGES
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, replace
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,8 +33,7 @@ _LEASE_S = 86400.0
 _NOTICES_S = 5.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RuntimeChoice:
+class RuntimeChoice(Frozen):
     """How an embedded agent runs steps, with a note for the user."""
 
     runtime: RuntimeName
@@ -44,8 +43,7 @@ class RuntimeChoice:
     open_paths: tuple[str, ...] = ()  # host directories that steps may mount
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cluster:
+class Cluster(Frozen):
     """A cluster that runs in this process."""
 
     url: str

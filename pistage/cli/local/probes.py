@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from pistage.errors import PistageError
+from pistage.value import Frozen
 
 _PATIENCE_S: Final = 5.0
 _REGISTRY_S: Final = 120.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Probe:
+class Probe(Frozen):
     """Whether something can be used, and which version it is, or why not."""
 
     is_usable: bool

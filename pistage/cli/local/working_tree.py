@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from pistage.core.repositories.commits import DIRECTORY, ENDINGS, Commit, refuse
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, read_bytes
 from pistage.git.personal import run_git_in_tree
+from pistage.value import replace
 
 _GIT_S = 60.0
 

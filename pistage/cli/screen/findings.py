@@ -50,6 +50,5 @@ def verdict(found: Sequence[Finding], file: str) -> str:
 
 
 def _mapping(found: Any) -> Finding:
-    from dataclasses import asdict
-
-    return asdict(found)
+    plain: Finding = found.to_plain()
+    return plain

@@ -8,7 +8,6 @@ import platform
 import shutil
 import sys
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -22,6 +21,7 @@ from pistage.cli.open_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import stdio, terminal
 from pistage.config import ClientConfig, Config
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, asdict
 
 if TYPE_CHECKING:
     from pistage.client import Client
@@ -29,8 +29,7 @@ if TYPE_CHECKING:
 _FREE_BYTES_MIN = 1024**3
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Check:
+class Check(Frozen):
     """The result of one check. `bad` needs fixing; `note` is only worth knowing."""
 
     name: str

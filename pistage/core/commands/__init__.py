@@ -6,10 +6,6 @@ applying a command is deterministic. The meaning of a released command never cha
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from pydantic import Discriminator
-
 from pistage.core.attempt_events import (
     Accepted,
     ArtifactStored,
@@ -170,7 +166,7 @@ from pistage.core.commands.triggers import (
 )
 from pistage.core.repositories.moves import FileRun, HeadMove
 
-Command = Annotated[
+Command = (
     MasterCommand
     | AccountCommand
     | PersonCommand
@@ -191,9 +187,8 @@ Command = Annotated[
     | AdmissionCommand
     | AuditCommand
     | FileCommand
-    | SecretCommand,
-    Discriminator("kind"),
-]
+    | SecretCommand
+)
 
 __all__ = [
     "AcceptAction",

@@ -2,44 +2,42 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated
+
+from pistage.core.since import Since
+from pistage.value import Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutAction:
+class PutAction(Tagged, tag="put_action"):
     """Register `text` as a new version of the action `name`, unless the newest version has the same text.
 
     Unless it `needs_acceptance`, the version is accepted, also if it is not new.
     """
 
-    kind: Literal["put_action"] = "put_action"
     at: int = 0
     project: str
     owner: str
     name: str
     text: str
-    allows_untrusted: bool | None = None  # whether strangers may use it; None: as before, and at first not
+    allows_untrusted: Annotated[bool | None, Since(5)] = (
+        None  # whether strangers may use it; None: as before, and at first not
+    )
     sha256: str
-    needs_acceptance: bool = False
+    needs_acceptance: Annotated[bool, Since(5)] = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AcceptAction:
+class AcceptAction(Tagged, tag="accept_action", since=5):
     """Let the newest version of an action have bound secrets. Refused unless its text has this SHA-256."""
 
-    kind: Literal["accept_action"] = "accept_action"
     at: int = 0
     project: str
     name: str
     sha256: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteAction:
+class DeleteAction(Tagged, tag="delete_action"):
     """Delete every version of an action. Existing runs keep their plans."""
 
-    kind: Literal["delete_action"] = "delete_action"
     at: int = 0
     project: str
     name: str

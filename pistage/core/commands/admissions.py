@@ -3,88 +3,78 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated
+
+from pistage.core.since import Since
+from pistage.value import Tagged, field
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InviteAgents:
+class InviteAgents(Tagged, tag="invite_agents", since=2):
     """Let up to `agents_max` new agents in that show the secret of this invitation."""
 
-    kind: Literal["invite_agents"] = "invite_agents"
     at: int = 0
     digest: str  # of the secret
     owner: str
     age_ms: int
     agents_max: int
-    token: str = ""  # a digest of the cluster's token: with another token the invitation has ended
-    maker: str = ""  # the digest of the credential that made it, and with which it ends; "" for the token itself
-    name: str = ""  # of its agents; "" for any that is free
-    labels: Mapping[str, str] = field(default_factory=dict)  # of its agents
-    projects: tuple[str, ...] = ()  # to which its agents are given; without any they are shared
+    token: Annotated[str, Since(4)] = ""  # a digest of the cluster's token: with another token the invitation has ended
+    maker: Annotated[str, Since(4)] = (
+        ""  # the digest of the credential that made it, and with which it ends; "" for the token itself
+    )
+    name: Annotated[str, Since(4)] = ""  # of its agents; "" for any that is free
+    labels: Annotated[Mapping[str, str], Since(4)] = field(default_factory=dict)  # of its agents
+    projects: Annotated[tuple[str, ...], Since(4)] = ()  # to which its agents are given; without any they are shared
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AdmitAgent:
+class AdmitAgent(Tagged, tag="admit_agent", since=2):
     """Let in an agent that was invited: from now on it shows a secret of its own. A repetition changes nothing."""
 
-    kind: Literal["admit_agent"] = "admit_agent"
     at: int = 0
     invitation: str  # its digest
     digest: str  # of the agent's own secret
     agent_id: str
     #: The digest of the secret that it showed so far; "" if it has proven none, so that its id must be free. None if
     #: it may have any id: it has the cluster's token, or was let in by masters that did not ask.
-    former: str | None = None
+    former: Annotated[str | None, Since(3)] = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RefreshCredentials:
+class RefreshCredentials(Tagged, tag="refresh_credentials", since=3):
     """Record that agents with these credentials are still known, and forget credentials whose agents are gone."""
 
-    kind: Literal["refresh_credentials"] = "refresh_credentials"
     at: int = 0
     known: tuple[str, ...]  # digests
     gone: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RevokeAgent:
+class RevokeAgent(Tagged, tag="revoke_agent", since=2):
     """Let an agent in no more."""
 
-    kind: Literal["revoke_agent"] = "revoke_agent"
     at: int = 0
     agent_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RevokeInvitation:
+class RevokeInvitation(Tagged, tag="revoke_invitation", since=4):
     """Let no more agents in by an invitation. The answer lists those that are revoked `with_agents`."""
 
-    kind: Literal["revoke_invitation"] = "revoke_invitation"
     at: int = 0
     digest: str
     with_agents: bool  # those that came by it
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NameAgent:
+class NameAgent(Tagged, tag="name_agent", since=4):
     """Give the agent with this credential the name that it keeps."""
 
-    kind: Literal["name_agent"] = "name_agent"
     at: int = 0
     digest: str
     name: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AdoptAdmissions:
+class AdoptAdmissions(Tagged, tag="adopt_admissions", since=4):
     """End the invitations of other tokens of the cluster, and adopt what masters left that knew no grants.
 
     Their invitations count as made with this token, and grant nothing. Their agents are granted what they have.
     """
 
-    kind: Literal["adopt_admissions"] = "adopt_admissions"
     at: int = 0
     token: str  # its digest
 

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import Literal
 
 from pistage.core.access import Role
+from pistage.value import Tagged, field
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DecideApproval:
+class DecideApproval(Tagged, tag="decide_approval", since=4):
     """Approve or reject a task. Refused unless it waits for that, and `owner` may decide as the accounts are then.
 
     `role_max` is the most that the owner's credential allows in the project. `inputs` are checked already, and texts.
     The same decision by the same owner changes nothing when it is repeated.
     """
 
-    kind: Literal["decide_approval"] = "decide_approval"
     at: int = 0
     run_id: str
     task: str
@@ -28,11 +25,9 @@ class DecideApproval:
     inputs: Mapping[str, str] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExpireApprovals:
+class ExpireApprovals(Tagged, tag="expire_approvals", since=4):
     """End these tasks, each a run and a position, if they still wait for an approval whose time is over."""
 
-    kind: Literal["expire_approvals"] = "expire_approvals"
     at: int = 0
     tasks: tuple[tuple[str, int], ...]
 

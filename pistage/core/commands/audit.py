@@ -6,11 +6,10 @@ The row of a change needs no command: it travels in the same entry of the log as
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum, auto
-from typing import Literal
 
 from pistage.core.model import Instant
+from pistage.value import Frozen, Tagged, field
 
 
 class AuditOutcome(StrEnum):
@@ -21,8 +20,7 @@ class AuditOutcome(StrEnum):
     FAILED = auto()  # with an error, after it had changed something
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AuditEntry:
+class AuditEntry(Frozen):
     """A row of the audit trail, without the id and the time that the log gives it. What is not known is ""."""
 
     user: str = ""
@@ -38,20 +36,16 @@ class AuditEntry:
     replaces: int = 0  # the index of the log entry that wrote an earlier row of the same request
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecordAudit:
+class RecordAudit(Tagged, tag="record_audit", since=4):
     """Add rows about what is no command, such as refusals and secrets that are handed out."""
 
-    kind: Literal["record_audit"] = "record_audit"
     at: int = 0
     entries: tuple[AuditEntry, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForgetAudit:
+class ForgetAudit(Tagged, tag="forget_audit", since=4):
     """Remove the oldest rows from before a time, at most `rows_max`."""
 
-    kind: Literal["forget_audit"] = "forget_audit"
     at: int = 0
     before: int
     rows_max: int

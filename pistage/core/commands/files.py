@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated
+
+from pistage.core.since import Since
+from pistage.value import Frozen, Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ArtifactKey:
+class ArtifactKey(Frozen):
     """An artifact: the run, the position of the task there, and the name."""
 
     run_id: str
@@ -15,18 +16,15 @@ class ArtifactKey:
     name: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RemoveArtifacts:
+class RemoveArtifacts(Tagged, tag="remove_artifacts", since=2):
     """Remove artifacts before their time, or at its end; at most `limits.STORED_REMOVALS_MAX`."""
 
-    kind: Literal["remove_artifacts"] = "remove_artifacts"
     at: int = 0
     keys: tuple[ArtifactKey, ...]
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheKey:
+class CacheKey(Frozen):
     """A cache: whose it is (see `machine.cache_owners`), its key, and the hash of the files that it names."""
 
     project: str
@@ -34,26 +32,22 @@ class CacheKey:
     is_untrusted: bool
     key: str
     files_hash: str
-    stranger: str = ""
-    action: str = ""
-    repository_id: str = ""
+    stranger: Annotated[str, Since(4)] = ""
+    action: Annotated[str, Since(4)] = ""
+    repository_id: Annotated[str, Since(4)] = ""
     git_ref: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UseCaches:
+class UseCaches(Tagged, tag="use_caches", since=2):
     """Record that caches were put back, so that others are removed first."""
 
-    kind: Literal["use_caches"] = "use_caches"
     at: int = 0
     keys: tuple[CacheKey, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RemoveCaches:
+class RemoveCaches(Tagged, tag="remove_caches", since=2):
     """Remove caches; at most `limits.STORED_REMOVALS_MAX`."""
 
-    kind: Literal["remove_caches"] = "remove_caches"
     at: int = 0
     keys: tuple[CacheKey, ...]
 

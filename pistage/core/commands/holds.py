@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from pistage.value import Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResumeTask:
+class ResumeTask(Tagged, tag="resume_task", since=4):
     """Run the held steps of a task again, or only `step`; with `is_failed`, let them fail. Refused if none is held.
 
     A repeated `request_key` changes nothing: by then the step may be held again.
     """
 
-    kind: Literal["resume_task"] = "resume_task"
     at: int = 0
     run_id: str
     task: str

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated
+
+from pistage.core.since import Since
+from pistage.value import Hidden, Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogIn:
+class LogIn(Tagged, tag="log_in", since=2):
     """Log in a browser that has shown the token, or whose user has proved who they are."""
 
-    kind: Literal["log_in"] = "log_in"
     at: int = 0
     digest: str  # of the secret in its cookie
     owner: str
@@ -18,23 +18,21 @@ class LogIn:
     age_ms: int  # it ends after this time, used or not
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MakeLoginLink:
+class MakeLoginLink(Tagged, tag="make_login_link", since=2):
     """Make a link that logs in one browser, once. That of a user is an invitation."""
 
-    kind: Literal["make_login_link"] = "make_login_link"
     at: int = 0
     digest: str  # of its code
     owner: str
     age_ms: int
-    inviter: str = ""  # who invites the owner: the link replaces earlier ones, and ends when this is no operator
+    inviter: Annotated[str, Since(4)] = (
+        ""  # who invites the owner: the link replaces earlier ones, and ends when this is no operator
+    )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UseLoginLink:
+class UseLoginLink(Tagged, tag="use_login_link", since=2):
     """Log in a browser that has shown the code of a link. The link is gone then."""
 
-    kind: Literal["use_login_link"] = "use_login_link"
     at: int = 0
     link: str  # digest of its code
     digest: str
@@ -42,34 +40,28 @@ class UseLoginLink:
     age_ms: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RefreshLogins:
+class RefreshLogins(Tagged, tag="refresh_logins", since=2):
     """Record which logins were used of late, and remove those that have ended."""
 
-    kind: Literal["refresh_logins"] = "refresh_logins"
     at: int = 0
     used: tuple[str, ...]  # digests
     idle_ms: int
     age_ms: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LogOut:
+class LogOut(Tagged, tag="log_out", since=2):
     """End a login."""
 
-    kind: Literal["log_out"] = "log_out"
     at: int = 0
     digest: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SetPassword:
+class SetPassword(Tagged, tag="set_password", since=4):
     """Set the password of a local user. That ends the user's invitations, and all sessions but `by`."""
 
-    kind: Literal["set_password"] = "set_password"
     at: int = 0
     user: str
-    password: str = field(repr=False)  # its hash
+    password: Hidden[str]  # its hash
     by: str = ""  # digest of the user's session or invitation that asks for it; refused if that has ended
 
 

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from pistage.value import Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FoundCluster:
+class FoundCluster(Tagged, tag="found_cluster"):
     """Give the cluster its id. This is the first command of a cluster; another id is refused later."""
 
-    kind: Literal["found_cluster"] = "found_cluster"
     at: int = 0
     cluster_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegisterMaster:
+class RegisterMaster(Tagged, tag="register_master"):
     """Record a master's URL, and the newest version of commands that it knows. It need not be a member yet."""
 
-    kind: Literal["register_master"] = "register_master"
     at: int = 0
     node_id: str
     url: str
@@ -27,23 +22,19 @@ class RegisterMaster:
     command_version: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RaiseVersion:
+class RaiseVersion(Tagged, tag="raise_version"):
     """Allow commands up to this version from now on. The version never decreases."""
 
-    kind: Literal["raise_version"] = "raise_version"
     at: int = 0
     command_version: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TurnBack:
+class TurnBack(Tagged, tag="turn_back", since=2):
     """Set the time of the log back from `was` to `at`, because the clock of an earlier leader was ahead.
 
     No other command makes the time of the log earlier.
     """
 
-    kind: Literal["turn_back"] = "turn_back"
     at: int = 0
     was: int
 
@@ -52,11 +43,9 @@ class TurnBack:
             raise ValueError("expected `at` before `was`")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConfirmRestore:
+class ConfirmRestore(Tagged, tag="confirm_restore", since=4):
     """Accept a state that was restored or recovered: what is old by its word may be deleted again."""
 
-    kind: Literal["confirm_restore"] = "confirm_restore"
     at: int = 0
 
 

@@ -2,55 +2,50 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated
 
-from pydantic import Field
+from msgspec import Meta
 
 from pistage.core.model import Instant
 from pistage.core.notices import NoticeState, Receiver
 from pistage.core.plans.secrets import DataKey, SealedSecret
+from pistage.core.since import Since
+from pistage.value import Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutReceiver:
+class PutReceiver(Tagged, tag="put_receiver"):
     """Add a receiver, or replace the one of that name, also for waiting notices. `sealed` has its credentials."""
 
-    kind: Literal["put_receiver"] = "put_receiver"
     at: int = 0
     project: str
     owner: str
     name: str
     receiver: Receiver
-    sealed: SealedSecret | None = None
+    sealed: Annotated[SealedSecret | None, Since(2)] = None
     new_key: DataKey | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteReceiver:
+class DeleteReceiver(Tagged, tag="delete_receiver"):
     """Delete a receiver, and give up its waiting notices."""
 
-    kind: Literal["delete_receiver"] = "delete_receiver"
     at: int = 0
     project: str
     name: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecordTry:
+class RecordTry(Tagged, tag="record_try"):
     """Record the result of a try to deliver a notice: its `number`, from 1, and when the next try is due, if any.
 
     Refused unless it is the next try of a waiting notice: otherwise another leader was faster.
     """
 
-    kind: Literal["record_try"] = "record_try"
     at: int = 0
     run_id: str
     position: int
     number: int
     verdict: NoticeState
     due_at: Instant | None = None
-    status: Annotated[int, Field(ge=0, le=999)] | None = None  # of the answer, if there was one
+    status: Annotated[int, Meta(ge=0, le=999)] | None = None  # of the answer, if there was one
     reason: str = ""
 
     def __post_init__(self) -> None:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from pistage.value import Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LinkAccount:
+class LinkAccount(Tagged, tag="link_account", since=5):
     """Link an account to a user, by its id, its login, or both."""
 
-    kind: Literal["link_account"] = "link_account"
     at: int = 0
     user: str
     provider: str  # the URL of a forge, or the issuer of single sign-on
@@ -19,11 +16,9 @@ class LinkAccount:
     is_sso: bool = False  # the user logs in with it, in place of an earlier one
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UnlinkAccount:
+class UnlinkAccount(Tagged, tag="unlink_account", since=5):
     """Remove the links of a user at a provider: those with this id or login, or all if neither is given."""
 
-    kind: Literal["unlink_account"] = "unlink_account"
     at: int = 0
     user: str
     provider: str
@@ -31,19 +26,15 @@ class UnlinkAccount:
     login: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LapseGroups:
+class LapseGroups(Tagged, tag="lapse_groups", since=5):
     """End the roles that groups give in strict projects, for some users whose last login is too long ago."""
 
-    kind: Literal["lapse_groups"] = "lapse_groups"
     at: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RenameUser:
+class RenameUser(Tagged, tag="rename_user", since=5):
     """Give a user another name. All that they hold follows, and the old name is given to nobody else."""
 
-    kind: Literal["rename_user"] = "rename_user"
     at: int = 0
     name: str
     new_name: str

@@ -2,34 +2,31 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated
 
 from pistage.core.quotas import Quota
+from pistage.core.since import Since
+from pistage.value import Tagged, field
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutProject:
+class PutProject(Tagged, tag="put_project", since=4):
     """Add a project, or change its settings."""
 
-    kind: Literal["put_project"] = "put_project"
     at: int = 0
     name: str
     is_public: bool = False
     uses_shared_agents: bool = True  # those that are given to no project
     quota: Quota = field(default_factory=Quota)
     owner: str
-    is_strict: bool = False
+    is_strict: Annotated[bool, Since(5)] = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RemoveProject:
+class RemoveProject(Tagged, tag="remove_project", since=4):
     """Remove a project whose runs have ended. It must be empty, unless all that it has `is_purged`.
 
     One command removes only some runs: repeat it until the answer says `is_removed`.
     """
 
-    kind: Literal["remove_project"] = "remove_project"
     at: int = 0
     name: str
     is_purged: bool = False

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated
 
 from pistage.core.changes import QueueSettings
+from pistage.core.since import Since
+from pistage.value import Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutQueue:
+class PutQueue(Tagged, tag="put_queue"):
     """Change the settings of a queue."""
 
-    kind: Literal["put_queue"] = "put_queue"
     at: int = 0
     queue: QueueSettings
-    allows_untrusted: bool | None = None  # whether strangers may name it; with None that stays, and is no for a new one
+    allows_untrusted: Annotated[bool | None, Since(5)] = (
+        None  # whether strangers may name it; with None that stays, and is no for a new one
+    )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteQueue:
+class DeleteQueue(Tagged, tag="delete_queue"):
     """Reset a queue to its defaults."""
 
-    kind: Literal["delete_queue"] = "delete_queue"
     at: int = 0
     name: str
 

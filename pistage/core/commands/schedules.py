@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal
 
 from pistage.core.cron.schedules import Schedule
 from pistage.core.plans.plan import Plan
+from pistage.value import Frozen, Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NewSchedule:
+class NewSchedule(Frozen):
     """A schedule of a definition. `id` is used if there is no schedule of that name yet."""
 
     id: str
@@ -18,15 +17,13 @@ class NewSchedule:
     schedule: Schedule
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutSchedules:
+class PutSchedules(Tagged, tag="put_schedules"):
     """Set the schedules of a definition, and delete its other ones.
 
     They run `source`, or, if that is empty, the newest version of `action` at the time. Times before `since`, by the
     clock of the leader, are skipped.
     """
 
-    kind: Literal["put_schedules"] = "put_schedules"
     at: int = 0
     since: int
     project: str
@@ -38,21 +35,17 @@ class PutSchedules:
     start_node: str | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteSchedule:
+class DeleteSchedule(Tagged, tag="delete_schedule"):
     """Delete a schedule. Its runs stay."""
 
-    kind: Literal["delete_schedule"] = "delete_schedule"
     at: int = 0
     project: str
     name: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EnableSchedule:
+class EnableSchedule(Tagged, tag="enable_schedule"):
     """Pause a schedule, or resume it from `since` on; times during the pause are skipped."""
 
-    kind: Literal["enable_schedule"] = "enable_schedule"
     at: int = 0
     since: int
     project: str
@@ -60,8 +53,7 @@ class EnableSchedule:
     is_enabled: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Fire:
+class Fire(Frozen):
     """Decides one time of a schedule, or several missed ones up to `until`.
 
     `nominal` is the time, milliseconds UTC. Only the leader computes it, since masters may have different rules for a
@@ -82,19 +74,16 @@ class Fire:
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FirePlan:
+class FirePlan(Frozen):
     """A plan for some of the fires, and its document; "" if that is the schedule's own."""
 
     plan: Plan
     source: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FireSchedules:
+class FireSchedules(Tagged, tag="fire_schedules"):
     """Decide times of schedules. Each may be refused on its own, for example if it was decided before."""
 
-    kind: Literal["fire_schedules"] = "fire_schedules"
     at: int = 0
     plans: tuple[FirePlan, ...]
     fires: tuple[Fire, ...]

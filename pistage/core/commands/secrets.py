@@ -2,69 +2,60 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
-from typing import Literal
+from typing import Annotated
 
 from pistage.core.plans.secrets import DataKey, SealedSecret, SecretRule
+from pistage.core.since import Since
+from pistage.value import Frozen, Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutSecret:
+class PutSecret(Tagged, tag="put_secret", since=2):
     """Set a secret. Refused unless its version is the next one, and `new_key` or a known key seals it.
 
     One that `is_renewal` ends the suspensions of its bindings.
     """
 
-    kind: Literal["put_secret"] = "put_secret"
     at: int = 0
     owner: str
     secret: SealedSecret
     rule: SecretRule
     new_key: DataKey | None = None
-    is_renewal: bool = False
-    keeps_value: bool = False  # only the rule changes
+    is_renewal: Annotated[bool, Since(5)] = False
+    keeps_value: Annotated[bool, Since(5)] = False  # only the rule changes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteSecret:
+class DeleteSecret(Tagged, tag="delete_secret", since=2):
     """Delete a secret."""
 
-    kind: Literal["delete_secret"] = "delete_secret"
     at: int = 0
     project: str
     name: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SealAnew:
+class SealAnew(Tagged, tag="seal_anew", since=2):
     """Replace the seals of these secrets. One that was changed meanwhile keeps its own."""
 
-    kind: Literal["seal_anew"] = "seal_anew"
     at: int = 0
     secrets: tuple[SealedSecret, ...]
     new_key: DataKey | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeepGiven:
+class KeepGiven(Tagged, tag="keep_given", since=3):
     """Keep secret values that were given to a run or stood in a definition. Their names begin with SECRET_GIVEN.
 
     The name follows from the value, so one that is known already is only needed for longer.
     """
 
-    kind: Literal["keep_given"] = "keep_given"
     at: int = 0
     owner: str
     secrets: tuple[SealedSecret, ...]
     new_key: DataKey | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForgetGiven:
+class ForgetGiven(Tagged, tag="forget_given", since=3):
     """Forget such values by project and name, unless they were given again after `since`."""
 
-    kind: Literal["forget_given"] = "forget_given"
     at: int = 0
     names: tuple[tuple[str, str], ...]
     since: int
@@ -81,8 +72,7 @@ class TextOf(StrEnum):
     AFTER = "after"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredText:
+class StoredText(Frozen):
     """A new text for one of them, found by its `key`, which nothing has any more once the text has changed."""
 
     of: TextOf
@@ -90,20 +80,16 @@ class StoredText:
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplaceTexts:
+class ReplaceTexts(Tagged, tag="replace_texts", since=3):
     """Replace stored texts that were written with secrets in them."""
 
-    kind: Literal["replace_texts"] = "replace_texts"
     at: int = 0
     texts: tuple[StoredText, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForgetLog:
+class ForgetLog(Tagged, tag="forget_log", since=3):
     """Have every master remove the entries before this one from its log, since some have secrets in clear."""
 
-    kind: Literal["forget_log"] = "forget_log"
     at: int = 0
 
 

@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated
 
 from pistage.core.access import Role
+from pistage.core.since import Since
+from pistage.value import Tagged
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SyncSsoUser:
+class SyncSsoUser(Tagged, tag="sync_sso_user", since=4):
     """Record what the provider said at a login, in place of what groups gave before. Adds the user if needed."""
 
-    kind: Literal["sync_sso_user"] = "sync_sso_user"
     at: int = 0
     subject: str  # with its issuer
     name: str  # for a new user; refused if it is taken or reserved, but numbered before version 5
     groups: tuple[str, ...]
     roles: Mapping[str, Role]  # by project
     is_operator: bool
-    logins: tuple[str, ...] = ()  # what the provider calls the user
+    logins: Annotated[tuple[str, ...], Since(5)] = ()  # what the provider calls the user

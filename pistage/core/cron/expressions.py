@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from pistage.value import Frozen
 
 #: Expressions name no years outside of these, and nothing fires then. They are those of Quartz's CronExpression.
 YEAR_FIRST, YEAR_LAST = 1970, 2199
@@ -26,8 +27,7 @@ class Dialect(StrEnum):
     QUARTZ = "quartz"  # six or seven; days of the week are counted from 1, Sunday
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Field:
+class Field(Frozen):
     """The values of one field: bit 5 is the value 5. `is_star`: the field begins with `*`, or is `?`.
 
     In Quartz `0/5` and `/5` also count as stars, since they mean `*/5` there.
@@ -41,8 +41,7 @@ class Field:
         return frozenset(value for value in range(self.bits.bit_length()) if self.bits >> value & 1)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DayRule:
+class DayRule(Frozen):
     """A day of the month that depends on the month: `L`, `L-3`, `LW`, `15W`.
 
     `day` counts from 1, or with `is_from_end` from the last day, which is 0. The nearest weekday stays within the
@@ -54,16 +53,14 @@ class DayRule:
     is_nearest_weekday: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WeekdayRule:
+class WeekdayRule(Frozen):
     """One day of the week in a month, 0 being Sunday: the third (`6#3`), or without `nth` the last (`6L`)."""
 
     weekday: int
     nth: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cron:
+class Cron(Frozen):
     """A parsed expression, which fires at least once. For days of the week 0 is Sunday in every dialect.
 
     `years` without bits means every year. If neither day field is a star, a day must match one of them, else both.

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from datetime import date
 
 from pistage.core.cron.expressions import YEAR_FIRST, YEAR_LAST, Cron, CronError, DayRule, Dialect, Field, WeekdayRule
 from pistage.core.cron.nominal import days_in, month_length
 from pistage.core.cron.steps import instead_of
+from pistage.value import Frozen
 
 _MACROS = {
     "@yearly": "0 0 1 1 *",
@@ -35,8 +35,7 @@ class _LongStepError(CronError):
         self.step = step
 
 
-@dataclass(frozen=True, slots=True)
-class _Shape:
+class _Shape(Frozen, kw_only=False):
     """The valid terms of a field. Only Quartz has ranges that wrap around, `/5` for `*/5`, and a maximum for steps."""
 
     name: str

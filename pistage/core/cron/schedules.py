@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final
+from typing import Annotated, Any, Final
 from zoneinfo import ZoneInfo
 
 from pistage.core.cron.expressions import Cron
 from pistage.core.cron.fire_times import last_between, next_after, times_between
 from pistage.core.cron.parsing import parse_cron
 from pistage.core.cron.zones import zone_named
+from pistage.core.since import Since
+from pistage.value import Frozen, field
 
 #: A time this recent fires even without catching up: the masters may have been electing a leader.
 LATE_MS: Final = 60_000
@@ -41,8 +42,7 @@ class CatchUp(StrEnum):
     ALL = "all"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Schedule:
+class Schedule(Frozen):
     """When a definition runs, and how overlapping and missed times are handled.
 
     Catching up fires at most the latest `limit` times, and none older than `window_ms`. Every time fires late by up to
@@ -60,7 +60,7 @@ class Schedule:
     is_once: bool = False
     is_enabled: bool = True
     parameters: Mapping[str, Any] = field(default_factory=dict)
-    written: str = ""
+    written: Annotated[str, Since(2)] = ""
 
     @property
     def catch_up_bounds(self) -> tuple[int, int]:
@@ -74,8 +74,7 @@ def default_bounds(mode: CatchUp) -> tuple[int, int]:
     return (CAUGHT_UP_MAX, WINDOW_MAX_MS) if mode is CatchUp.ALL else (CAUGHT_UP_DEFAULT, WINDOW_DEFAULT_MS)
 
 
-@dataclass(frozen=True, slots=True)
-class Missed:
+class Missed(Frozen, kw_only=False):
     """Consecutive times of a schedule that do not fire. `count` is None for more than COUNTED_MAX."""
 
     first: int
@@ -83,16 +82,14 @@ class Missed:
     count: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class Due:
+class Due(Frozen, kw_only=False):
     """The times to decide now: missed ones, then those that fire, in order. Milliseconds UTC."""
 
     missed: Missed | None = None
     fires: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Timer:
+class Timer(Frozen, kw_only=False):
     """Computes the times of a schedule, with its expression parsed and its delay by jitter."""
 
     schedule: Schedule

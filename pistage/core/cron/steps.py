@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core.cron.expressions import Cron, Dialect
+from pistage.value import Frozen
 
 #: Name, number of values, and the larger unit in which steps start again; from the seconds on.
 _FIELDS: Final = (
@@ -23,8 +23,7 @@ _DAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _INSTEAD_MAX: Final = 4  # crontabs suggested for one interval; more would be impractical
 
 
-@dataclass(frozen=True, slots=True)
-class CronRemark:
+class CronRemark(Frozen, kw_only=False):
     """What a field really does, and what to write for the probable intention."""
 
     message: str

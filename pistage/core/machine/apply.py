@@ -69,7 +69,6 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
         deliveries=tuple(tx.deliveries),
         subjects=(*tx.subjects, *subjects_of(command)),
         access=tuple(tx.access),
-        written=tx.written if isinstance(command, c.SubmitRun) else None,
         index=index,
     )
 

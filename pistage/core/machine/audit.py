@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any, Final, cast
 
 from pistage.core import codec
@@ -15,6 +14,7 @@ from pistage.core.machine.audited_settings import Settings
 from pistage.core.machine.departures import LOST, names_of
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
+from pistage.value import replace
 
 _ROW_BITS: Final = 20  # an id is the index in the log and a counter, as that of an event
 #: Commands that recognise a repeated request, and answer it with `is_new` false.

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import sqlite3
-from dataclasses import replace
 from typing import Final
 
 from pistage.core import codec
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
+from pistage.value import replace
 
 _SPANS_MAX: Final = 20  # of pushes that nobody has told of; older ones become a gap
 _STEPS_MAX: Final = 500  # of one span

@@ -6,7 +6,6 @@ Triggers and receivers need no change to stop: each use checks the role of their
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import astuple
 from typing import Any, Final
 
 from pistage.core import commands as c
@@ -22,6 +21,7 @@ from pistage.core.machine.runs import cancellation
 from pistage.core.machine.subjects import Subject
 from pistage.core.machine.triggers import schedules
 from pistage.errors import Code, PistageError
+from pistage.value import astuple
 
 #: The key in an answer for the fields of each `Dependent` that was stopped or handed over.
 LOST: Final = "lost"

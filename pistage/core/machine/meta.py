@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Final
+
+from pistage.value import Frozen
 
 #: Keys that a restore sets: see `restores`.
 RESTORE: Final = "restore"
 COUNTED_FROM: Final = "counted_from"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Position:
+class Position(Frozen):
     """The position of this state in the Raft log. `digest` is a hash chain over all commands and their results.
 
     `membership` is opaque here: the Raft code writes it, and reads it from snapshots.

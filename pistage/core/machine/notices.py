@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
 from pistage.core import codec, limits
@@ -18,6 +17,7 @@ from pistage.core.machine.repository_runs import IS_UNAPPROVED, is_meant_by_name
 from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, NoticeState, Notify, Receiver, occasions_of
 from pistage.core.plans.secrets import SECRET_OF_RECEIVER, SecretRule
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, replace
 
 _PUT = """
 INSERT INTO receiver (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
@@ -120,8 +120,7 @@ def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
     return {}
 
 
-@dataclass(frozen=True, slots=True)
-class _Due:
+class _Due(Frozen, kw_only=False):
     """A notice to create. `problem` says why it can never be delivered."""
 
     receiver: str | None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Literal
 
 from pistage.core import codec
@@ -14,22 +13,21 @@ from pistage.core.commands import AuditEntry
 from pistage.core.machine.subjects import Subject
 from pistage.core.model import HoldOutcome
 from pistage.errors import PistageError
+from pistage.value import Frozen, field
 
 # Losing an agent with a hundred tasks can end as many runs, each of which skips up to 2,000 tasks. Event ids stay exact
 # in JSON for the first 2**33 entries of the log.
 _EVENT_BITS = 20
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SendAssignment:
+class SendAssignment(Frozen):
     """Tell the agent of its new attempt."""
 
     attempt_id: str
     agent_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CancelAttempt:
+class CancelAttempt(Frozen):
     """Tell the agent to stop the attempt. Its cleanup steps may run until `cleanup_until`, if that is set."""
 
     attempt_id: str
@@ -38,8 +36,7 @@ class CancelAttempt:
     cleanup_until: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SendHoldOutcome:
+class SendHoldOutcome(Frozen):
     """Tell the agent how a hold of its attempt is to end, and who said so."""
 
     attempt_id: str
@@ -49,8 +46,7 @@ class SendHoldOutcome:
     by: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReleaseRun:
+class ReleaseRun(Frozen):
     """The run ended: these agents may remove the networks, volumes and containers that they made for it."""
 
     run_id: str
@@ -60,8 +56,7 @@ class ReleaseRun:
 Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun
 
 
-@dataclass(frozen=True, slots=True)
-class AccessChange:
+class AccessChange(Frozen, kw_only=False):
     """What a user, a credential or a project is from now on; None if it is gone. `key` is its name or its digest."""
 
     kind: Literal["account", "token", "session", "project", "revoked_token"]
@@ -69,16 +64,7 @@ class AccessChange:
     value: Account | Token | Session | Project | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class WrittenRun:
-    """The rows of a new run and of its tasks, by the names of their columns. A column that is missing is NULL."""
-
-    run: Mapping[str, object]
-    tasks: tuple[Mapping[str, object], ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class Outcome(Frozen):
     """The answer to a command. If `error` is set, nothing was changed.
 
     `effects` and `changes` may be lost with the leader: a new leader derives them from the state. `dropped` may be
@@ -98,12 +84,10 @@ class Outcome:
     deliveries: tuple[tuple[str, int], ...] = ()  # new or changed notices: run and position
     subjects: tuple[Subject, ...] = ()  # what else was changed, for those who watch the cluster
     access: tuple[AccessChange, ...] = ()  # for the directory of each master
-    written: WrittenRun | None = None  # for the answer to a submission; unlike `value` it is not in the digest
     index: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class TaskKey:
+class TaskKey(Frozen, kw_only=False):
     """Identifies a task of a run: by its position in SQL, by its name for people."""
 
     run_id: str
@@ -139,7 +123,6 @@ class Transaction:
         "runs",
         "schedules",
         "subjects",
-        "written",
     )
 
     def __init__(self, db: sqlite3.Connection, index: int, at: int) -> None:
@@ -158,7 +141,6 @@ class Transaction:
         self.has_due_afters = False
         self.has_due_tasks = False
         self.runs: dict[str, None] = {}
-        self.written: WrittenRun | None = None
         self._events = 0
         self._rows: list[tuple[int, str, int, str, str]] = []
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core.access import DEFAULT_PROJECT
@@ -10,12 +9,12 @@ from pistage.core.machine.masters import has_allow_list
 from pistage.core.machine.outcome import Transaction
 from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 _OTHER_PROJECT: Final = "SELECT 1 FROM project WHERE name != ? LIMIT 1"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SharedLimit:
+class SharedLimit(Frozen):
     """A limit on `rows`, which is SQL after FROM. People call them `things`, and remove them by the `verb`."""
 
     rows: str

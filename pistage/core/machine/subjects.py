@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-
 from pistage.core import commands as c
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
+from pistage.value import Frozen, replace
 
 
-@dataclass(frozen=True, slots=True)
-class Subject:
+class Subject(Frozen, kw_only=False):
     """A thing that was changed, or removed (`is_gone`). `project` is "" for what belongs to the whole cluster."""
 
     kind: str

@@ -6,13 +6,13 @@ A row only names the run, so it has a result as soon as the task has one, and no
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 from typing import Final
 
 from pistage.core import codec
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.plan import Plan
+from pistage.value import replace
 
 _INSERT: Final = """
 INSERT OR REPLACE INTO task_result (repository_id, ref, file, task, run_id, position, commit_id, definitions)

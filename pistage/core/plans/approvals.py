@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from pistage.core import limits
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Approval:
+class Approval(Frozen):
     """One of the people `by` must agree before the task is queued; without any, a runner of the project.
 
     `inputs` is the JSON of what they are asked for, declared as the inputs of a definition are.

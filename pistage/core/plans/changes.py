@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 
 from pistage.core.notices import redacted_url
 from pistage.core.plans.plan import Block, Context, Mount, Plan, RegistryAuth, Resources, Step, StepSecret, Task, Volume
 from pistage.core.plans.secrets import SECRET_GIVEN
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 
 def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import re
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.plans.plan import Context, Mount, Plan, Task
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 _OF_PROJECTS: Final = "pistage."
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_-]{1,63}")  # without a dot, so that it is clear where the project ends

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
+
+from pistage.value import Frozen
 
 #: The `task` of the fingerprint for `paths` in `on`.
 WHOLE_FILE: Final = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Fingerprint:
+class Fingerprint(Frozen):
     """The definition of a task, or of a whole file. Its files are those of the run's commit that match `paths`."""
 
     task: str

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 
 from pistage.core.plans.approvals import Approval
-from pistage.core.plans.plan import Block, Plan, Task
+from pistage.core.plans.plan import Plan, SequenceBlock, Task
+from pistage.value import replace
 
 
 def awaiting_approval(plan: Plan, message: str) -> Plan:
@@ -17,5 +17,5 @@ def awaiting_approval(plan: Plan, message: str) -> Plan:
     names = (f"approval-{number}" if number > 1 else "approval" for number in count(1))
     name = next(name for name in names if name not in taken)
     approval = Approval(message=message, is_of_fork=True)
-    first = Task(name=name, body=Block(kind="sequence", children=()), contexts=(), approval=approval)
+    first = Task(name=name, body=SequenceBlock(children=()), contexts=(), approval=approval)
     return replace(plan, tasks=(first, *(replace(task, needs=(*task.needs, name)) for task in plan.tasks)))

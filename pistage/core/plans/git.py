@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
+
+from pistage.core.since import Since
+from pistage.value import Frozen
 
 BRANCHES: Final = "refs/heads/"
 TAGS: Final = "refs/tags/"
@@ -22,8 +24,7 @@ class GitEvent(StrEnum):
     LOCAL = "local"  # of a working tree
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PullRequest:
+class PullRequest(Frozen):
     """A request to merge `branch` into `base`. It `is_fork` unless its head is known to be in the same repository."""
 
     number: int
@@ -39,8 +40,7 @@ class PullRequest:
         return f"{PULL_REQUESTS}{self.number}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GitFacts:
+class GitFacts(Frozen):
     """Where a run comes from. The masters find that out; no definition and no submitter sets it.
 
     Only a push and a schedule have a `branch`: anybody may open a pull request from a branch that they cannot push to.
@@ -61,8 +61,12 @@ class GitFacts:
     url: str = ""  # the page of the repository; "" without a forge
     commit_url: str = ""
     directory: str = ""  # the top of a working tree
-    queue_branch: str = ""  # if the commit is not the head of its pull request, but its merge in a merge queue
-    is_marked_untrusted: bool = False  # the repository's settings distrust its branch or its author
+    queue_branch: Annotated[str, Since(5)] = (
+        ""  # if the commit is not the head of its pull request, but its merge in a merge queue
+    )
+    is_marked_untrusted: Annotated[bool, Since(5)] = (
+        False  # the repository's settings distrust its branch or its author
+    )
 
     @property
     def ref(self) -> str:
@@ -80,8 +84,7 @@ class GitFacts:
         return self.is_of_fork or self.is_marked_untrusted
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Checkout:
+class Checkout(Frozen):
     """The workspace of a task begins with the files of the run's commit, and `depth` commits; 0 is all of them."""
 
     depth: int = 1

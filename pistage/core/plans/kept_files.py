@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+
+from pistage.value import Frozen
 
 
 class KeepWhen(StrEnum):
@@ -14,8 +15,7 @@ class KeepWhen(StrEnum):
     ALWAYS = "always"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Artifact:
+class Artifact(Frozen):
     """Files that a task leaves under a name. `paths` and `exclude` are patterns below the workspace.
 
     With `every_s` it is also stored while steps run. With `is_resumed` the next attempt of the task, and its retry in
@@ -32,8 +32,7 @@ class Artifact:
     may_be_missing: bool = False  # else the task fails if no file matches
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FilesFrom:
+class FilesFrom(Frozen):
     """The `artifact` of another `task` goes to `directory`, below the workspace, before the first step.
 
     Of a matrix each leg has a directory of its own there, named by its values.
@@ -44,8 +43,7 @@ class FilesFrom:
     artifact: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cache:
+class Cache(Frozen):
     """Files of a step's container that later runs of the pipeline begin with.
 
     `paths` are patterns, absolute or below the step's working directory. They are put back before the step and stored
@@ -58,8 +56,7 @@ class Cache:
     files: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReportPaths:
+class ReportPaths(Frozen):
     """Patterns below the workspace for reports of tests (JUnit XML) and of coverage."""
 
     junit: tuple[str, ...] = ()

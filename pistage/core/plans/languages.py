@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import Final
+
+from pistage.value import Frozen
 
 
 class Installer(StrEnum):
@@ -20,8 +21,7 @@ class Installer(StrEnum):
     NPM = "npm"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Language:
+class Language(Frozen):
     """A language. `command` is followed by the script's file and its arguments; `image` is "" if none is known."""
 
     command: tuple[str, ...]

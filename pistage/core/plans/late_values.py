@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated
 
+from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
+from pistage.value import Frozen, field
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LateText:
+def _names_places(late: Mapping[str, object]) -> bool:
+    return any(name.startswith(INSIDE) for name in late)
+
+
+class LateText(Frozen):
     """A text that is known only while the run goes on: a template, and the parameters that it uses.
 
     `given` is the JSON of those that are known, with numbers as written; `late` has those that are late themselves.
@@ -19,12 +24,12 @@ class LateText:
 
     template: str
     given: str = "{}"
-    late: Mapping[str, LateText] = field(default_factory=dict)
+    late: Annotated[Mapping[str, LateText], Since(4, _names_places)] = field(default_factory=dict)
 
     @property
     def is_structure(self) -> bool:
         """Whether it is a list or a mapping: `template` is its JSON, and `late` has the late values by their places."""
-        return any(name.startswith(INSIDE) for name in self.late)
+        return _names_places(self.late)
 
     @property
     def has_structure(self) -> bool:
@@ -46,8 +51,7 @@ class LateKind(StrEnum):
     MESSAGE = "message"  # of the task's approval
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LateValue:
+class LateValue(Frozen):
     """A late text, and its place in the task. Until it is known, the plan has the template there."""
 
     kind: LateKind
@@ -56,8 +60,7 @@ class LateValue:
     text: LateText
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Matrix:
+class Matrix(Frozen):
     """What the legs of a task are made of: names with JSON lists, and rows to add or to leave out, as JSON.
 
     In place of a list that is known late it has the template. At most `max_parallel` legs run at one time. With
@@ -71,8 +74,7 @@ class Matrix:
     fail_fast: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Output:
+class Output(Frozen):
     """A value that steps leave for later tasks, in a file of that name; `declared` is JSON, as of an input."""
 
     name: str

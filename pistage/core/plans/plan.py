@@ -8,11 +8,8 @@ Durations are seconds, memory is bytes, CPU is thousandths of a core.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated, Final, Literal
-
-from pydantic import Discriminator
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from pistage.core import limits
 from pistage.core.notices import Notify
@@ -22,6 +19,9 @@ from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
+from pistage.core.since import Since
+from pistage.core.values.structures import INSIDE
+from pistage.value import Frozen, Hidden, Tagged, field
 
 
 class When(StrEnum):
@@ -43,8 +43,7 @@ class FailureClass(StrEnum):
     REFUSED = "refused"  # the agent's policy forbids it; never retried
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Parameter:
+class Parameter(Frozen):
     """A parameter of a step, and where its value came from ("given to the run", "with beside dep", …)."""
 
     name: str
@@ -52,8 +51,7 @@ class Parameter:
     origin: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Resources:
+class Resources(Frozen):
     """Resources that are reserved on the agent and limit the container; None means no limit."""
 
     cpus_milli: int | None = None
@@ -61,8 +59,7 @@ class Resources:
     gpus: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Backoff:
+class Backoff(Frozen):
     """Wait before try n (from 0): min(initial * factor**n, max) seconds, times 1 ± jitter."""
 
     initial_s: float = 1.0
@@ -85,16 +82,14 @@ class Workspace(StrEnum):
     OWN = "own"  # each container has one of its own
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemoryGrowth:
+class MemoryGrowth(Frozen):
     """After an attempt that ran out of memory, the next one gets `factor` times as much, up to `most` bytes."""
 
     factor: float
     most: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Retry:
+class Retry(Frozen):
     """How often a task is retried after each class of failure; classes not listed are not retried."""
 
     limits: Mapping[FailureClass, int] = field(
@@ -109,8 +104,7 @@ class Retry:
     memory: MemoryGrowth | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Constraint:
+class Constraint(Frozen):
     """A constraint on an agent's labels: `gpu=true` (in), `zone in [a, b]` (in), `!spot` (absent), `ssd` (present)."""
 
     key: str
@@ -118,25 +112,22 @@ class Constraint:
     values: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegistryAuth:
+class RegistryAuth(Frozen):
     """Credentials for pulls. They are never logged or shown; `redacted` makes a copy of a plan without them."""
 
-    username: str = field(default="", repr=False)
-    password: str = field(default="", repr=False)
+    username: Hidden[str] = ""
+    password: Hidden[str] = ""
     server_address: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Attachment:
+class Attachment(Frozen):
     """Connects a context to a network of the plan, under additional names."""
 
     network: str
     aliases: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Mount:
+class Mount(Frozen):
     """A volume of the plan (`volume`, its plan name) or a directory of the agent's host (`bind`) at `target`."""
 
     kind: Literal["volume", "bind"]
@@ -145,8 +136,7 @@ class Mount:
     is_read_only: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HealthCheck:
+class HealthCheck(Frozen):
     """A shell command that succeeds once a service is ready."""
 
     command: str
@@ -154,8 +144,7 @@ class HealthCheck:
     retries: int = 30
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Service:
+class Service(Frozen):
     """A sidecar of a task: started before the first step, reachable as host `name`, removed after the last step."""
 
     name: str
@@ -166,8 +155,7 @@ class Service:
     health: HealthCheck | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Context:
+class Context(Frozen):
     """A container for one or more steps. `id` is unique in its task: "c1", "c2", …
 
     `language` is set if the definition names no image. Then `image` is that of the language, or for `run` the masters'
@@ -183,8 +171,7 @@ class Context:
     mounts: tuple[Mount, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Program:
+class Program(Frozen):
     """The code in the key `script:` of a document, for an interpreter. Shells and templates never process it.
 
     `command` runs a file in the context's image. An agent without images uses its own command for the `language`.
@@ -200,8 +187,11 @@ class Program:
     installer: Installer | None = None  # of the requirements
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepSecret:
+def _is_inside(variable: str) -> bool:
+    return INSIDE in variable
+
+
+class StepSecret(Frozen):
     """A secret that a step gets, by name: as `variable`, or as a file whose path is there.
 
     `action` is the registered action whose text asks for it; "" for the run's own text, and for an action that is not
@@ -209,7 +199,7 @@ class StepSecret:
     their own, or named the secret in a parameter.
     """
 
-    variable: str
+    variable: Annotated[str, Since(4, _is_inside)]
     name: str
     is_file: bool = False
     action: str = ""
@@ -221,8 +211,7 @@ class StepSecret:
 RETRIED_DEFAULT: Final = (FailureClass.FAILURE, FailureClass.OOM)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class Step(Tagged, tag="step"):
     """One command of a task.
 
     It has either `script` (the key `run:` of a document, for /bin/sh -e), or `program` (its key `script:`), or
@@ -233,7 +222,6 @@ class Step:
     parameters.
     """
 
-    kind: Literal["step"] = "step"
     id: str
     name: str
     context: str
@@ -251,26 +239,28 @@ class Step:
     skip_reason: str | None = None  # set if its `when` condition is false: the step is skipped for this reason
     is_async: bool = False
     retries: int = 0  # `on: retry`, in the same container
-    retried: tuple[FailureClass, ...] = RETRIED_DEFAULT  # the failures that are retried; `timeout_s` is for each try
+    retried: Annotated[tuple[FailureClass, ...], Since(2)] = (
+        RETRIED_DEFAULT  # the failures that are retried; `timeout_s` is for each try
+    )
     reentry: tuple[str, ...] = ()  # `on: reentry`, scripts that run in the container before each retry
     failed: tuple[str, ...] = ()  # `on: failed`, scripts that run once after the last failure
     action: str | None = None  # the action that the step comes from, for people
-    may_fail: bool = False  # the steps after it go on as if it had succeeded
-    cache: Cache | None = None
-    is_plugin: bool = False  # it has `settings`, so it gets the variables that plugins of other tools read
-    secrets: tuple[StepSecret, ...] = ()
+    may_fail: Annotated[bool, Since(2)] = False  # the steps after it go on as if it had succeeded
+    cache: Annotated[Cache | None, Since(2)] = None
+    is_plugin: Annotated[bool, Since(2)] = (
+        False  # it has `settings`, so it gets the variables that plugins of other tools read
+    )
+    secrets: Annotated[tuple[StepSecret, ...], Since(2)] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Block:
+class Block(Tagged):
     """Steps in order (`sequence`) or branches in parallel. The next step does not wait for an async block."""
 
-    kind: Literal["sequence", "parallel"]
     name: str = ""
     children: tuple[Node, ...]
     when: When = When.SUCCESS
     is_async: bool = False
-    may_fail: bool = False  # what comes after it goes on as if it had succeeded
+    may_fail: Annotated[bool, Since(2)] = False  # what comes after it goes on as if it had succeeded
 
     @property
     def allows_failures(self) -> bool:
@@ -292,41 +282,54 @@ class Block:
                     yield from child.steps()
 
 
-Node = Annotated[Step | Block, Discriminator("kind")]
+class SequenceBlock(Block, tag="sequence"):
+    """Steps in order."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Task:
+class ParallelBlock(Block, tag="parallel"):
+    """Branches in parallel."""
+
+
+if TYPE_CHECKING:
+    AnyBlock = Block
+else:  # msgspec reads no subclass that the type does not name
+    AnyBlock = SequenceBlock | ParallelBlock
+Node = Step | AnyBlock
+
+
+class Task(Frozen):
     """A unit that runs on one agent. `needs` are names of tasks; tasks with the same `gang` must share an agent."""
 
     name: str
-    body: Block
+    body: AnyBlock
     contexts: tuple[Context, ...]
     needs: tuple[str, ...] = ()
     when: When = When.SUCCESS
     skip_reason: str | None = None
     services: tuple[Service, ...] = ()
-    parameters: tuple[Parameter, ...] = ()  # those that its steps share
+    parameters: Annotated[tuple[Parameter, ...], Since(2)] = ()  # those that its steps share
     constraints: tuple[Constraint, ...] = ()
     resources: Resources = Resources()  # the reservation: the most that its contexts need at one time
     retry: Retry = Retry()
     timeout_s: float = limits.TASK_TIMEOUT_DEFAULT_S
     queue_timeout_s: float | None = None  # how long it may wait for an agent each time it is queued
-    cleanup_s: float = limits.CLEANUP_S  # how long it may clean up after a cancel or its timeout
+    cleanup_s: Annotated[float, Since(2)] = limits.CLEANUP_S  # how long it may clean up after a cancel or its timeout
     on_partition: OnPartition = OnPartition.KILL
     gang: str | None = None
-    shares_workspace: bool = False  # all its containers have the same /workspace
-    outputs: tuple[Output, ...] = ()
-    late: tuple[LateValue, ...] = ()
-    matrix: Matrix | None = None  # it never runs itself, but each of its legs does
-    may_fail: bool = False  # its failure does not fail the run, nor hold up others
-    artifacts: tuple[Artifact, ...] = ()
-    files: tuple[FilesFrom, ...] = ()
-    reports: ReportPaths | None = None
-    approval: Approval | None = None  # it waits for a person before it is queued
+    shares_workspace: Annotated[bool, Since(2)] = False  # all its containers have the same /workspace
+    outputs: Annotated[tuple[Output, ...], Since(2)] = ()
+    late: Annotated[tuple[LateValue, ...], Since(2)] = ()
+    matrix: Annotated[Matrix | None, Since(2)] = None  # it never runs itself, but each of its legs does
+    may_fail: Annotated[bool, Since(2)] = False  # its failure does not fail the run, nor hold up others
+    artifacts: Annotated[tuple[Artifact, ...], Since(2)] = ()
+    files: Annotated[tuple[FilesFrom, ...], Since(2)] = ()
+    reports: Annotated[ReportPaths | None, Since(2)] = None
+    approval: Annotated[Approval | None, Since(4)] = None  # it waits for a person before it is queued
     checkout: Checkout | None = None  # only in a plan that has `git`
-    names_env: bool = False  # one of its steps names $PISTAGE_ENV
-    hold_s: int = 0  # for how long a step that fails is held; set by who starts the run, never by a definition
+    names_env: Annotated[bool, Since(4)] = False  # one of its steps names $PISTAGE_ENV
+    hold_s: Annotated[int, Since(4)] = (
+        0  # for how long a step that fails is held; set by who starts the run, never by a definition
+    )
 
     @property
     def hands_on_variables(self) -> bool:
@@ -367,8 +370,7 @@ class Task:
         return len(steps) > 1 or bool(self.hold_s) or any(step.retries or step.reentry or step.failed for step in steps)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Network:
+class Network(Frozen):
     """A network that is created for the run under a unique name. With `is_external` an existing one called `name`."""
 
     name: str
@@ -376,8 +378,7 @@ class Network:
     is_external: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Volume:
+class Volume(Frozen):
     """A volume that is created for the run under a unique name. With `is_external` an existing one called `name`."""
 
     name: str
@@ -385,8 +386,7 @@ class Volume:
     is_external: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Pin:
+class Pin(Frozen):
     """An action used in the plan, identified by the SHA-256 of its text."""
 
     name: str
@@ -403,8 +403,7 @@ class Overflow(StrEnum):
     REFUSE = "refuse"  # the submission is refused
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Concurrency:
+class Concurrency(Frozen):
     """At most `limit` runs of the group run at one time. Groups belong to a project."""
 
     group: str
@@ -412,8 +411,7 @@ class Concurrency:
     overflow: Overflow = Overflow.QUEUE
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class Plan(Frozen):
     """What a run executes. Plans with the same content have the same JSON and the same hash.
 
     With a `refusal` there are no tasks. A trigger submitted a definition that cannot be planned, and since nobody waits
@@ -431,9 +429,9 @@ class Plan:
     queue: str = "default"
     concurrency: Concurrency | None = None
     notify: tuple[Notify, ...] = ()  # receivers of notices about its end
-    refusal: str = ""
-    git: GitFacts | None = None  # if it was made from a commit
-    fingerprints: tuple[Fingerprint, ...] = ()  # if its file has `paths`
+    refusal: Annotated[str, Since(2)] = ""
+    git: Annotated[GitFacts | None, Since(4)] = None  # if it was made from a commit
+    fingerprints: Annotated[tuple[Fingerprint, ...], Since(5)] = ()  # if its file has `paths`
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.git_variables import as_variable
+from pistage.value import Frozen
 
 #: Each fact of a commit: the parameters that may have it, the first one counts, and the variables for it.
 FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
@@ -56,8 +56,7 @@ _EVENTS: Final = {"tag_push": "tag", "merge_request": "pull_request"}
 _GIT_EVENTS: Final = {GitEvent.SCHEDULE: "cron", GitEvent.LOCAL: "manual"}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PluginFacts:
+class PluginFacts(Frozen):
     """What Pistage knows of a step itself. Times are seconds since 1970."""
 
     run_name: str

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
 from pistage.core.plans.kept_files import Cache, ReportPaths
 from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import Block, Node, Parameter, Step, Task
+from pistage.value import replace
 
 #: Values by their place: kind, step or context, name.
 _Values = Mapping[tuple[LateKind, str, str], str]

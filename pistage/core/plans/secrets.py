@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Container, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 from pistage.core import codec
 from pistage.core.plans.plan import Constraint, StepSecret, Task
+from pistage.core.since import Since
+from pistage.value import Frozen, Hidden
 
 #: The names that people can give to secrets.
 SECRET_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}"
@@ -26,8 +27,7 @@ KEPT_PASSWORD: Final = SECRET_GIVEN + "password:"
 ID_TOKEN: Final = "id_token:"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SecretRule:
+class SecretRule(Frozen):
     """Who may use a secret: steps of one of the registered `actions`, on agents that meet all constraints.
 
     Without `actions` those of every run of the project, but for runs that are marked untrusted. `source` says where its
@@ -42,15 +42,14 @@ class SecretRule:
     agents: tuple[Constraint, ...] = ()
     allows_untrusted: bool = False
     source: str = ""
-    approved_by: tuple[str, ...] = ()
-    repositories: tuple[str, ...] = ()
+    approved_by: Annotated[tuple[str, ...], Since(4)] = ()
+    repositories: Annotated[tuple[str, ...], Since(4)] = ()
     repository_ids: tuple[str, ...] = ()
-    branches: tuple[str, ...] = ()
-    tags: tuple[str, ...] = ()
+    branches: Annotated[tuple[str, ...], Since(4)] = ()
+    tags: Annotated[tuple[str, ...], Since(4)] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DataKey:
+class DataKey(Frozen):
     """A key that seals secrets, sealed itself with the cluster key of this fingerprint."""
 
     id: str
@@ -58,15 +57,14 @@ class DataKey:
     wrapped_by: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SealedSecret:
+class SealedSecret(Frozen):
     """A value that only the data key opens, for this name and version."""
 
     project: str
     name: str
     version: int
     data_key: str
-    sealed: str = field(repr=False)
+    sealed: Hidden[str]
 
 
 def kept_passwords(task: Task) -> tuple[str, ...]:

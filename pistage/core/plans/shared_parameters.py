@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
 
 from pistage.core import limits
 from pistage.core.plans.changes import redacted
 from pistage.core.plans.plan import Block, Node, Parameter, Plan, Step, Task
+from pistage.value import Mutable, field, replace
 
 _FIELD_BYTES = 40  # of a parameter in JSON, before its own texts
 _SENT_BYTES = 24  # the same in a message to an agent, which does not have the origin
@@ -18,8 +18,7 @@ def size_of(parameters: Iterable[Parameter]) -> int:
     return sum(len(each.name) + len(each.value) + len(each.origin) + _FIELD_BYTES for each in parameters)
 
 
-@dataclass(slots=True)
-class SharedParameters:
+class SharedParameters(Mutable, kw_only=False):
     """The shared parameters of a task under construction: the first large set of parameters that a step has."""
 
     parameters: tuple[Parameter, ...] = ()

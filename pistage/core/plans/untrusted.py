@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
-from dataclasses import MISSING, fields, replace
 from typing import Final
 
 from pistage.core.plans.plan import Context, Plan, Step, Task
+from pistage.value import default_of, replace
 
 _DEFAULT_QUEUE: Final = "default"
 #: The fields that reach nothing outside their run. A field in neither table is closed: a run that sets it is refused.
@@ -16,7 +16,7 @@ OWN: Final = {
         cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
         names_env hold_s""",
     Context: "id language auth resources",
-    Step: """kind id name context script program entrypoint command env parameters shares_parameters workdir user
+    Step: """id name context script program entrypoint command env parameters shares_parameters workdir user
         timeout_s when skip_reason is_async retries retried reentry failed action may_fail is_plugin""",
 }
 #: The fields that name something of the project or the cluster, and what guards each.
@@ -65,8 +65,6 @@ def _closed_fields(plan: Plan) -> Iterator[str]:
     for task in plan.tasks:
         parts += [*task.contexts, *task.steps()]
     for part in parts:
-        for field in fields(part):
-            if field.name not in _ALLOWED[type(part)]:
-                default = field.default if field.default_factory is MISSING else field.default_factory()
-                if getattr(part, field.name) != default:
-                    yield field.name
+        for name in part.__struct_fields__:
+            if name not in _ALLOWED[type(part)] and getattr(part, name) != default_of(type(part), name):
+                yield name

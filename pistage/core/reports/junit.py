@@ -11,12 +11,12 @@ import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from math import isfinite
 from typing import Final
 
 from pistage.core.reports.xml_events import ReportError, XmlEvents
 from pistage.core.values.text import beginning_of
+from pistage.value import Frozen, Mutable, field
 
 SLOWEST_MAX: Final = 10
 FAILURES_MAX: Final = 100  # people read a few; the others are counted
@@ -48,8 +48,7 @@ _NOT_STARTED: Final = frozenset(
 _REPEATED: Final = frozenset({"flakyFailure", "flakyError"})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FailedTest:
+class FailedTest(Frozen):
     """A test that failed, with the beginning and the end of what the report says."""
 
     name: str
@@ -57,8 +56,7 @@ class FailedTest:
     text: str = ""
 
 
-@dataclass(slots=True)
-class JUnitResults:
+class JUnitResults(Mutable, kw_only=False):
     """What all JUnit reports of an attempt say together."""
 
     passed: int = 0
@@ -122,8 +120,7 @@ class _Text:
         return f"{self._begin}{' … ' if self._is_cut else ''}{self._end}".strip()
 
 
-@dataclass(slots=True)
-class _Test:
+class _Test(Mutable, kw_only=False):
     """What one element says of a test."""
 
     name: str
@@ -145,8 +142,7 @@ class _Test:
         self.message = beginning_of(about.get("message") or about.get("type") or "", MESSAGE_CHARS_MAX)
 
 
-@dataclass(slots=True)
-class _Suite:
+class _Suite(Mutable, kw_only=False):
     """An open suite, or the file around all of them."""
 
     about: Mapping[str, str]

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 _LENGTH: Final = re.compile(rb"[0-9a-f]{4}")
 #: Names that are no UTF-8 or have what git-check-ref-format(1) forbids do not fit.
@@ -20,8 +20,7 @@ _HEAD: Final = re.compile(rf"([0-9a-f]{{40}}) ((?:{BRANCHES}|{TAGS})[^\x00-\x20\
 _DEFAULT: Final = f"symref=HEAD:{BRANCHES}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Advertisement:
+class Advertisement(Frozen):
     """The commit of each branch and tag, by its ref. `default_branch` is "" in an empty repository."""
 
     commits: Mapping[str, str]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.plans.git import GitFacts
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, replace
 
 #: Definitions stand in this directory. Those in directories below it are only for `dep`.
 DIRECTORY: Final = ".pistage"
@@ -16,8 +16,7 @@ ENDINGS: Final = (".yaml", ".yml")
 _BYTES: Final = "latin-1"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Commit:
+class Commit(Frozen):
     """`files` are the definitions below `DIRECTORY`, by their paths from the root of the repository.
 
     `changed` are the paths that differ from a commit at which all has passed. With None every `paths` fits.
@@ -33,8 +32,7 @@ class Commit:
         return sorted(path for path in self.files if path.count("/") == 1)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredCommit:
+class StoredCommit(Frozen):
     """A commit as the state keeps it for schedules, which so need no mirror. `files` have a character for each byte."""
 
     git: GitFacts

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
 
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, PullRequest
 from pistage.core.repositories.moves import HeadMove
+from pistage.value import Frozen, replace
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SeenHead:
+class SeenHead(Frozen):
     """A branch, tag or open pull request. `git_ref` is the name by which Git fetches it."""
 
     commit: str
@@ -18,8 +17,7 @@ class SeenHead:
     pull_request: PullRequest | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RepositoryEvent:
+class RepositoryEvent(Frozen):
     """A commit that is new at one or more heads, or a head that is gone.
 
     A branch comes before its `pull_requests`, which are all that are open, also those that have not moved.

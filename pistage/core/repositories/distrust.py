@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core.paths.selection import fits_whole
 from pistage.core.plans.git import GitFacts, PullRequest
 from pistage.core.repositories.settings import Repository
+from pistage.value import Frozen, replace
 
 #: Dependabot and Renovate push versions of packages that nobody has read. The separator after their name is a setting.
 BOT_BRANCHES: Final = ("dependabot/**", "dependabot-*", "dependabot_*", "renovate/**")
 BOT_AUTHORS: Final = ("dependabot", "dependabot[bot]", "renovate", "renovate[bot]", "renovate-bot")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Distrust:
+class Distrust(Frozen):
     """Patterns of `branches`, and logins of `authors` in lower case. With `needs_sender`, an unknown one is marked."""
 
     branches: tuple[str, ...] = ()

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core.model import State
+from pistage.value import Frozen
 
 _WORST_FIRST: Final = (State.FAILED, State.LOST, State.RUNNING, State.QUEUED, State.CANCELLED, State.SUCCEEDED)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeadRun:
+class HeadRun(Frozen):
     """The newest run of a file on a head."""
 
     id: str
@@ -23,8 +22,7 @@ class HeadRun:
     is_debugged: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class HeadState:
+class HeadState(Frozen, kw_only=False):
     """`summary` is the state in words, or why there is none."""
 
     state: State | None

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Set
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.comparison import SeenHead
+from pistage.value import replace
 
 # It ends in the commit that the pull request was put onto.
 _ENTRY: Final = re.compile(r"refs/heads/gh-readonly-queue/(?P<base>.+)/pr-(?P<number>[0-9]{1,9})-[0-9a-f]+")

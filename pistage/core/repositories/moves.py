@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from typing import Annotated
 
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import PullRequest
 from pistage.core.plans.plan import Plan
+from pistage.core.since import Since
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileRun:
+class FileRun(Frozen):
     """A run of one file of a commit. Its plan has the facts."""
 
     run_id: str
@@ -18,16 +19,14 @@ class FileRun:
     source: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileSkip:
+class FileSkip(Frozen):
     """A file that needs no run: its `on` does not match the head, or with a `fingerprint`, it has passed already."""
 
     file: str
     fingerprint: Fingerprint | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeadMove:
+class HeadMove(Frozen):
     """A branch, tag or pull request has moved from one commit to another; "" is one that is not there.
 
     A pull request that gets another base moves, too. `reason` says why files made no run. `files` are the pipelines of
@@ -41,4 +40,4 @@ class HeadMove:
     files: tuple[str, ...] | None = None
     runs: tuple[FileRun, ...] = ()
     reason: str = ""
-    skips: tuple[FileSkip, ...] | None = None
+    skips: Annotated[tuple[FileSkip, ...] | None, Since(5)] = None

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import limits
+from pistage.value import Frozen
 
 #: In place of the commit that a ref was at, where the forge does not tell it.
 UNTOLD: Final = "?"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True, order=True)
-class ForgeAccount:
+class ForgeAccount(Frozen, order=True):
     """An account at a forge. Its `id` outlasts a change of its login; both that and `email` may be unknown."""
 
     login: str
@@ -20,8 +19,7 @@ class ForgeAccount:
     email: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Push:
+class Push(Frozen):
     """An account has moved a ref from one commit to another; "" is a ref that is not there.
 
     One that `is_author` has opened the pull request that brought the commit, whoever pushed or merged it. `at` is the
@@ -36,8 +34,7 @@ class Push:
     at: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RefSpan:
+class RefSpan(Frozen):
     """All pushes that took a ref from `before` to `after`; with `UNTOLD`, the last one."""
 
     ref: str
@@ -47,8 +44,7 @@ class RefSpan:
     is_traced: bool = False  # each of these pushes is known
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Causes:
+class Causes(Frozen):
     """The pushes behind a commit that arrived `at` some time, and the `accounts` of those that are known.
 
     With `has_gap` there are further causes, which nobody can tell any more. `authors` opened the pull requests that

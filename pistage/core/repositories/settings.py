@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
+from typing import Annotated
+
+from pistage.core.since import Since
+from pistage.value import Frozen
 
 
 class ForgeKind(StrEnum):
@@ -14,8 +17,7 @@ class ForgeKind(StrEnum):
     GITLAB = "gitlab"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Forge:
+class Forge(Frozen):
     """A server of repositories with an API. `url` is its front page, without a slash at the end."""
 
     kind: ForgeKind
@@ -33,8 +35,7 @@ class ForkRule(StrEnum):
     IGNORE = "ignore"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Repository:
+class Repository(Frozen):
     """A Git repository at `url`, which is HTTP or HTTPS. With a `forge`, `path` is its name there: `shop/prices`."""
 
     url: str
@@ -44,5 +45,5 @@ class Repository:
     forks: ForkRule = ForkRule.APPROVE
     hook_id: str = ""  # at the forge
     authority: str = ""  # as that of a forge, for a repository without one
-    untrusted_branches: tuple[str, ...] = ()  # patterns
-    untrusted_authors: tuple[str, ...] = ()  # logins at the forge
+    untrusted_branches: Annotated[tuple[str, ...], Since(5)] = ()  # patterns
+    untrusted_authors: Annotated[tuple[str, ...], Since(5)] = ()  # logins at the forge

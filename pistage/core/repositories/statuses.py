@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import Final
@@ -12,6 +11,7 @@ from typing import Final
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
 from pistage.core.repositories.ref_rules import ref_text
+from pistage.value import Frozen
 
 _PREFIX: Final = "Pistage"
 _PLACE_IN_FILE: Final = re.compile(r"\.pistage/[^\s:]+(:[0-9]+)?")
@@ -36,8 +36,7 @@ _WORST_FIRST: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CommitStatus:
+class CommitStatus(Frozen):
     """A newer status replaces one of the same `commit` and `context`. `url` leads to the run, and may be ""."""
 
     commit: str
@@ -48,8 +47,7 @@ class CommitStatus:
     ref: str = ""  # of the run
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunStanding:
+class RunStanding(Frozen):
     """What the status of a run is made of."""
 
     number: int
@@ -62,8 +60,7 @@ class RunStanding:
     is_untrusted: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RefStanding:
+class RefStanding(Frozen):
     """The part that one ref has in a status."""
 
     ref: str

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.changes import AgentChanged, Placing, TaskId
 from pistage.core.demand import Demand, gib
 from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Resources
+from pistage.value import Mutable, field
 
 #: Ranks agents for a task; the lowest score is the best.
 Score = tuple[int, float, str]
 
 
-@dataclass(slots=True, kw_only=True)
-class Reservation:
+class Reservation(Mutable):
     """The resources that an attempt reserves, with their owner and project."""
 
     agent_id: str
@@ -44,8 +43,7 @@ def reservation_for(
     )
 
 
-@dataclass(slots=True)
-class Amounts:
+class Amounts(Mutable, kw_only=False):
     """Sums of reservations or capacities: thousandths of a core, bytes, GPUs, and the number of tasks."""
 
     cpus_milli: int = 0
@@ -75,8 +73,7 @@ class Amounts:
         )
 
 
-@dataclass(slots=True)
-class AgentLoad:
+class AgentLoad(Mutable, kw_only=False):
     """An agent with its state and its reservations."""
 
     info: AgentInfo

@@ -11,7 +11,6 @@ A task for which no agent has room is passed over, so that small tasks use the r
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import islice
 from typing import Final
@@ -23,6 +22,7 @@ from pistage.core.scheduler.projects import amounts_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.view import QueuedTask, View
 from pistage.core.scheduler.waiting_lines import Band, WaitingLine
+from pistage.value import Frozen
 
 KEEP_AFTER_MS: Final = 5 * 60_000
 _KEEP_LOOK_EVERY_MS = 5_000
@@ -30,8 +30,7 @@ _RANKED_AT_ONCE_MAX = 32  # shapes for which all agents are ranked: a millisecon
 PLACED_AT_ONCE_MAX: Final = 256  # they become one entry of the Raft log
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Placement:
+class Placement(Frozen):
     """The decision to assign a task to an agent in its current epoch."""
 
     run_id: str
@@ -41,8 +40,7 @@ class Placement:
     agent_epoch: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Decision:
+class Decision(Frozen):
     """The result of `decide`.
 
     `expired` tasks have waited too long. `wake_at` is when to decide again if nothing else changes.

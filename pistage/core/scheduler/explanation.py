@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
 
 from pistage.core import demand as demands
 from pistage.core.changes import TaskId, WaitingTask
@@ -13,13 +12,13 @@ from pistage.core.scheduler.places import place_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.view import QueuedTask, View
 from pistage.core.scheduler.waiting_lines import Band, WaitingLine
+from pistage.value import Frozen
 
 _NAMED_MAX = 5
 _OTHER_PROJECTS = "other projects"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Obstacles:
+class Obstacles(Frozen):
     """The reasons why a task cannot run on one agent now; none if it only waits for its turn."""
 
     agent_id: str
@@ -28,8 +27,7 @@ class Obstacles:
     is_own: bool = False  # it is given to the task's project
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueuePosition:
+class QueuePosition(Frozen):
     """The estimated position of a task among all waiting ones, and the owner of most tasks before it."""
 
     place: int
@@ -37,8 +35,7 @@ class QueuePosition:
     behind: str | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Explanation:
+class Explanation(Frozen):
     """Why a task waits. `holds` apply to every agent. `is_placeable` is false if no agent could ever run it.
 
     `agents` are those that take tasks of its project. `other_agents` says why there are others; "" if there are none.

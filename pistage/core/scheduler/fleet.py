@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 from weakref import WeakValueDictionary
 
 from pistage.core import demand as demands
@@ -12,6 +11,7 @@ from pistage.core.demand import Demand
 from pistage.core.plans.plan import Resources
 from pistage.core.scheduler.agents import AgentLoad, Amounts, Reservation
 from pistage.core.scheduler.projects import ProjectLoad
+from pistage.value import replace
 
 _MOVES_KEPT = 4_096
 

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.plans.plan import Resources
 from pistage.core.quotas import Quota, takes_tasks_of
 from pistage.core.scheduler.agents import AgentLoad, Amounts
+from pistage.value import Mutable, field
 
 
-@dataclass(slots=True, eq=False)
-class ProjectLoad:
+class ProjectLoad(Mutable, kw_only=False, eq=False):
     """A project with its settings, the reservations of its tasks, and the bytes that it stores."""
 
     name: str = DEFAULT_PROJECT

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import islice
 
@@ -15,14 +14,14 @@ from pistage.core.scheduler.agents import AgentLoad, Score
 from pistage.core.scheduler.fleet import AgentKind, Fleet
 from pistage.core.scheduler.places import OrderedPlaces
 from pistage.core.scheduler.projects import ProjectLoad
+from pistage.value import Mutable, field, replace
 
 _IDLE_MAX = 1_000
 _CHECKS_AT_ONCE = 20_000  # checks whether an agent has room for a shape; about ten milliseconds
 _CHECKS_IN_A_ROW = 32
 
 
-@dataclass(slots=True)
-class _Ranking:
+class _Ranking(Mutable, kw_only=False):
     """The agents that have room for a shape, the best first.
 
     An entry may be better than the current score of its agent, which is checked when it comes to the front, but never
@@ -34,8 +33,7 @@ class _Ranking:
     read: int = -1  # how many moves are included
 
 
-@dataclass(slots=True, eq=False)
-class Shape:
+class Shape(Mutable, kw_only=False, eq=False):
     """A demand of a project, and, for tasks of a gang that is bound to an agent, that agent (`pin`)."""
 
     demand: Demand

@@ -7,7 +7,6 @@ but not committed yet.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
 from heapq import heapify, heappop, heappush
 from typing import assert_never
 
@@ -20,6 +19,7 @@ from pistage.core.scheduler.places import place_of
 from pistage.core.scheduler.projects import ProjectLoad
 from pistage.core.scheduler.shapes import Shape, Shapes
 from pistage.core.scheduler.waiting_lines import Band, Gate, Gates, WaitingLine
+from pistage.value import Mutable, replace
 
 _IDLE_BANDS_MAX = 1_000
 _STALE_MAX = 4_096
@@ -27,16 +27,14 @@ _OPEN = Gate()
 _BEGUN = Gate(is_begun=True)
 
 
-@dataclass(slots=True, eq=False)
-class QueuedTask:
+class QueuedTask(Mutable, kw_only=False, eq=False):
     """A queued task and its line, which is None until the task's `ready_at`."""
 
     task: WaitingTask
     line: WaitingLine | None = None
 
 
-@dataclass(slots=True)
-class Tentative:
+class Tentative(Mutable, kw_only=False):
     """A placement that is decided but not committed. `task` is None if the task was cancelled meanwhile."""
 
     task: WaitingTask | None

@@ -7,7 +7,6 @@ next. A line has those of a band that the scheduler treats alike: with the same 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.core.access import DEFAULT_PROJECT
@@ -15,6 +14,7 @@ from pistage.core.changes import QueueSettings
 from pistage.core.scheduler.places import OrderedPlaces
 from pistage.core.scheduler.projects import ProjectLoad
 from pistage.core.scheduler.shapes import Shape
+from pistage.value import Frozen, Mutable, field
 
 AGEING_MS: Final = 60_000  # waiting this long adds one point of priority
 
@@ -29,8 +29,7 @@ class WaitingLine(OrderedPlaces):
         self.band, self.shape, self.gate = band, shape, gate
 
 
-@dataclass(frozen=True, slots=True)
-class Gate:
+class Gate(Frozen, kw_only=False):
     """What can block a whole line: the limit of its concurrency group. `group` is None if it has none."""
 
     group: str | None = None
@@ -38,8 +37,7 @@ class Gate:
     is_begun: bool = False  # its runs have started, so no limit applies to them any more
 
 
-@dataclass(slots=True)
-class Band:
+class Band(Mutable, kw_only=False):
     """The lines of one project, owner, queue and priority. Untrusted runs have their own, without the queue's."""
 
     queue: QueueSettings
@@ -65,8 +63,7 @@ class Band:
             yield from of_shape.values()
 
 
-@dataclass(slots=True)
-class Gates:
+class Gates(Mutable, kw_only=False):
     """Counts running runs by concurrency group, queue and project, to enforce their limits."""
 
     groups: dict[str, set[str]] = field(default_factory=dict)

@@ -9,13 +9,13 @@ JSON text, number, boolean or null. A null in the payload counts as absent, as e
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from math import isfinite
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.values.nodes import UnreadableError, shortened
 from pistage.core.values.parameters import loads
+from pistage.value import Frozen
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_$@-]+")
 _INDEX: Final = re.compile(r"\[(0|[1-9][0-9]{0,5})\]")
@@ -33,8 +33,7 @@ class ExpressionError(Exception):
         self.message, self.hint = message, hint
 
 
-@dataclass(frozen=True, slots=True)
-class PathExpression:
+class PathExpression(Frozen, kw_only=False):
     """A path, and a default for absent values."""
 
     path: tuple[str | int, ...]
@@ -42,8 +41,7 @@ class PathExpression:
     default: Scalar = None
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
+class Found(Frozen, kw_only=False):
     """The result of an expression. `is_absent`: the payload has no such value, and there is no default."""
 
     value: object = None

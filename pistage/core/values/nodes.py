@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from pistage.core import limits
 from pistage.core.values.scalars import ScalarKind
 from pistage.core.values.text import UNSEEN, describe_character
+from pistage.value import Frozen, Mutable, field, replace
 
 
-@dataclass(frozen=True, slots=True)
-class Path:
+class Path(Frozen, kw_only=False):
     """A place in a document, as a chain of parts to the root. It is cheap to make; the text is made on demand."""
 
     parent: Path | None = None
@@ -57,11 +56,7 @@ def describe_text(text: str) -> str:
     return f"{shown} with a blank {'behind' if text == text.lstrip() else 'before'} it"
 
 
-# Nodes are never changed. They are not frozen because that would make each three times as expensive.
-
-
-@dataclass(slots=True, kw_only=True, eq=False)
-class SourcePosition:
+class SourcePosition(Frozen, eq=False):
     """A position in a document: line and column, from 1, and the path."""
 
     line: int = 1
@@ -73,7 +68,6 @@ class SourcePosition:
 NOT_IN_THE_DOCUMENT: Final = SourcePosition(line=0, column=0)
 
 
-@dataclass(slots=True, kw_only=True, eq=False)
 class ScalarNode(SourcePosition):
     """A scalar: `text` is always as written, whatever it means. `is_unknown`: its template lacks a parameter.
 
@@ -89,14 +83,12 @@ class ScalarNode(SourcePosition):
     has_comment: bool = False
 
 
-@dataclass(slots=True, kw_only=True, eq=False)
 class ListNode(SourcePosition):
     """A sequence."""
 
     items: tuple[Node, ...]
 
 
-@dataclass(slots=True, kw_only=True, eq=False)
 class MapNode(SourcePosition):
     """A mapping in the order of the document; `keys` has the position of each key."""
 
@@ -165,8 +157,7 @@ class UnreadableError(Exception):
         self.at = at
 
 
-@dataclass(slots=True)
-class DocumentBounds:
+class DocumentBounds(Mutable, kw_only=False):
     """Limits for every document, in YAML and JSON alike, which readers check as they read.
 
     Readers are recursive: the limit on depth keeps them from exhausting the stack.

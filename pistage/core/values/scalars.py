@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
+
+from pistage.value import Frozen
 
 
 class ScalarKind(StrEnum):
@@ -77,8 +78,7 @@ class _Float(Number, float):
     pass
 
 
-@dataclass(frozen=True, slots=True)
-class Boolean:
+class Boolean(Frozen, kw_only=False):
     """A boolean with capitals, such as `True`. Used as a text it keeps that spelling."""
 
     text: str

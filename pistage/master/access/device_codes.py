@@ -8,12 +8,12 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.api_types.logins import TerminalToken
 from pistage.errors import Code, PistageError
 from pistage.master.access.guesses import origin_of
+from pistage.value import Hidden, Mutable
 
 AGE_S: Final = 600
 PER_ORIGIN_MAX: Final = 20  # more are refused
@@ -23,8 +23,7 @@ _HALF_CHARS: Final = 4
 _SECRET_BYTES: Final = 32
 
 
-@dataclass(slots=True, kw_only=True)
-class DeviceCode:
+class DeviceCode(Mutable):
     """A terminal that waits for a token."""
 
     code: str  # for the person, such as BCDF-GHJK
@@ -34,7 +33,7 @@ class DeviceCode:
     project: str | None
     made_s: float
     is_taken: bool = False  # somebody has confirmed it, or does so now
-    token: TerminalToken | None = field(default=None, repr=False)  # stays until the end: an answer may get lost
+    token: Hidden[TerminalToken | None] = None  # stays until the end: an answer may get lost
 
 
 class DeviceCodes:

@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import hmac
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol, assert_never
 
@@ -30,6 +29,7 @@ from pistage.master.web.caller import (
 )
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import LEAST_ROLE, Permission, refuse_unless_permitted
+from pistage.value import Mutable
 
 _EXPIRY_LOOK_S: Final = 30.0  # how long a stream may outlast the expiry of its credential
 _SESSION_ID_CHARS: Final = 12
@@ -48,8 +48,7 @@ class LoginDigests(Protocol):
         """Record these as used, some time soon."""
 
 
-@dataclass(slots=True, eq=False)
-class _Admission:
+class _Admission(Mutable, kw_only=False, eq=False):
     """A request that is under way. It was last checked when the directory had seen `changes`."""
 
     request: web.Request

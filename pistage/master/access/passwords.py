@@ -9,13 +9,13 @@ import time
 import unicodedata
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.background import fail_future, run_in_thread
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.access.guesses import Guesses, origin_of
+from pistage.value import Frozen
 
 AT_ONCE: Final = 2
 WAITING_MAX: Final = 64  # beyond that, the one whose turn would come last is refused
@@ -25,8 +25,7 @@ _SALT_BYTES: Final = 16
 _HASH_BYTES: Final = 32
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class _Waiter:
+class _Waiter(Frozen, kw_only=False, eq=False):
     origin: str
     rank: int
     turn: asyncio.Future[None]

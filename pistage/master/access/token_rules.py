@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from pistage.api_types.requests.access import TokenBody
 from pistage.core import limits
@@ -12,10 +11,10 @@ from pistage.core.machine.access.accounts import no_user
 from pistage.errors import Code, PistageError
 from pistage.master.web.caller import Caller
 from pistage.master.web.permissions import no_project, visible_projects
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Grant:
+class Grant(Frozen):
     """What a new token is; see `Token`. With `is_shortened` it ends sooner than was asked."""
 
     account: Account

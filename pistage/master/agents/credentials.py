@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hmac
 import logging
-from dataclasses import dataclass
 from typing import Final
 
 from aiohttp import web
@@ -18,6 +17,7 @@ from pistage.master.group.freshness import until_fresh
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import admission_queries
 from pistage.master.web.authentication import AGENT
+from pistage.value import Frozen
 from pistage.wire.invitations import digest_of, proof_of
 
 log = logging.getLogger(__name__)
@@ -29,8 +29,7 @@ class TakenIdError(PistageError):
     """The id of an agent that connects is that of another."""
 
 
-@dataclass(frozen=True, slots=True)
-class InvitedAgent:
+class InvitedAgent(Frozen, kw_only=False):
     """An agent that has shown a secret of its own; `credential` is the digest of that."""
 
     agent_id: str

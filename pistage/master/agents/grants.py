@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.commands import NameAgent, versions
@@ -13,6 +12,7 @@ from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import admission_queries
+from pistage.value import replace
 
 #: Labels that need no grant: like its capacity, they say what a machine can run. `host` says who it is.
 FOUND_LABELS: Final = frozenset({"os", "arch", "gpu", "gpu_vendor"})

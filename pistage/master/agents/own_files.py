@@ -13,7 +13,6 @@ import logging
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
 from sqlite3 import Row
 from typing import Final
 
@@ -27,6 +26,7 @@ from pistage.master.group.freshness import until_fresh
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import admission_queries, assignment_queries, attempt_queries, file_queries
+from pistage.value import Mutable, field, replace
 from pistage.wire.bundles import block_of, unpack_root
 
 log = logging.getLogger(__name__)
@@ -34,8 +34,7 @@ log = logging.getLogger(__name__)
 _ATTEMPTS_KEPT: Final = 1_000  # of others the state says again what they may read
 
 
-@dataclass(slots=True)
-class _Readable:
+class _Readable(Mutable, kw_only=False):
     """The bundles that an attempt was found to have, and the digests of all their blocks."""
 
     bundles: set[str] = field(default_factory=set)

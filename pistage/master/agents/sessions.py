@@ -7,7 +7,6 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 
 from aiohttp import web
 
@@ -27,6 +26,7 @@ from pistage.master.audit.requests import row_of_agent
 from pistage.master.group.replica import Replica
 from pistage.master.output.replication import OutputReplication
 from pistage.master.state.queries import assignment_queries, attempt_queries, cluster_queries, hold_queries
+from pistage.value import replace
 
 log = logging.getLogger(__name__)
 

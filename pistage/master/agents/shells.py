@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage import wire
@@ -20,14 +19,14 @@ from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
 from pistage.master.group.replica import Replica
+from pistage.value import Mutable, field
 from pistage.wire.shells import ShellFrame
 
 _CLAIM_S: Final = 30.0  # from the request for a shell to its socket
 _DIAL_S: Final = 20.0  # for the agent's socket
 
 
-@dataclass(slots=True, kw_only=True, eq=False)
-class AskedShell:
+class AskedShell(Mutable, eq=False):
     """A shell that `user` may open once, with the same `credential`."""
 
     order: wire.OpenShell

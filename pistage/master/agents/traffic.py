@@ -7,7 +7,6 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from functools import partial
 
 from aiohttp import WSMsgType, web
@@ -23,14 +22,14 @@ from pistage.master.output.replication import OutputReplication
 from pistage.master.output.run_index import StreamKey
 from pistage.master.output.writer import Appended
 from pistage.master.state.queries import attempt_queries
+from pistage.value import Mutable, field
 
 log = logging.getLogger(__name__)
 
 _INCOMING_MAX = 256  # unanswered reports, and frames; when it is full, the socket is not read (back-pressure)
 
 
-@dataclass(slots=True)
-class AgentSession:
+class AgentSession(Mutable, kw_only=False):
     """The session of one connected agent."""
 
     agent_id: str

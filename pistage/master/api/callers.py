@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from aiohttp import web
 
@@ -14,10 +13,10 @@ from pistage.master.state.queries import run_queries
 from pistage.master.web import client_address
 from pistage.master.web.caller import CALLER, NOBODY, PROJECT_OF_RUN, Caller, project_named
 from pistage.master.web.permissions import Permission, no_project, refuse_unless_permitted, visible_projects
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Callers:
+class Callers(Frozen):
     """Tells the caller and the project of requests that are admitted."""
 
     has_token: bool

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -41,7 +41,6 @@ from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.id_tokens import IdTokenSigner
 from pistage.master.secrets.store import SecretStore
-from pistage.master.sso.provider import IdentityProvider
 from pistage.master.state.directories import refuse_unless_space
 from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
@@ -51,10 +50,13 @@ from pistage.master.triggers.cron import CronTrigger
 from pistage.master.triggers.inbox import Inbox
 from pistage.master.triggers.notifier import Notifier
 from pistage.master.web.outbound import OutboundHttp
+from pistage.value import field
+
+if TYPE_CHECKING:
+    from pistage.master.sso.provider import IdentityProvider
 
 
-@dataclass(frozen=True, slots=True)
-class ApiContext(Masters):
+class ApiContext(Masters, kw_only=False):
     """All parts of a running master. `service.Master` makes it, and `routes_of` gives each route class its own."""
 
     settings: MasterConfig
@@ -79,7 +81,6 @@ class ApiContext(Masters):
     directory: Directory
     gate: ClientGate
     logins: Logins
-    passwords: Passwords = field(default_factory=Passwords, kw_only=True)
     secrets: SecretStore
     id_tokens: IdTokenSigner
     credentials: Credentials
@@ -99,8 +100,9 @@ class ApiContext(Masters):
     planner: Planner
     feed: ClusterFeed
     run_signals: Signals  # by run id, for changes of its state
-    delivery_signals: Signals = field(default_factory=Signals, kw_only=True)  # by repository id, on the leader
     identity_provider: IdentityProvider | None = None  # of single sign-on
+    passwords: Passwords = field(default_factory=Passwords)
+    delivery_signals: Signals = field(default_factory=Signals)  # by repository id, on the leader
 
     @property
     def masters(self) -> Masters:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import Enum, auto
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from pistage.api_types.definitions import JsonDefinition
 from pistage.api_types.requests.runs import SubmissionBody
 from pistage.core import limits
 from pistage.master.web.permissions import IN_PROJECT, INTERNAL, Permission
+from pistage.value import Frozen, field, replace
 
 JSON: Final = "application/json"
 JSON_LINES: Final = "application/x-ndjson"
@@ -37,8 +37,7 @@ class By(Enum):
     REDIRECT = auto()  # the leader, to which others redirect
 
 
-@dataclass(frozen=True, slots=True)
-class PageOf:
+class PageOf(Frozen, kw_only=False):
     """The type of a page of a list. `cursor` is the type of `next`; with `has_index` it has an `applied_index`."""
 
     item: Any
@@ -46,8 +45,7 @@ class PageOf:
     has_index: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class Route:
+class Route(Frozen, kw_only=False):
     """A route. It decorates a method of a route class, above `@summary`, and takes the place of that method.
 
     The type of a body or an answer is that of its JSON, a mapping with one for each media type, or None for no body.
@@ -58,7 +56,6 @@ class Route:
     path: str
     permission: Permission
     by: By
-    _: KW_ONLY
     query: str = ""  # without those that follow from `permission` and `by`
     ignored: str = ""  # parameters without effect, which the OpenAPI documents of releases list
     not_in_query: str = ""  # keys of the JSON that a change refuses as parameters

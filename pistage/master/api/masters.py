@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from pistage.master.group.members import Members
 from pistage.master.group.peers import Peers
 from pistage.master.group.replica import Replica
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True)
-class Masters:
+class Masters(Frozen, kw_only=False):
     """What it takes to pass a request on to another master."""
 
     replica: Replica

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, fields, replace
 from functools import cache
 from types import MethodType
 from typing import Any, Final, assert_never
@@ -69,10 +68,10 @@ from pistage.master.web import http
 from pistage.master.web.caller import CONFIRM
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, replace
 
 
-@dataclass(frozen=True, kw_only=True)
-class OpenApiHandlers:
+class OpenApiHandlers(Frozen):
     """The handler of /openapi.json."""
 
     @declaration.Route(
@@ -127,9 +126,9 @@ def routes_of(context: ApiContext) -> list[declaration.Route]:
     return routes
 
 
-def wire(route_class: type, context: ApiContext) -> Any:
-    """Make an instance of a route class. It is a dataclass: each field gets the part of `context` with its name."""
-    return route_class(**{part.name: getattr(context, part.name) for part in fields(route_class) if part.init})
+def wire(route_class: Any, context: ApiContext) -> Any:
+    """Make an instance of a route class. Each public field gets the part of `context` with its name."""
+    return route_class(**{name: getattr(context, name) for name in route_class.__struct_fields__ if name[0] != "_"})
 
 
 def served(routes: Sequence[declaration.Route]) -> list[tuple[str, str, Handler]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from sqlite3 import Row
 
 from aiohttp import web
@@ -16,6 +15,7 @@ from pistage.master.audit.texts import SECRET_GIVEN_ACTION, printable, target_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.attempt_queries import asking_attempt
 from pistage.master.web.authentication import AGENT
+from pistage.value import replace
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 

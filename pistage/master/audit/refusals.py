@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
 from pistage.core.commands import AuditEntry, AuditOutcome
+from pistage.value import Mutable, replace
 
 #: The action of refusals that are only counted.
 OTHER: Final = "other"
@@ -35,8 +35,7 @@ _Sender = tuple[_Pool, str]
 _Kind = tuple[object, ...]
 
 
-@dataclass(slots=True)
-class _Tally:
+class _Tally(Mutable, kw_only=False):
     sender: _Sender
     entry: AuditEntry
     count: int = 0  # of those that no row has yet

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from aiohttp import hdrs, web
@@ -23,6 +22,7 @@ from pistage.master.web.caller import CALLER, CONFIRM, NOBODY, TOKEN_PREFIX, pro
 from pistage.master.web.client_address import address_of
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import IN_PROJECT, INTERNAL, OPEN, Permission
+from pistage.value import Frozen, Mutable, replace
 
 #: The name by which somebody tries to log in. A row has it only if it is a user's: it may be a password.
 CLAIMED_USER: Final = web.RequestKey("claimed_user", str)
@@ -35,8 +35,7 @@ _REFUSING: Final = frozenset({401, 403, 429})
 _TOKEN_ID: Final = re.compile(rf"bearer +{TOKEN_PREFIX}([0-9a-f]{{12}})_", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AuditedRoute:
+class AuditedRoute(Frozen):
     """What the audit trail needs of the declaration of a route."""
 
     action: str
@@ -110,8 +109,7 @@ def _sender_of(request: web.Request) -> tuple[str, str]:
     return "", f"token {token[1]}" if token else ""
 
 
-@dataclass(slots=True)
-class _AuditedRequest:
+class _AuditedRequest(Mutable, kw_only=False):
     trail: AuditTrail
     directory: Directory
     request: web.Request

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import re
 from collections.abc import Mapping
 from functools import cache
@@ -12,6 +11,7 @@ from pistage.core import commands as c
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.master.web.caller import TOKEN_PREFIX
+from pistage.value import default_of
 
 Details = dict[str, str | int | bool]
 
@@ -178,6 +178,6 @@ def _shown_fields(kind: type) -> list[tuple[str, tuple[str, ...], object]]:
     for dotted, label in _SHOWN.items():
         path = tuple(dotted.split("."))
         owner = kind if len(path) == 1 else get_type_hints(kind).get(path[0])
-        if dataclasses.is_dataclass(owner):
-            found += [(label, path, field.default) for field in dataclasses.fields(owner) if field.name == path[-1]]
+        if owner is not None and path[-1] in getattr(owner, "__struct_fields__", ()):
+            found.append((label, path, default_of(owner, path[-1])))
     return found

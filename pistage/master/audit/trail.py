@@ -7,7 +7,6 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import replace
 from typing import Final
 
 import aiohttp
@@ -20,6 +19,7 @@ from pistage.master.audit.refusals import Refusals
 from pistage.master.group.peers import Peers
 from pistage.master.group.replica import Replica
 from pistage.master.web import http
+from pistage.value import replace
 
 log = logging.getLogger(__name__)
 

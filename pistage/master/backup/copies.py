@@ -7,7 +7,6 @@ import hashlib
 import os
 import shutil
 from collections import Counter
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +17,7 @@ from pistage.master.output.sealed_file import BLOCK_BYTES, SealedFile
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries.backup_queries import RunWithOutput
+from pistage.value import Frozen
 from pistage.wire.bundles import unpack_root
 
 #: The snapshot in a backup.
@@ -26,8 +26,7 @@ STATE: Final = "state.backup"
 DROPPED: Final = ".dropped"
 
 
-@dataclass(frozen=True, slots=True)
-class Unreadable:
+class Unreadable(Frozen, kw_only=False):
     """Output or an artifact that cannot be read, and why."""
 
     what: str

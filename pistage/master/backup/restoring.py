@@ -9,7 +9,6 @@ import shutil
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -29,13 +28,13 @@ from pistage.master.output.archiver import fetch_stubs
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
+from pistage.value import Frozen
 
 _THREADS: Final = 8  # an archive answers slowly
 _RUNS_AT_ONCE: Final = 500
 
 
-@dataclass(frozen=True, slots=True)
-class BackupSource:
+class BackupSource(Frozen, kw_only=False):
     """What to restore: a snapshot, and the `directory` of its backup if it has one."""
 
     snapshot: Path

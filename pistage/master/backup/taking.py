@@ -12,7 +12,6 @@ import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -27,13 +26,13 @@ from pistage.master.output.run_archive import unpack_run
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.backup_queries import RunWithOutput
+from pistage.value import Mutable, field
 
 _NAME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d{6}\.\d{3}Z")
 _UNFINISHED: Final = "unfinished"
 
 
-@dataclass(slots=True)
-class TakenBackup:
+class TakenBackup(Mutable, kw_only=False):
     """A backup at `path`, with the output of so many `runs` and so many `artifacts`, but for what is `unreadable`."""
 
     path: Path

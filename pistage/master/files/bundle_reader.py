@@ -6,20 +6,19 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
 
 from pistage.core import limits
 from pistage.master.files.store import BlockStore
+from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, BundleRoot, unpack_entries, unpack_root
 
 #: Entries whose places are kept in memory: the pages of a report ask for many files of one bundle.
 _INDEXED_MAX: Final = 50_000
 
 
-@dataclass(frozen=True, slots=True)
-class PlacedEntry:
+class PlacedEntry(Frozen, kw_only=False):
     """An entry, and where its content begins among that of all files."""
 
     entry: BundleEntry

@@ -13,7 +13,6 @@ import os
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import aiohttp
@@ -34,6 +33,7 @@ from pistage.master.web import http
 from pistage.master.web.authentication import require_token
 from pistage.master.web.credentials import headers_of_master
 from pistage.master.web.server import PortTls, listening
+from pistage.value import Frozen, Hidden
 
 log = logging.getLogger(__name__)
 
@@ -41,8 +41,7 @@ _ASK_EVERY_S = 0.3
 _REMIND_EVERY = 30  # rounds
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Founder:
+class Founder(Frozen):
     """The configuration of a founder. `peers` are the URLs of all founders, its own included."""
 
     data_dir: Path
@@ -53,7 +52,7 @@ class Founder:
     port_tls: PortTls | None = None
     tls: ssl.SSLContext | None = None  # for connections to the others
     cluster_keys: tuple[str, ...] = ()  # fingerprints
-    key_proofs: tuple[str, ...] = field(default=(), repr=False)
+    key_proofs: Hidden[tuple[str, ...]] = ()
     may_join: bool = False  # a group that the others have already
 
 

@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, TypeVar, assert_never
 
@@ -31,6 +30,7 @@ from pistage.master.state.checksums import REPLACE_HINT
 from pistage.master.state.database import AppliedBatch, Reader, StateDatabase
 from pistage.master.state.layout import MasterPath, state_path
 from pistage.master.state.snapshots import read_position
+from pistage.value import Frozen, field
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -71,8 +71,7 @@ class Observer(Protocol):
         """Role, term, leader or the applied membership changed, or a new leader's state has caught up with its log."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RaftTiming:
+class RaftTiming(Frozen):
     """The length of a tick in seconds, and the core's settings, which count in ticks."""
 
     tick_s: float = 0.6 / _ELECTION_TICKS

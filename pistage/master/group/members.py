@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +30,7 @@ from pistage.master.group.peers import Peers
 from pistage.master.group.replica import Replica
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries import cluster_queries
+from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
@@ -42,8 +42,7 @@ _ASK_EVERY_S = 5.0
 _DUPLICATE_EVERY_S = 2.0
 
 
-@dataclass(frozen=True, slots=True)
-class Registration:
+class Registration(Frozen, kw_only=False):
     """A master as the state has it."""
 
     url: str

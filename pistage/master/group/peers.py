@@ -16,7 +16,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +31,7 @@ from pistage.master.group.hello import UNREACHABLE, duplicate_id_error, has_dupl
 from pistage.master.state import snapshots
 from pistage.master.state.directories import sync_directory
 from pistage.master.web.credentials import headers_of_master
+from pistage.value import replace
 from pistage.wire import clock
 
 log = logging.getLogger(__name__)

@@ -5,36 +5,33 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage import raft
 from pistage.background import fail_future
 from pistage.core.machine import Outcome
 from pistage.errors import Code, PistageError
+from pistage.value import Mutable
 
 _WAITERS_MIN: Final = 64
 
 
-@dataclass(slots=True)
-class Proposal:
+class Proposal(Mutable, kw_only=False):
     """A command on its way into the log; `answer` is done when it is applied or known to be lost."""
 
     payload: bytes
     answer: asyncio.Future[Outcome]
 
 
-@dataclass(slots=True)
-class _LoggedProposal:
+class _LoggedProposal(Mutable, kw_only=False):
     term: int
     proposal: Proposal
 
 
-@dataclass(order=True, slots=True)
-class _Waiter:
+class _Waiter(Mutable, kw_only=False, order=True):
     index: int
     number: int
-    future: asyncio.Future[None] = field(compare=False)
+    future: asyncio.Future[None]
 
 
 class PendingRequests:

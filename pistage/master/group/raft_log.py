@@ -12,7 +12,6 @@ import sqlite3
 import zlib
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 
 from pistage import raft
@@ -26,6 +25,7 @@ from pistage.master.state.checksums import (
     open_read_only,
 )
 from pistage.master.state.directories import disk_full, sync_directory
+from pistage.value import Frozen
 
 _SCHEMA = """
 CREATE TABLE IF NOT EXISTS node (
@@ -54,8 +54,7 @@ _PAGES_FILLED = 4_000  # with zeros, before they are moved into the file
 _CHECKPOINT_BYTES = 4 << 20  # of SQLite's write-ahead log; pages that change often are moved once a checkpoint
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
+class Identity(Frozen):
     """This master's id, which is never used twice, the id of its group, and the founders' ids and URLs."""
 
     node_id: str

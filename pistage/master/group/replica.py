@@ -12,7 +12,6 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -27,6 +26,7 @@ from pistage.master.group.pending import PendingRequests, Proposal, outcome_unkn
 from pistage.master.group.raft_log import RaftLog
 from pistage.master.state.database import Reader
 from pistage.master.state.directories import disk_full
+from pistage.value import replace
 from pistage.wire.entries import pack_command
 
 log = logging.getLogger(__name__)

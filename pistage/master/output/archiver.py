@@ -14,7 +14,6 @@ import os
 import shutil
 import threading
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from sqlite3 import Row
 
@@ -32,14 +31,14 @@ from pistage.master.output.sealed_file import SealedFile, stub_of
 from pistage.master.output.store import OutputStore
 from pistage.master.state.queries import cluster_queries, output_queries
 from pistage.master.state.queries.restore_queries import unconfirmed_restore
+from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 300.0
 
 
-@dataclass(frozen=True, slots=True)
-class ArchivableRun:
+class ArchivableRun(Frozen, kw_only=False):
     """An ended run with output here. `url` and `place` say where it is archived, and are "" until then."""
 
     run_id: str

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.master.output.follower_feed import FollowerFeed, ReplicatedRun
+from pistage.value import Mutable, field
 
 #: Copies beyond the required number only help after a loss, so they wait until the run is quiet, but no longer than
 #: this. To feed one follower less lets two cores carry a fifth more output.
@@ -14,8 +14,7 @@ _BEHIND_MAX_S: Final = 15.0
 _QUIET_S: Final = 0.5
 
 
-@dataclass(slots=True)
-class FeedPolicy:
+class FeedPolicy(Mutable, kw_only=False):
     """The feeds of one term, by the id of their follower. Call `offer_postponed` a few times a second."""
 
     slow_follower_s: float  # without progress; then the other followers are fed as well

@@ -11,13 +11,13 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import Appended
+from pistage.value import Frozen, Mutable, field
 from pistage.wire import Copied, Copy, CopyAnswer, CopyQuestion, Fit, OutputFrame, OutputGap, RecordBatch
 
 log = logging.getLogger(__name__)
@@ -27,8 +27,7 @@ RUNS_AT_ONCE: Final = 64
 _ANSWER_S = 15.0  # 4 MiB over a slow line, and its fsync
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicationTiming:
+class ReplicationTiming(Frozen):
     """How long replication waits, in seconds."""
 
     append_timeout_s: float = 5.0  # then a frame is refused; its sender keeps it, and tries again
@@ -49,8 +48,7 @@ class ReplicationTransport(Protocol):
         """The answer. PistageError: the refusal of that master, or `unavailable` if it does not answer."""
 
 
-@dataclass(frozen=True, slots=True)
-class UnstoredFrame:
+class UnstoredFrame(Frozen, kw_only=False):
     """A frame that waits in memory until its run is open; refused after `deadline` (monotonic seconds)."""
 
     frame: OutputFrame | OutputGap
@@ -58,8 +56,7 @@ class UnstoredFrame:
     deadline: float
 
 
-@dataclass(frozen=True, slots=True)
-class UnreplicatedFrame:
+class UnreplicatedFrame(Frozen, kw_only=False):
     """A frame that is durable here, and waits `since` then (monotonic seconds) for enough other masters."""
 
     appended: Appended
@@ -67,16 +64,14 @@ class UnreplicatedFrame:
     since: float
 
 
-@dataclass(slots=True)
-class FollowerPosition:
+class FollowerPosition(Mutable, kw_only=False):
     """How far a follower is in a run: it holds `match` records durably, and is sent record `next` next (§5.3)."""
 
     next: int
     match: int = 0
 
 
-@dataclass(slots=True)
-class ReplicatedRun:
+class ReplicatedRun(Mutable, kw_only=False):
     """A run as the leader of one term sees it.
 
     It is `caught_up` once everything that earlier leaders acknowledged is here. The first write of the term then makes

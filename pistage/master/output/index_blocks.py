@@ -8,13 +8,13 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
 from pistage.core import ids
 from pistage.master.output.run_index import FrameRecord, StreamKey
+from pistage.value import Mutable, field
 
 BLOCK_RECORDS: Final = 1024
 # CRC32 of the rest of the block, CRC32 of all records up to its last, gaps, streams, at_min, at_max.
@@ -22,16 +22,14 @@ _HEAD = struct.Struct("<IIIIQQ")
 _STREAM = struct.Struct("<16sHBxIQ")  # attempt, step, stream, lines, bytes
 
 
-@dataclass(slots=True)
-class Amount:
+class Amount(Mutable, kw_only=False):
     """Stored bytes, and the newlines in them."""
 
     size: int = 0
     lines: int = 0
 
 
-@dataclass(slots=True)
-class IndexBlock:
+class IndexBlock(Mutable, kw_only=False):
     """How much consecutive records hold of each stream, and when the first and the last was printed (ms UTC)."""
 
     at_min: int = 1 << 63

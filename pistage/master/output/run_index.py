@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from io import FileIO
@@ -19,6 +18,7 @@ from typing import Final
 from pistage.core import ids
 from pistage.errors import Code, PistageError
 from pistage.master.output.sealed_file import UNSEALING, OpenFiles, SealedFile
+from pistage.value import Frozen
 from pistage.wire import GapReason
 
 # attempt, step, stream, kind, lines, length, offset, place, at, term: record N begins at byte 64 * N.
@@ -49,8 +49,7 @@ _GAPS: Final = {
 _KIND_OF_GAP: Final = {reason: kind for kind, reason in _GAPS.items()}
 
 
-@dataclass(frozen=True, slots=True)
-class FrameRecord:
+class FrameRecord(Frozen, kw_only=False):
     """The index entry of a frame: `length` bytes of a stream, printed from byte `offset` on.
 
     They are stored from byte `place` of the stream's file on. The two differ behind a gap, a record whose `length`

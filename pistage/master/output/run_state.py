@@ -8,7 +8,6 @@ import shutil
 import zlib
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 
 from pistage.errors import Code, PistageError
@@ -18,13 +17,13 @@ from pistage.master.output.index_blocks import pack as pack_block
 from pistage.master.output.run_index import RECORD_BYTES, FrameRecord, RecordKind, StreamKey
 from pistage.master.output.sealed_file import SealedFile, unseal
 from pistage.master.state.directories import sync_directory
+from pistage.value import Mutable, field
 from pistage.wire import Extent, OutputFrame, OutputGap
 
 log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class Stream:
+class Stream(Mutable, kw_only=False):
     """How long a stream of a step is."""
 
     end: int = 0  # bytes printed so far, those in gaps included
@@ -71,8 +70,7 @@ def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) ->
     )
 
 
-@dataclass(slots=True)
-class OpenRun:
+class OpenRun(Mutable, kw_only=False):
     """A run that is open for writing. All counts include the records in `unwritten`."""
 
     directory: Path

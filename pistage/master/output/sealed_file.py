@@ -20,7 +20,6 @@ import threading
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -29,6 +28,7 @@ from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.output.archive import archive_at
 from pistage.master.state.directories import sync_directory
+from pistage.value import Frozen
 from pistage.wire.codecs import Codec, compress, decompress
 
 BLOCK_BYTES: Final = 256 * limits.KIB  # to read a line takes one block, half a millisecond; double size saves 2 %
@@ -48,8 +48,7 @@ UNSEALING: Final = threading.Lock()
 StepStream = tuple[str, int]  # step, stream (1 stdout, 2 stderr)
 
 
-@dataclass(frozen=True, slots=True)
-class StreamFile:
+class StreamFile(Frozen, kw_only=False):
     """A stream to be sealed: the first `length` bytes of the plain file at `path`."""
 
     step: str
@@ -62,16 +61,14 @@ class StreamFile:
         return (self.step, self.stream)
 
 
-@dataclass(frozen=True, slots=True)
-class SealedStream:
+class SealedStream(Frozen, kw_only=False):
     """A stream in a sealed file: its length in bytes, and its SHA-256 in hex."""
 
     length: int
     sha256: str
 
 
-@dataclass(frozen=True, slots=True)
-class _StreamEntry:
+class _StreamEntry(Frozen, kw_only=False):
     length: int
     sha256: bytes
     blocks: bytes  # as they stand in the directory

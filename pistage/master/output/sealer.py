@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import groupby
 from pathlib import Path
@@ -37,6 +36,7 @@ from pistage.master.output.sealed_file import StepStream, StreamFile
 from pistage.master.output.store import OutputStore
 from pistage.master.state.database import Reader
 from pistage.master.state.queries import output_queries
+from pistage.value import Frozen, Mutable, field
 from pistage.wire import codecs
 
 log = logging.getLogger(__name__)
@@ -62,8 +62,7 @@ class SealOutcome(StrEnum):
     NOTHING = "nothing"  # there is nothing to seal
 
 
-@dataclass(frozen=True, slots=True)
-class _EndedAttempt:
+class _EndedAttempt(Frozen, kw_only=False):
     """An attempt that is over, with the length and the SHA-256 of each stream that its agent reported."""
 
     id: str
@@ -87,8 +86,7 @@ class _EndedAttempt:
         return part in self.reported and stream.last_gap is None and self.reported[part][1] != sha256
 
 
-@dataclass(slots=True)
-class _Throttle:
+class _Throttle(Mutable, kw_only=False):
     """Lets background work use half a core at most, and ends it when the master stops. Call it between parts."""
 
     stopping: threading.Event

@@ -15,7 +15,6 @@ import os
 import shutil
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from itertools import groupby, islice
 from pathlib import Path
 from typing import Any, TypeVar
@@ -28,6 +27,7 @@ from pistage.master.output.run_index import StreamKey
 from pistage.master.output.run_state import FilesSeen, Stream
 from pistage.master.output.writer import Appended, FullDiskError, IncomingFrame, OutputLimits, OutputWriter
 from pistage.master.state.signals import Signals
+from pistage.value import Frozen
 from pistage.wire import Extent, Fetched, Fit, OutputFrame, OutputGap, RecordBatch
 
 log = logging.getLogger(__name__)
@@ -257,14 +257,12 @@ class OutputStore:
         return answer
 
 
-@dataclass(frozen=True, slots=True)
-class _QueuedFrame:
+class _QueuedFrame(Frozen, kw_only=False):
     incoming: IncomingFrame
     answer: asyncio.Future[Appended]
 
 
-@dataclass(frozen=True, slots=True)
-class _QueuedJob:
+class _QueuedJob(Frozen, kw_only=False):
     work: Callable[[], Any]
     answer: asyncio.Future[Any]
 

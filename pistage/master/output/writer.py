@@ -12,7 +12,6 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
@@ -33,6 +32,7 @@ from pistage.master.output.run_state import (
 )
 from pistage.master.output.sealed_file import unseal
 from pistage.master.state.directories import sync_directory
+from pistage.value import Frozen, replace
 from pistage.wire import Extent, Fit, OutputFrame, OutputGap, RecordBatch
 
 log = logging.getLogger(__name__)
@@ -45,8 +45,7 @@ _TAILS_MIN = 64
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class Appended:
+class Appended(Frozen, kw_only=False, not_compared="count"):
     """The answer to a frame: the stream is durable up to byte `length`, of which gaps have taken `missing` bytes.
 
     `is_gap`: the frame began beyond the end of the stream. `is_full`: a limit is reached, and only a tail is kept.
@@ -57,11 +56,10 @@ class Appended:
     missing: int = 0
     is_gap: bool = False
     is_full: bool = False
-    count: int = field(default=0, compare=False)
+    count: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class IncomingFrame:
+class IncomingFrame(Frozen, kw_only=False):
     """A frame or a gap of a run, to be appended in the `term` of the leader that accepted it."""
 
     run_id: str
@@ -69,8 +67,7 @@ class IncomingFrame:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class OutputLimits:
+class OutputLimits(Frozen, kw_only=False):
     """How many bytes are kept of each run and of each step, and how many must stay free on the disk."""
 
     run_bytes_max: int

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final
 
-from pydantic import ValidationError
-
 from pistage import wire
-from pistage.api_types.requests.runs import BatchBody, BatchRunBody
+from pistage.api_types.requests.runs import BatchBody
 from pistage.core import codec, limits
 from pistage.core.definition import Finding, Planned
 from pistage.core.definition.inputs import FAULT_CODES
@@ -21,6 +18,8 @@ from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.web.bodies import problem_of, unreadable
+from pistage.validation import InvalidValueError
+from pistage.value import Frozen, Hidden
 
 _EXPECTED = 'send {"action": name or "definition": text, "runs": [{"with": {…}}, …]}'
 _RUN_BYTES = 64  # of the log entry, for the id of a run and the number of its plan
@@ -33,16 +32,14 @@ _INPUT_FINDINGS: Final[Mapping[str, str]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class RunInput:
+class RunInput(Frozen, kw_only=False):
     """The input of one run of the batch."""
 
     parameters: dict[str, Any]
     start_node: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class BatchRequest:
+class BatchRequest(Frozen, kw_only=False):
     """A definition's text or the name of an action, and the input of each run."""
 
     text: str
@@ -50,15 +47,14 @@ class BatchRequest:
     runs: tuple[RunInput, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Batch:
+class Batch(Frozen, kw_only=False):
     """The different plans, the number of each run's plan, and the text that they were made from."""
 
     plans: tuple[Plan, ...]
     plan_of: tuple[int, ...]
     source: str
     findings: tuple[Finding, ...]
-    secrets: Mapping[str, str] = field(repr=False)
+    secrets: Hidden[Mapping[str, str]]
 
 
 def parse_batch(body: bytes) -> BatchRequest:
@@ -67,8 +63,8 @@ def parse_batch(body: bytes) -> BatchRequest:
         sent = BatchBody.model_validate(loads(body))
     except UnreadableError as error:
         raise unreadable(error, _EXPECTED.removeprefix("send ")) from None
-    except ValidationError as error:
-        raise PistageError(Code.INVALID, problem_of(error, BatchBody, BatchRunBody), hint=_EXPECTED) from None
+    except InvalidValueError as error:
+        raise PistageError(Code.INVALID, problem_of(error), hint=_EXPECTED) from None
     sent.refuse_unless_one(hint=_EXPECTED)
     runs = tuple(RunInput(run.parameters, run.start_node) for run in sent.runs)
     return BatchRequest(sent.definition or "", sent.action, runs)

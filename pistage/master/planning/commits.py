@@ -7,7 +7,6 @@ import logging
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, Final
 
 from pistage import wire
@@ -28,6 +27,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import schedule_queries
+from pistage.value import replace
 
 log = logging.getLogger(__name__)
 

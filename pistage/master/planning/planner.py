@@ -9,18 +9,14 @@ import re
 import sqlite3
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache, partial
-from operator import attrgetter
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from pydantic import ValidationError
-
 from pistage.api_types.requests.runs import SubmissionBody, WorkingTreeBody
-from pistage.core import codec, limits
+from pistage.core import limits
 from pistage.core.definition import (
     Actions,
     ActionText,
@@ -39,20 +35,23 @@ from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.plans.changes import with_hold, with_mounts, without_caches
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Mount, Plan
+from pistage.core.plans.plan import Mount
+from pistage.core.recent import Recent
 from pistage.core.repositories.commits import DIRECTORY, Commit, refuse_unless_few
-from pistage.core.values.json_writer import dumps
+from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
 from pistage.core.values.text import NoTextError, decode_text
+from pistage.core.values.yaml.reader import YamlText
 from pistage.errors import Code, PistageError
 from pistage.master.planning.batches import Batch, parse_batch, plan_batch
-from pistage.master.planning.recent_plans import NotedActions, RecentPlans
 from pistage.master.planning.runners import hold_needs_editor, needs_editor, refuse_unless_for_runner
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import action_queries
 from pistage.master.web.bodies import problem_of, unreadable
 from pistage.predefined import predefined_actions
+from pistage.validation import InvalidValueError
+from pistage.value import Frozen, asdict, field, replace
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -60,7 +59,6 @@ log = logging.getLogger(__name__)
 _THREADS = 2  # planning takes only CPU time, at most a fraction of a second for a document
 _SMALL_BYTES = 16 * limits.KIB  # planning such a document takes milliseconds, unless its templates produce a lot
 _JOBS_PER_THREAD_MAX = 32
-_KEYED_VALUES_MAX = 100
 _NAMES_MAX = 1_000  # of actions to compare with a misspelled name
 _REQUEST = '{"action": name, "with": {…}} or {"definition": text}'
 _REQUEST_START = r"""\s*\{\s*["']?(?:action|definition)["']?\s*:"""
@@ -81,8 +79,7 @@ class SecretKeeper(Protocol):
         """The text of a definition without the passwords of registries, which are kept."""
 
 
-@dataclass(frozen=True, slots=True)
-class Submission:
+class Submission(Frozen, kw_only=False):
     """A definition's text or the name of an action, with its input."""
 
     text: str = ""
@@ -162,8 +159,8 @@ def document_in(body: bytes) -> str:
 def _submission_from(loaded: dict[str, Any]) -> Submission:
     try:
         sent = SubmissionBody.model_validate(loaded)
-    except ValidationError as error:
-        raise PistageError(Code.INVALID, problem_of(error, SubmissionBody), hint=f"send {_REQUEST}") from None
+    except InvalidValueError as error:
+        raise PistageError(Code.INVALID, problem_of(error), hint=f"send {_REQUEST}") from None
     sent.refuse_unless_one()
     mounts = tuple(
         Mount(kind="bind", source=one.source, target=one.target, is_read_only=one.read_only) for one in sent.mounts
@@ -203,15 +200,14 @@ class Planner:
         knows_approvals: Callable[[], bool] = lambda: True,  # False while a master would ignore them
         knows_fingerprints: Callable[[], bool] = lambda: True,  # the same
         takes_working_trees: bool = False,  # its cluster is that of one person's machine
-        recent: RecentPlans | None = None,  # keeps plans for the next submission of the same
     ) -> None:
-        self._recent = recent
         self._takes_working_trees = takes_working_trees
         self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
         self._state_path = state_path  # changes when a snapshot is installed
         self._waiting: deque[_Job] = deque()
         self._running = 0
+        self._trees: Recent[YamlText] = Recent(limits.RECENT_PLANS_BYTES_MAX)
 
     async def plan(self, submission: Submission, project: str) -> tuple[Planned, str]:
         """The plan, and the text that it was made from. PistageError `invalid` with every finding."""
@@ -219,26 +215,10 @@ class Planner:
             message = "this cluster takes no working_tree: it runs only commits that it has fetched itself"
             raise PistageError(Code.FORBIDDEN, message, hint="`pistage run` in the tree runs it on that machine")
 
-        asked = _Asked(submission, self._may_share(), self._knows_approvals())
-        if self._recent is None or (key := asked.key()) is None:
-            make, is_stranger = partial(self._make_plan, asked), submission.has_text_of_stranger
-            return await self._with_actions(project, make, size=submission.size, is_for_stranger=is_stranger)
-        if (known := await self._recent.find(project, key)) is not None:
-            return known
+        make, is_stranger = partial(self._make_plan, submission), submission.has_text_of_stranger
+        return await self._with_actions(project, make, size=submission.size, is_for_stranger=is_stranger)
 
-        def work(actions: Actions) -> tuple[NotedActions, tuple[Planned, str], int]:
-            noted = NotedActions(actions)
-            planned, text = self._make_plan(asked, noted.catalogue)
-            return noted, (planned, text), len(text) + len(codec.to_json(Plan, planned.plan))
-
-        with self._recent.making(project, key):
-            noted, made, size_bytes = await self._with_actions(project, work, size=submission.size)
-            self._recent.keep(project, key, made, noted, size_bytes + len(key[0]))
-        return made
-
-    def _make_plan(self, asked: _Asked, actions: Actions) -> tuple[Planned, str]:
-        """What a plan depends on must be in `asked`, come from `actions`, or be the same for this master's life."""
-        submission = asked.submission
+    def _make_plan(self, submission: Submission, actions: Actions) -> tuple[Planned, str]:
         text = _text_of(submission, actions)
         if submission.is_of_runner:
             text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
@@ -247,13 +227,14 @@ class Planner:
             commit=submission.commit,
             foreign=submission.parameters if submission.is_of_runner else submission.from_payload,
             has_fingerprints=self._knows_fingerprints(),
+            parse=self._tree_of,
             actions=actions,
             parameters=submission.parameters,
             start_node=submission.start_node,
             languages=self._languages,
             default_image=self._default_image,
-            may_share=asked.may_share,
-            knows_approvals=asked.knows_approvals,
+            may_share=self._may_share(),
+            knows_approvals=self._knows_approvals(),
             bytes_max=submission.bytes_max,
             is_stored=submission.has_stored_text,
             is_unattended=submission.is_stored,
@@ -265,6 +246,12 @@ class Planner:
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
         return replace(planned, plan=plan), text
+
+    def _tree_of(self, text: str) -> YamlText:
+        """A tree follows from its text alone, so nothing can make it stale. Planning never changes one."""
+        if (tree := self._trees.get(text)) is None:
+            self._trees.keep(text, tree := read_tree(text), len(text))
+        return tree
 
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[Planned, str]:
         """The same for a run that the leader is about to make: the masters keep its secret values."""
@@ -319,6 +306,7 @@ class Planner:
                 languages=self._languages,
                 default_image=self._default_image,
                 is_stored=batch.action is not None,
+                parse=self._tree_of,
                 may_share=self._may_share(),
                 names_secrets=not is_of_runner,
                 foreign={name for run in batch.runs for name in run.parameters} if is_of_runner else (),
@@ -404,46 +392,12 @@ class Planner:
         self._begin()
 
 
-_KEYED = attrgetter(*(one.name for one in fields(Submission) if one.name != "parameters"))
-
-
-@dataclass(frozen=True, slots=True)
-class _Asked:
-    """A submission, and what the masters could do with its plan at that time."""
-
-    submission: Submission
-    may_share: bool
-    knows_approvals: bool
-
-    def key(self) -> tuple[str, Hashable] | None:
-        """The parameters as they were written, and all else. None if the plan is not worth keeping."""
-        submission = self.submission
-        if submission.is_stored or submission.commit is not None or submission.size > _SMALL_BYTES:
-            return None
-        if submission.is_untrusted or not _is_small(submission.parameters):
-            return None
-        return dumps(submission.parameters), (_KEYED(submission), self.may_share, self.knows_approvals)
-
-
-def _is_small(parameters: Mapping[str, Any]) -> bool:
-    """Whether the event loop can write them down in no time. Looks at no more values than may be there."""
-    values: list[Any] = [parameters]
-    for value in values:
-        if isinstance(value, dict | list):
-            if len(values) + len(value) > _KEYED_VALUES_MAX:
-                return False
-            values.extend(value.values() if isinstance(value, dict) else value)
-    return True
-
-
-@dataclass(frozen=True, slots=True)
-class _Result:
+class _Result(Frozen, kw_only=False):
     value: Any
     error: Exception | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class _Job:
+class _Job(Frozen, kw_only=False):
     project: str
     work: Callable[[Actions], Any]
     answer: asyncio.Future[Any]

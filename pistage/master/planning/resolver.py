@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from pistage.core import codec, limits
@@ -23,6 +22,7 @@ from pistage.master.group.due_work import DueWork
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import task_queries
+from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +45,7 @@ class _Needed(NamedTuple):
     matrix: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class _DueTask:
+class _DueTask(Frozen, kw_only=False):
     """A task whose late values are due, as it is in the state, with what it needs."""
 
     run_id: str

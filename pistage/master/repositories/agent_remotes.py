@@ -6,7 +6,6 @@ import asyncio
 import re
 import time
 from collections import defaultdict
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +13,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.errors import Code, PistageError
 from pistage.git.program import GitError, run_git
 from pistage.master.repositories.remotes import Remotes
+from pistage.value import replace
 from pistage.wire.git import GitRemote
 
 _ANSWER_KEPT_S: Final = 30.0  # the tasks of a run share one probe

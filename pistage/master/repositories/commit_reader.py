@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
 
 from pistage.core.commands import HeadMove
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts, PullRequest
@@ -13,10 +12,10 @@ from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, kind
 from pistage.core.repositories.distrust import Distrust
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.mirror import MasterMirror
+from pistage.value import Frozen, field, replace
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CommitReader:
+class CommitReader(Frozen):
     """Reads the commits of one look, which has `seen` these heads."""
 
     name: str

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
 from pistage import wire
 from pistage.core import limits
@@ -19,6 +18,7 @@ from pistage.core.repositories.moves import FileSkip
 from pistage.master.planning.commits import plan_file
 from pistage.master.planning.planner import Planner
 from pistage.master.repositories.skipper import Skipper
+from pistage.value import replace
 
 
 class EventRate:

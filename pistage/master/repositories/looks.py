@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +32,7 @@ from pistage.master.repositories.skipper import Skipper
 from pistage.master.repositories.witness import ForgeWitness
 from pistage.master.state.queries.access import project_queries
 from pistage.master.state.queries.repositories import repository_queries
+from pistage.value import Frozen, replace
 from pistage.wire.git import GitRemote
 
 #: Errors that every look at the same commit would meet again.
@@ -42,8 +42,7 @@ _IGNORED: Final = "it is from a fork, and the repository ignores these"
 _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LookParts:
+class LookParts(Frozen):
     """What all looks of a master use. `mirrors` is a directory."""
 
     replica: Replica
@@ -291,8 +290,7 @@ class Looker:
         return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
 
 
-@dataclass(frozen=True, slots=True)
-class _Sight:
+class _Sight(Frozen, kw_only=False):
     """What the servers say. With a `problem`, the pull requests are those that were last seen."""
 
     remote: GitRemote

@@ -10,7 +10,6 @@ import shutil
 import time
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,6 +18,7 @@ from pistage.core import limits
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, refuse_unless_few
 from pistage.errors import Code, PistageError
 from pistage.git.program import GitError, run_git
+from pistage.value import Frozen
 from pistage.wire.git import GitRemote
 
 _FETCH_S: Final = 900.0
@@ -32,8 +32,7 @@ _IN_PACKS: Final = {"fetch.unpackLimit": "1"}
 _AUTHOR: Final = re.compile(rb"^author ([^<\n]*)<", re.MULTILINE)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CommitText:
+class CommitText(Frozen):
     """What people wrote about a commit."""
 
     message: str

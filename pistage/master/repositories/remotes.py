@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from pkgutil import resolve_name
 from typing import Final
 
 import aiohttp
@@ -14,33 +13,30 @@ from pistage.core.plans.secrets import SECRET_OF_FORGE, SECRET_OF_REPOSITORY
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
-from pistage.master.repositories.forges.gitea import GiteaApi
-from pistage.master.repositories.forges.github import GitHubApi
-from pistage.master.repositories.forges.gitlab import GitLabApi
 from pistage.master.repositories.forges.http import forge_session
 from pistage.master.repositories.forges.interface import ForgeApi, ForgeCredentials, ForgeRepository
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.repositories import forge_queries
+from pistage.value import Frozen, Hidden
 from pistage.wire.git import GitRemote
 
-_APIS: Final[dict[ForgeKind, Callable[[aiohttp.ClientSession, Forge, ForgeCredentials], ForgeApi]]] = {
-    ForgeKind.GITEA: GiteaApi,
-    ForgeKind.GITHUB: GitHubApi,
-    ForgeKind.GITLAB: GitLabApi,
+#: Each is imported when a forge of its kind is first used.
+_APIS: Final = {
+    ForgeKind.GITEA: "pistage.master.repositories.forges.gitea:GiteaApi",
+    ForgeKind.GITHUB: "pistage.master.repositories.forges.github:GitHubApi",
+    ForgeKind.GITLAB: "pistage.master.repositories.forges.gitlab:GitLabApi",
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RepositoryCredentials:
+class RepositoryCredentials(Frozen):
     """What is sealed of a repository: the secret of its hook, or the login of one without a forge."""
 
-    hook_secret: str = field(default="", repr=False)
+    hook_secret: Hidden[str] = ""
     username: str = ""
-    password: str = field(default="", repr=False)
+    password: Hidden[str] = ""
 
 
-@dataclass(frozen=True, slots=True)
-class KnownForge:
+class KnownForge(Frozen, kw_only=False):
     """A forge of the state. Its `api` remembers rate limits and tokens for as long as the other two stay the same."""
 
     settings: Forge
@@ -105,4 +101,5 @@ class Remotes:
         """The API of a forge that need not be in the state. PistageError `invalid` for a key or authority."""
         if self._session is None:
             self._session = forge_session()
-        return _APIS[forge.kind](self._session, forge, credentials)
+        api: ForgeApi = resolve_name(_APIS[forge.kind])(self._session, forge, credentials)
+        return api

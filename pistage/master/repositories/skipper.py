@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.definition.planner.skips import commits_to_compare, skip_reason_of, with_skips
@@ -14,6 +13,7 @@ from pistage.core.repositories.moves import FileRun, FileSkip
 from pistage.master.group.replica import Replica
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.state.queries.repositories.result_queries import last_results
+from pistage.value import replace
 
 _COMPARED_MAX: Final = 20  # commits for one event; usually all tasks have the same, that of the push before
 

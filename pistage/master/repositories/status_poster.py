@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core import codec, limits
@@ -19,14 +18,14 @@ from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.queries.repositories.status_queries import OpenStatus, open_statuses
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
 _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 
 
-@dataclass(frozen=True, slots=True)
-class _Due:
+class _Due(Frozen, kw_only=False):
     """A status, and those of its `parts` that the forge has yet to be told of."""
 
     status: CommitStatus

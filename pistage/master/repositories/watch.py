@@ -10,7 +10,6 @@ import traceback
 from collections import deque
 from collections.abc import Awaitable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.background import fail_future, running
@@ -24,6 +23,7 @@ from pistage.master.group.replica import Replica
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.looks import Looker
 from pistage.master.repositories.status_poster import StatusPoster
+from pistage.value import Frozen, field
 
 log = logging.getLogger(__name__)
 
@@ -37,8 +37,7 @@ REFRESH_S: Final = 3.0
 _UNMOVED: Final = "no branch, tag or pull request has moved since the last look"
 
 
-@dataclass(frozen=True, slots=True)
-class ServerSlots:
+class ServerSlots(Frozen, kw_only=False):
     """Bound the looks at one server, so that a slow one holds up no other. Deliveries do not wait behind polls."""
 
     deliveries: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LOOKS_AT_ONCE))

@@ -6,7 +6,6 @@ import json
 import logging
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -28,6 +27,7 @@ from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries
 from pistage.master.state.queries.repositories import suspension_queries
+from pistage.value import Frozen, Hidden
 from pistage.wire.secrets import SecretsRequest
 
 log = logging.getLogger(__name__)
@@ -39,13 +39,12 @@ ISOLATE: Final = (
 ASK_FOR_APPROVAL: Final = "write `approve: true` in that task"
 
 
-@dataclass(frozen=True, slots=True)
-class GrantedSecrets:
+class GrantedSecrets(Frozen, kw_only=False):
     """What an attempt may have: values, and places from which the others are read."""
 
-    values: dict[str, str] = field(repr=False)
+    values: Hidden[dict[str, str]]
     places: dict[str, str]
-    attempt: Row = field(repr=False)  # as `asking_attempt` gives it
+    attempt: Hidden[Row]  # as `asking_attempt` gives it
 
 
 async def secrets_for(

@@ -10,7 +10,6 @@ import asyncio
 import json
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Final
 
@@ -25,14 +24,14 @@ from pistage.master.group.replica import Replica
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import notification_queries, webhook_queries
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
 _LOOK_EVERY_S: Final = 60.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReceiverCredentials:
+class ReceiverCredentials(Frozen):
     """What nobody may see of a receiver."""
 
     url: str

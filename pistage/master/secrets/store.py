@@ -11,7 +11,6 @@ import hmac
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Final
 
@@ -26,6 +25,7 @@ from pistage.master.secrets.sealing import KEY_BYTES, seal, unseal
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
 from pistage.master.state.queries.restore_queries import counted_from
+from pistage.value import Frozen
 
 #: The purposes for which keys are derived from the cluster key.
 _WRAPS: Final = "data keys"
@@ -36,8 +36,7 @@ _NO_RULE: Final = codec.to_json(SecretRule, SecretRule())
 Seal = Callable[[bytes], tuple[SealedSecret, DataKey | None]]
 
 
-@dataclass(frozen=True, slots=True)
-class StoredSecret:
+class StoredSecret(Frozen, kw_only=False):
     """A secret with its value, and the rule that says who may use it."""
 
     value: bytes

@@ -7,7 +7,6 @@ import json
 import logging
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -21,6 +20,7 @@ from pistage.master.secrets.attempt_secrets import auths_in
 from pistage.master.secrets.given import GivenValues
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import secret_queries
+from pistage.value import Hidden, Mutable, field
 
 log = logging.getLogger(__name__)
 
@@ -29,13 +29,12 @@ _OWNER: Final = "pistage"
 _AT_ONCE: Final = 100  # texts in one command
 
 
-@dataclass(slots=True)
-class _Found:
+class _Found(Mutable, kw_only=False):
     """Texts without their passwords, these by project and name, and the last row that was looked at."""
 
     row: int
     texts: list[StoredText] = field(default_factory=list)
-    passwords: dict[str, dict[str, str]] = field(default_factory=dict, repr=False)
+    passwords: Hidden[dict[str, dict[str, str]]] = field(default_factory=dict)
 
 
 class StoredPasswords:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, Final
 
 from pistage.config import SingleSignOn
+from pistage.value import Frozen
 
 _EMAIL, _VERIFIED = "email", "email_verified"
 #: Forges that are providers have their login in one of these.
 _LOGIN_CLAIMS: Final = ("preferred_username", "nickname")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProviderUser:
+class ProviderUser(Frozen):
     """Who has logged in, as the provider says. Only `subject` tells people apart."""
 
     subject: str

@@ -6,11 +6,13 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Annotated, Any, Final, Generic, TypeVar
 
-from pydantic import BaseModel, Field
+from msgspec import Meta
 
 from pistage.errors import PistageError
+from pistage.validation import Model
+from pistage.value import Hidden
 
 _PAUSE_S: Final = 1.0  # between two requests for the same document; who needs a newer one waits
 _KEYS_MAX: Final = 100
@@ -18,28 +20,28 @@ _KEYS_MAX: Final = 100
 Content = TypeVar("Content")
 
 
-class ProviderMetadata(BaseModel):
+class ProviderMetadata(Model):
     """The parts of /.well-known/openid-configuration that a login needs (OpenID Connect Discovery 1.0, section 3)."""
 
     issuer: str
-    authorization_endpoint: str = Field(max_length=2_000)
+    authorization_endpoint: Annotated[str, Meta(max_length=2_000)]
     token_endpoint: str
     jwks_uri: str
     userinfo_endpoint: str | None = None
     token_endpoint_auth_methods_supported: tuple[str, ...] | None = None
 
 
-class ProviderKeys(BaseModel):
+class ProviderKeys(Model):
     """A JWK Set (RFC 7517, section 5)."""
 
-    keys: tuple[dict[str, Any], ...] = Field(max_length=_KEYS_MAX)
+    keys: Annotated[tuple[dict[str, Any], ...], Meta(max_length=_KEYS_MAX)]
 
 
-class ProviderTokens(BaseModel):
+class ProviderTokens(Model):
     """The answer of the token endpoint (OpenID Connect Core 1.0, section 3.1.3.3)."""
 
-    id_token: str = Field(repr=False)
-    access_token: str = Field(repr=False, pattern=r"^[ -~]+$")
+    id_token: Hidden[str]
+    access_token: Hidden[Annotated[str, Meta(pattern=r"^[ -~]+$")]]
 
 
 class CachedDocument(Generic[Content]):

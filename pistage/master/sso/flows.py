@@ -13,13 +13,14 @@ import re
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import quote, unquote
 
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, Hidden
 
+CALLBACK_PATH: Final = "/api/v1/sso/callback"
 FLOW_S: Final = 15 * 60  # time enough to find a password and a second factor
 _SECRET_BYTES: Final = 32
 _SECRET: Final = re.compile(r"[A-Za-z0-9_-]{43}")
@@ -28,14 +29,13 @@ _PAGE: Final = re.compile(r"/(?!/)[^\x00-\x1f\x7f\\]*")
 _AS_THEY_ARE: Final = "%/?#[]@!$&'*+,;=:()"  # in a URL
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SsoFlow:
+class SsoFlow(Frozen):
     """One login, from the redirect to the provider until the callback."""
 
     page: str  # the path to open afterwards
     state: str
     nonce: str
-    verifier: str = field(repr=False)
+    verifier: Hidden[str]
 
     @property
     def challenge(self) -> str:

@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
 import aiohttp
-from pydantic import TypeAdapter, ValidationError
 from yarl import URL
 
 from pistage.client.aio import through_proxy
@@ -22,9 +21,9 @@ from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_token_file
 from pistage.master.sso.claims import ProviderUser, lacks_claims, user_in
 from pistage.master.sso.documents import CachedDocument, ProviderKeys, ProviderMetadata, ProviderTokens
-from pistage.master.sso.flows import SsoFlow
+from pistage.master.sso.flows import CALLBACK_PATH, SsoFlow
+from pistage.validation import InvalidValueError, validated_json
 
-CALLBACK_PATH: Final = "/api/v1/sso/callback"
 _ANSWER_S: Final = 10.0  # a login makes up to five requests, and the proxy to the leader waits for a minute
 _ANSWER_BYTES_MAX: Final = limits.MIB
 _REQUESTS_AT_ONCE: Final = 20  # others wait for a connection, within their time
@@ -185,10 +184,9 @@ class IdentityProvider:
         problem = f"it answered {status}"
         if status == 200:
             try:
-                return TypeAdapter(kind).validate_json(body)
-            except ValidationError as error:
-                first = error.errors(include_url=False, include_input=False)[0]
-                problem = ": ".join([*map(str, first["loc"][:1]), first["msg"]])
+                return validated_json(kind, body)
+            except InvalidValueError as error:
+                problem = str(error)
         raise PistageError(
             Code.UNAVAILABLE,
             f"the provider {self.settings.issuer} was asked for {what} in vain: {problem}",
@@ -257,8 +255,8 @@ def _is_protected(endpoint: str, issuer: str) -> bool:
 
 def _refused_code(body: bytes) -> PistageError:
     try:
-        said = TypeAdapter(dict[str, Any]).validate_json(body)
-    except ValidationError:
+        said = validated_json(dict[str, Any], body)
+    except InvalidValueError:
         said = {}
     return PistageError(
         Code.UNAUTHENTICATED,

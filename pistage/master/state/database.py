@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
-from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -24,7 +23,8 @@ from pistage.errors import PistageError
 from pistage.master.state.checksums import PageSums, damaged, is_disk_full, open_error, open_read_only
 from pistage.master.state.directories import disk_full, sync_directory
 from pistage.master.state.read_connection import LoopTurn, ReadConnection
-from pistage.master.state.step_budget import StepBudget
+from pistage.master.state.step_budget import OverBudgetError, StepBudget
+from pistage.value import Frozen, Mutable, field, replace
 from pistage.wire.entries import unpack_entry
 
 log = logging.getLogger(__name__)
@@ -38,16 +38,14 @@ _DIGESTED = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 _READERS = 4  # each has a thread for long queries; further reads wait for a free connection
 
 
-@dataclass(frozen=True, slots=True)
-class AppliedBatch:
+class AppliedBatch(Frozen, kw_only=False):
     """The result of a batch: for each entry its outcome and the digest of the state after it."""
 
     outcomes: list[Outcome]
     digests: tuple[bytes, ...]
 
 
-@dataclass(slots=True)
-class _OpenBatch:
+class _OpenBatch(Mutable, kw_only=False):
     """The entries that a transaction has so far."""
 
     position: machine.Position
@@ -104,7 +102,7 @@ class StateDatabase:
         """Do a slice of the work of `apply` in memory, so that it has only the commit left. For the event loop.
 
         Returns whether to call it again. Call `apply` with the same entries next. A batch with an entry that is large,
-        takes long or fails is left to that as a whole.
+        takes long or meets a full disk is left to that as a whole. Other errors are those of `apply`.
         """
         if self._prepared is None and any(len(entry.payload) > _SMALL_ENTRY_BYTES for entry in entries):
             return False
@@ -117,8 +115,12 @@ class StateDatabase:
                 if time.monotonic() > until_s and entry is not entries[-1]:
                     return True
             batch.settings = self._finish(batch)
-        except Exception:  # `apply` has no budget; it meets any other error again, and reports it
+        except BaseException as error:
             self._roll_back()
+            # `apply` has no budget, and waits for free space.
+            is_full = isinstance(error, sqlite3.OperationalError) and is_disk_full(error, self.path)
+            if not (is_full or isinstance(error, OverBudgetError)):
+                raise
         return False
 
     def apply(self, entries: Sequence[raft.Entry]) -> AppliedBatch:

@@ -11,7 +11,6 @@ import shutil
 import sqlite3
 import tempfile
 import threading
-from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -20,12 +19,12 @@ from pistage.core import codec, machine
 from pistage.errors import Code, PistageError
 from pistage.master.state.checksums import damaged
 from pistage.master.state.directories import read_only_uri, sync_directory
+from pistage.value import Frozen
 
 PART_BYTES: Final = 1 << 20
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Manifest:
+class Manifest(Frozen):
     """The parts of a snapshot: the `sha256` of each MiB, in order."""
 
     index: int

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage import wire
@@ -23,14 +22,14 @@ from pistage.master.group.replica import Replica
 from pistage.master.planning import refused_run
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.state.queries import after_queries
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
 _COMMAND_TASKS_MAX: Final = 5_000
 
 
-@dataclass(frozen=True, slots=True)
-class _Due:
+class _Due(Frozen, kw_only=False):
     """The runs after which one definition is due to run."""
 
     after_id: str

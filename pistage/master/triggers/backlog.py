@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from pistage.core import limits
 from pistage.core.cron import CatchUp, Overlap
 from pistage.core.machine.runs import concurrency, strangers
@@ -12,6 +10,7 @@ from pistage.core.plans.plan import Overflow, Plan
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import EnabledSchedule
+from pistage.value import replace
 
 
 class Backlog:

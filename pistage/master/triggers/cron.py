@@ -12,7 +12,6 @@ import heapq
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
 from typing import Final
 
 from pistage import wire
@@ -32,6 +31,7 @@ from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import EnabledSchedule
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.triggers.backlog import Backlog
+from pistage.value import Frozen, Mutable, field, replace
 from pistage.wire import clock
 
 log = logging.getLogger(__name__)
@@ -43,23 +43,20 @@ _COMMAND_BYTES_MAX: Final = 2 * limits.MIB
 _COMMAND_TASKS_MAX: Final = 5_000
 
 
-@dataclass(slots=True)
-class _Entry:
+class _Entry(Mutable, kw_only=False):
     about: EnabledSchedule
     timer: Timer
     due_at: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class _SizedPlan:
+class _SizedPlan(Frozen, kw_only=False):
     """A plan with its size; `plan.source` is its document, unless that is the schedule's own."""
 
     plan: FirePlan
     size: int
 
 
-@dataclass(slots=True)
-class _Batch:
+class _Batch(Mutable, kw_only=False):
     """The fires of one command. Each plan is in it once, however many fires it has."""
 
     plans: list[FirePlan] = field(default_factory=list)

@@ -9,7 +9,6 @@ import logging
 import random
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from pistage import __version__, wire
@@ -25,6 +24,7 @@ from pistage.master.group.replica import Replica
 from pistage.master.state.queries import notification_queries
 from pistage.master.state.queries.notification_queries import Key, Notice
 from pistage.master.web.outbound import PostResult
+from pistage.value import Mutable, field
 
 log = logging.getLogger(__name__)
 
@@ -43,8 +43,7 @@ class RequestSender(Protocol):
         """Send it and return the result, also of a failure of the network."""
 
 
-@dataclass(slots=True)
-class _Target:
+class _Target(Mutable, kw_only=False):
     """The notices for one receiver; `due` is a heap by time."""
 
     project: str

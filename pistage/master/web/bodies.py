@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TypeVar
 
 from aiohttp import web
-from pydantic import BaseModel, ValidationError
 
 from pistage.api_types.requests.common import Body
 from pistage.core import limits
@@ -13,6 +12,7 @@ from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError, closest_match
 from pistage.master.web import http
+from pistage.validation import InvalidValueError, Model
 
 T = TypeVar("T", bound=Body)
 
@@ -28,19 +28,14 @@ def parse(body: bytes, kind: type[T], *, expected: str) -> T:
         return kind.model_validate(loads(body) if body.strip() else {})
     except UnreadableError as error:
         raise unreadable(error, expected) from None
-    except ValidationError as error:
-        raise PistageError(Code.INVALID, problem_of(error, kind), hint=f"send {expected}") from None
+    except InvalidValueError as error:
+        raise PistageError(Code.INVALID, problem_of(error), hint=f"send {expected}") from None
 
 
-def problem_of(error: ValidationError, *kinds: type[BaseModel]) -> str:
-    """The first error in a body, with its path, such as `runs[3].with`. `kinds` are the models with the known keys."""
-    first = error.errors(include_url=False, include_input=False)[0]
-    where = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])[1:]
-    if first["type"] != "extra_forbidden":
-        return f"{where or 'the body'}: {first['msg'].removeprefix('Value error, ')}"
-    known = [field.alias or name for kind in kinds for name, field in kind.model_fields.items()]
-    near = closest_match(str(first["loc"][-1]), known)
-    return f"{where}: there is no such key" + (f"; did you mean {near!r}?" if near else "")
+def problem_of(error: InvalidValueError, *_: type[Model]) -> str:
+    """The mistake in a body, with its path, such as `runs[3].with`."""
+    near = None if error.known is None else closest_match(str(error.path[-1]), error.known)
+    return f"{error.where or 'the body'}: {error.problem}" + (f"; did you mean {near!r}?" if near else "")
 
 
 def unreadable(error: UnreadableError, expected: str) -> PistageError:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, Protocol
 from urllib.parse import urlsplit
@@ -20,6 +19,7 @@ from aiohttp.typedefs import Handler, Middleware
 from pistage.config import is_loopback
 from pistage.core import limits
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 #: How the name of the cookie begins. Browsers show a cookie to all ports of a host, so each cluster has its own name.
 COOKIE: Final = "pistage_session_"
@@ -38,8 +38,7 @@ _EVENTS: Final = "text/event-stream"
 _PUBLIC_URL: Final = web.RequestKey("public_url", str)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Login:
+class Login(Frozen):
     """A browser that is logged in."""
 
     owner: str

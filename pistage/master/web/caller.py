@@ -6,13 +6,13 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
 from aiohttp import web
 
 from pistage.core.access import ANONYMOUS, DEFAULT_PROJECT, Role, Session, Token
+from pistage.value import Frozen, Hidden, field
 
 #: How the tokens of users begin, so that scanners for leaked secrets can know them.
 TOKEN_PREFIX: Final = "pst_"
@@ -29,16 +29,14 @@ class CredentialKind(Enum):
     COOKIE = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class Credential:
+class Credential(Frozen, kw_only=False):
     """What a client has shown. `secret` is the token of a user or the value of a cookie, and may be neither."""
 
     kind: CredentialKind
-    secret: str = field(default="", repr=False)
+    secret: Hidden[str] = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Caller:
+class Caller(Frozen):
     """A client, with what it may do by the credential that it has shown."""
 
     name: str  # of a user, or one of the owners that are none

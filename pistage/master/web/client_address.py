@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Sequence
-from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Final
 
@@ -14,13 +13,13 @@ from aiohttp.typedefs import Middleware
 from pistage.errors import Code, PistageError
 from pistage.master.web.credentials import credential_of
 from pistage.master.web.http import Handler
+from pistage.value import Frozen
 
 #: A master that passes a request on names its client here, with a signature.
 _NAMED: Final = "Pistage-Client"
 
 
-@dataclass(frozen=True, slots=True)
-class _Trust:
+class _Trust(Frozen, kw_only=False):
     key: bytes
     proxies: tuple[IPv4Network | IPv6Network, ...]
 

@@ -8,7 +8,6 @@ import hashlib
 import importlib.resources
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import cache
 from importlib.resources.abc import Traversable
 from pathlib import PurePosixPath
@@ -18,6 +17,7 @@ from aiohttp import web
 
 from pistage.master.web.browser import is_for_person, top_of
 from pistage.master.web.http import Handler
+from pistage.value import Frozen
 
 #: What a page may load, from where. Text can never become markup or script: browsers refuse every way to do that.
 POLICY: Final = (
@@ -70,16 +70,14 @@ _PRELOAD: Final = "<{top}/api/v1/{path}>; rel=preload; as=fetch; crossorigin"
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
-@dataclass(frozen=True, slots=True)
-class _File:
+class _File(Frozen, kw_only=False):
     content: bytes
     compressed: bytes
     content_type: str
     etag: str
 
 
-@dataclass(frozen=True, slots=True)
-class _Console:
+class _Console(Frozen, kw_only=False):
     """All files by name. Their addresses hold `version`, so that browsers need not ask for them again."""
 
     version: str

@@ -12,7 +12,6 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from ipaddress import ip_address
@@ -26,6 +25,7 @@ from pistage import wire
 from pistage.core import limits
 from pistage.core.addresses import AddressRules, literal_in
 from pistage.core.notices import NoticeState, state_after_answer
+from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
@@ -38,8 +38,7 @@ _RULE_HINT: Final = "the masters' notice_allow says which addresses are allowed"
 Lookup = Callable[[str], Awaitable[Sequence[str]]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PostResult:
+class PostResult(Frozen):
     """The result of one request. `retry_after_ms` is what the receiver asked for. `reason` never contains the URL."""
 
     verdict: NoticeState

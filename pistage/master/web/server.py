@@ -8,7 +8,6 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from typing import Any
 
 from aiohttp import StreamReader, hdrs, web
@@ -17,14 +16,14 @@ from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.web.http import Handler
 from pistage.master.web.mixed_server import MixedServer
+from pistage.value import Frozen
 
 _CLOSING_S = 2.0  # for requests under way, when the master stops
 
 _PROXY_HEADERS = (hdrs.VIA, hdrs.FORWARDED, hdrs.X_FORWARDED_FOR, "X-Real-IP")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PortTls:
+class PortTls(Frozen):
     """TLS of a port; with `takes_plain` plain requests are served, too."""
 
     context: ssl.SSLContext

@@ -11,7 +11,7 @@ import pytest
 from pistage.cli.root import VERBS, execute, main
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
-HEAVY = {"aiohttp", "pydantic", "rich", "yaml", "asyncio", "msgpack", "jinja2", "pistage.config", "pistage.client"}
+HEAVY = {"aiohttp", "msgspec", "rich", "yaml", "asyncio", "msgpack", "jinja2", "pistage.config", "pistage.client"}
 
 
 def test_the_overview_imports_nothing_heavy() -> None:

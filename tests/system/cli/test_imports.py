@@ -19,7 +19,7 @@ HEAVY = {
     "jinja2",
     "logging",
     "msgpack",
-    "pydantic",
+    "msgspec",
     "re2",
     "rich",
     "secrets",
@@ -86,6 +86,10 @@ ASKED_FOR = {
     "pistage.cli.screen",
     "pistage.cli.verbs",
     "pistage.master.api.openapi",
+    "pistage.master.repositories.forges.gitea",
+    "pistage.master.repositories.forges.github",
+    "pistage.master.repositories.forges.gitlab",
+    "pistage.master.sso.provider",
     "pistage.master.tls",
 }
 #: What only masters need.

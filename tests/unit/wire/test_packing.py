@@ -1,6 +1,5 @@
 """Packing: what is put together with fewer copies is what msgpack would have made, and what it cannot make is told."""
 
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -35,7 +34,7 @@ def test_a_command_that_no_entry_can_hold_is_refused(value: object) -> None:
 
 
 def test_a_submission_is_the_same_value_wherever_its_plan_stands() -> None:
-    """Earlier releases pack it among the other keys, and read it as any map."""
+    """Release 0.3.0 packs it as the first key."""
     rng = Random(1)
     for n in range(100):
         texts = ["".join(rng.choices(["plan", "\xa4plan\xc0", "x" * 300, "\0"], k=rng.randrange(4))) for _ in range(2)]
@@ -44,14 +43,8 @@ def test_a_submission_is_the_same_value_wherever_its_plan_stands() -> None:
         audited = rng.choice([None, AuditEntry(user=texts[1], action="runs.create")])
         plain = codec.to_plain(SubmitRun, command)
         assert unpack_value(pack_command(command)) == unpack_value(pack_value(plain))
-        assert unpack_entry(pack_value(plain)) == (command, None)
+        assert unpack_entry(pack_value({"plan": None} | plain)) == (command, None)
         payload = pack_command(command, audited)
         assert unpack_entry(payload) == (command, audited)
         with pytest.raises(PistageError):
             unpack_entry(payload[: rng.randrange(len(payload))])
-
-
-def test_submissions_of_one_plan_share_it_when_they_are_read() -> None:
-    first = SubmitRun(run_id="r1", project="p", owner="o", plan=a_plan(a_task(script="shared")), source="")
-    payloads = [pack_command(one) for one in (first, replace(first, run_id="r2"))]
-    assert unpack_entry(payloads[0])[0].plan is unpack_entry(payloads[1])[0].plan

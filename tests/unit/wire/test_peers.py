@@ -20,7 +20,7 @@ PLAIN: list[Any] = wire.unpack_value(wire.pack_peer_message(APPEND))
 def test_a_message_of_every_kind_arrives_as_it_was_sent(kind: type[Any]) -> None:
     made = {"int": 1, "str": "a", "bool": True, "bytes": b"d", "tuple[Entry, ...]": ()}
     types = {name: one for base in reversed(kind.__mro__) for name, one in getattr(base, "__annotations__", {}).items()}
-    message = kind(**{name: made[one] for name, one in types.items()})
+    message = kind(**{name: made[types[name]] for name in kind.__struct_fields__})
     assert wire.unpack_peer_message(wire.pack_peer_message(message)) == message
 
 

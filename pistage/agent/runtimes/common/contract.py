@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -15,6 +14,7 @@ from pistage.core import limits
 from pistage.core.model import Capacity, Trait
 from pistage.core.plans.plan import Context, FailureClass, Program, Step
 from pistage.core.usage import StepUsage
+from pistage.value import Frozen, Hidden, field
 from pistage.wire import Assign
 from pistage.wire.secrets import RegistryLogin
 
@@ -88,8 +88,7 @@ class LaunchGate:
         self.has_begun = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepCommand:
+class StepCommand(Frozen, not_compared="launch"):
     """One command to run in a context. `key` is unique in its attempt ("3", "3-retry1").
 
     A `script` runs with `/bin/sh -e`; a runtime turns a `program` into words. If both are None, the image runs with
@@ -104,7 +103,7 @@ class StepCommand:
     program: Program | None = None
     entrypoint: tuple[str, ...] | None = None
     command: tuple[str, ...] | None = None
-    env: Mapping[str, str] = field(default_factory=dict, repr=False)
+    env: Hidden[Mapping[str, str]] = field(default_factory=dict)
     workdir: str = "/workspace"
     user: str | None = None
     is_resumed: bool = False
@@ -112,11 +111,11 @@ class StepCommand:
     input: str = ""
     binds: tuple[tuple[Path, str], ...] = ()
     has_secrets: bool = False  # in `env` or in files: nothing may write it to a disk
-    secret_files: Mapping[str, str] = field(default_factory=dict, repr=False)  # contents, by the variables for paths
+    secret_files: Hidden[Mapping[str, str]] = field(default_factory=dict)  # contents, by the variables for paths
     outputs: Path | None = None  # of a sandbox: the directory that it sees as PISTAGE_OUTPUTS
     variables_of: str = ""  # the id of the step whose directory it gets as PISTAGE_ENV; "" for none
     variables: Path | None = None  # of a sandbox: that directory
-    launch: LaunchGate = field(default_factory=LaunchGate, compare=False)
+    launch: LaunchGate = field(default_factory=LaunchGate)
 
 
 def script_argv(script: str) -> list[str]:
@@ -131,8 +130,7 @@ def script_argv(script: str) -> list[str]:
     return ["/bin/sh", "-ec", f'__script="{joined}"; set --; eval "$__script"', "/bin/sh", *pieces]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Exit:
+class Exit(Frozen, not_compared="usage"):
     """How a command ended: its exit code, or 128 + n if signal n killed it.
 
     `is_oom` says that the kernel killed one of its processes for memory; there may be other reasons for the failure.
@@ -141,11 +139,10 @@ class Exit:
 
     code: int
     is_oom: bool = False
-    usage: StepUsage | None = field(default=None, compare=False)
+    usage: StepUsage | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RuntimeOffer:
+class RuntimeOffer(Frozen):
     """What a runtime offers if its steps do not run on the agent's machine, which is measured otherwise.
 
     `lease_s` is the lease that the agent asks the masters for, if theirs is shorter.
@@ -207,12 +204,11 @@ class ShellPipes(Protocol):
         """Close both, which ends it with all its processes."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShellPlace:
+class ShellPlace(Frozen):
     """A supervisor that waits beside a step as its user, and the variables and the directory that it is to use."""
 
     pipes: ShellPipes
-    env: Mapping[str, str] = field(repr=False)
+    env: Hidden[Mapping[str, str]]
     workdir: str
 
 

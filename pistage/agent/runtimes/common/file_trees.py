@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
 from pistage.core.paths.selection import Selection
+from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry
 
 #: Contents: bytes, or a file of this machine that has them.
@@ -16,8 +16,7 @@ Piece = bytes | bytearray | Path
 Contents = AsyncGenerator[bytes | bytearray, None]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FoundFiles:
+class FoundFiles(Frozen):
     """What a selection has found, with directories before what is in them, and the paths of `others`, such as pipes."""
 
     entries: Sequence[BundleEntry]

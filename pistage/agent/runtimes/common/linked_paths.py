@@ -8,13 +8,13 @@ from __future__ import annotations
 import glob
 import posixpath
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from dataclasses import replace
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, refuse_too_many
 from pistage.agent.runtimes.common.file_trees import Contents, FileTree, FoundFiles, Piece, in_order, shown
 from pistage.core.paths.selection import Selection, leaves
 from pistage.core.plans.plan import FailureClass
+from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _LINKS_IN_A_ROW_MAX: Final = 16

@@ -10,7 +10,6 @@ import os
 import stat
 import tarfile
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -18,6 +17,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand
 from pistage.core import limits
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Task
+from pistage.value import replace
 
 VARIABLE: Final = "PISTAGE_OUTPUTS"
 #: Where the directory is in containers and sandboxes.

@@ -14,7 +14,6 @@ import json
 import re
 import tarfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -25,6 +24,7 @@ from pistage.core import limits
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import FailureClass, Program
 from pistage.core.values.text import end_of
+from pistage.value import replace
 
 #: Paths that a script sees if it has a root directory of its own.
 ROOT = "/pistage"

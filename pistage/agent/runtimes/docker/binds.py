@@ -13,17 +13,16 @@ import os
 import posixpath
 import stat
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from pistage.agent.runtimes.common.binds import allowed_bind, open_bind, refuse_engine_socket
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.docker import mounts
 from pistage.core import ids
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _BindRequest:
+class _BindRequest(Frozen):
     """A requested bind: `source` as written, `path` normalised, and `root`, the allowed directory above it."""
 
     attempt_id: str

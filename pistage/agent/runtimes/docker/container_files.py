@@ -9,7 +9,6 @@ import os
 import posixpath
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
@@ -22,13 +21,13 @@ from pistage.agent.runtimes.docker.engine.tar_stream import Owner, archive_of, t
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.supervisor.listed_files import ListedTree
 from pistage.core.paths.selection import Selection
+from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _HOME: Final = posixpath.dirname(supervisor.PATH)
 
 
-@dataclass(frozen=True, slots=True)
-class _User:
+class _User(Frozen, kw_only=False):
     owner: Owner
     home: str
 

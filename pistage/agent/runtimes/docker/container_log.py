@@ -10,13 +10,13 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
 from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Notebook, Sink
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.loglines import LineMender, time_of
 from pistage.core import limits
+from pistage.value import Frozen, Mutable, field
 
 #: An engine that stops loses no more than this: what its pipe and buffers hold.
 _TAIL_BYTES = 64 * limits.KIB
@@ -44,16 +44,14 @@ class Heard:
         return b"".join(self._pieces)[-_TAIL_BYTES:]
 
 
-@dataclass(frozen=True, slots=True)
-class _Absence:
+class _Absence(Frozen, kw_only=False):
     """When the engine went away (nanoseconds UTC of our clock), and what had been received by then."""
 
     at_ns: int
     heard: Mapping[int, Heard]
 
 
-@dataclass(slots=True)
-class _Walk:
+class _Walk(Mutable, kw_only=False):
     """The position in the log of one stream."""
 
     stream: int
@@ -62,8 +60,7 @@ class _Walk:
     crossed: int = 0  # absences
 
 
-@dataclass(slots=True)
-class ContainerLog:
+class ContainerLog(Mutable, kw_only=False):
     """The log of one container. Absences of its engine are noted, so that a later agent process reads it alike.
 
     `outlives_engine` says that another process, which keeps running, writes the log: then nothing is lost.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
@@ -43,6 +42,7 @@ from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step
 from pistage.core.plans.users import is_root
+from pistage.value import replace
 from pistage.wire import Assign
 
 _NOT_FOUND = 404

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import time
-from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
@@ -24,6 +23,7 @@ from pistage.agent.runtimes.docker.engine.process_end import process_end
 from pistage.agent.runtimes.docker.inits import complaint_in, is_init
 from pistage.background import running
 from pistage.core.plans.plan import FailureClass
+from pistage.value import replace
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """The container policy: the only place that writes container specifications, and the check they pass before use.
 
-These dataclasses can express no more than what tasks may ask of the engine. They have no field for privileged mode,
+These classes can express no more than what tasks may ask of the engine. They have no field for privileged mode,
 host namespaces, capabilities, devices other than GPUs, security options or sockets, so no input can lead there.
 `refuse_unless_allowed` checks the finished request again, independently of how it was made. Containers keep the
 engine's default capabilities, and `no-new-privileges` is off, so that `sudo` and `ping` work in images as people
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 from pistage.agent.gpus import DESCRIBED, KFD, Gpu, device_request
@@ -20,6 +19,7 @@ from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.volumes import NAME, OURS
 from pistage.core import limits
 from pistage.core.plans.plan import HealthCheck, Network, Resources
+from pistage.value import Frozen, field
 
 #: Network drivers that stay within the engine; others reach the host's interfaces.
 NETWORK_DRIVERS = ("bridge", "overlay")
@@ -66,8 +66,7 @@ _GPU_ID = re.compile(rf"(?:{re.escape(DESCRIBED)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-
 _LOG_DRIVERS = frozenset({"local", "json-file"})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class VolumeMount:
+class VolumeMount(Frozen):
     """A volume by its name in the engine or, with `is_bind`, a host directory that the bind policy has vetted."""
 
     source: str
@@ -80,8 +79,7 @@ class VolumeMount:
         return {"Type": kind, "Source": self.source, "Target": self.target, "ReadOnly": self.is_read_only}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerSpec:
+class ContainerSpec(Frozen):
     """All that can be specified of a container. `networks` are names in the engine, with aliases.
 
     With `has_init` the engine runs an init as process 1, which reaps processes that the command leaves behind.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
 from typing import Any, TypeVar
 
 from pistage.agent.journal.entries import JournalError
@@ -20,6 +19,7 @@ from pistage.background import begin_in, finish_even_if_cancelled
 from pistage.config import AgentConfig
 from pistage.config.opened import opened_paths
 from pistage.core.plans.plan import Resources
+from pistage.value import replace
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

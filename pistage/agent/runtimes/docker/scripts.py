@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -17,6 +16,7 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.config import AgentConfig
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
+from pistage.value import replace
 from pistage.wire import Assign
 
 #: Creates a container by name, with registry credentials and vetted binds; the caller removes it.

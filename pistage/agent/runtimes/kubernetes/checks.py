@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -15,8 +14,9 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, Kubern
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.template import PodTemplate, load_template, merged
 from pistage.config import AgentConfig
-from pistage.core.plans.plan import Block, Context, Step, Task
+from pistage.core.plans.plan import Context, SequenceBlock, Step, Task
 from pistage.errors import PistageError
+from pistage.value import replace
 from pistage.wire import Assign, new_id
 
 #: All that an agent does in its namespace: API group, resource, verbs.
@@ -78,7 +78,7 @@ def _samples(settings: AgentConfig, template: PodTemplate) -> Mapping[str, tuple
     """What an agent would create, by what it is called in a finding."""
     agent_id = new_id()
     owner = specs.ObjectOwner(agent_id=agent_id, job="pistage-doctor", uid=agent_id, program="pistage-doctor")
-    body = Block(kind="sequence", children=(Step(id="1", name="1", context="c1", script="true"),))
+    body = SequenceBlock(children=(Step(id="1", name="1", context="c1", script="true"),))
     task = Task(name="doctor", body=body, contexts=(Context(id="c1", image="alpine:3"),))
     assign = Assign(
         attempt_id=new_id(),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
 from pistage.agent.runtimes.common import output_files
@@ -41,6 +40,7 @@ from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_or
 from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
+from pistage.value import replace
 from pistage.wire import Assign
 
 _POD: Final = "pod:running"  # note: its uid, the length of its lease, and its level of security

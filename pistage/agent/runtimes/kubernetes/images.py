@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -12,6 +11,7 @@ from pistage.agent.runtimes.common.registry.documents import ImageConfiguration,
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.references import DIGEST, parse_reference
 from pistage.agent.runtimes.kubernetes.specs import PodContainer
+from pistage.value import replace
 
 _PULLED: Final = re.compile(rf"(?:[a-z-]+://)?([^@]+)@({DIGEST})")
 

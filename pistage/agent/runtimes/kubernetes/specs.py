@@ -11,7 +11,6 @@ import json
 import math
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
@@ -30,6 +29,7 @@ from pistage.core.model import Trait
 from pistage.core.plans.plan import Context, RegistryAuth, Resources, Task
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.plans.users import numbers_of
+from pistage.value import Frozen
 from pistage.wire import Assign
 
 PROGRAM: Final = "/.pistage-program/supervisor"
@@ -61,8 +61,7 @@ _DEFAULTS: Final[Manifest] = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ObjectOwner:
+class ObjectOwner(Frozen):
     """An agent's anchor, and the ConfigMap with the supervisor."""
 
     agent_id: str
@@ -79,8 +78,7 @@ class ObjectOwner:
         }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PodContainer:
+class PodContainer(Frozen):
     """The container of a context, or without one of a service.
 
     If it `switches`, it is root's, and the supervisor becomes each step's user. Else all run as the container's user:

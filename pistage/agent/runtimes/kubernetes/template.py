@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import read_yaml
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, field
 
 #: The container of a template that every container of a pod is made from.
 BASE: Final = "step"
@@ -36,8 +36,7 @@ _SHAPES: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PodTemplate:
+class PodTemplate(Frozen):
     """`parts` are by the label, with its value, that a task asks for."""
 
     pod: Manifest = field(default_factory=dict)

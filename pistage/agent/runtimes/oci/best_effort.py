@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from pistage.agent.runtimes.oci.cgroups import LIMITS_TAKE
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.core.plans.plan import Network, Resources, Volume
+from pistage.value import replace
 from pistage.wire import Assign
 
 _NO_LIMITS: Final = f"`cpus` and `memory` are reserved, but NOT enforced: {LIMITS_TAKE}"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 from pistage.agent.runtimes.common.cgroups import has_killed_for_memory
+from pistage.value import Frozen
 
 LIMITS_TAKE: Final = (
     "that takes the controllers `cpu`, `memory` and `pids`, and root or a delegated control group of version 2"
@@ -25,8 +25,7 @@ _MOVES_MAX: Final = 5  # processes fork meanwhile
 _NEEDED: Final = frozenset({"cpu", "memory", "pids"})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerGroups:
+class ContainerGroups(Frozen):
     """The groups of containers are below `parent`, a path in the hierarchies that are mounted at `top`."""
 
     top: Path

@@ -9,7 +9,6 @@ import os
 import stat
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +23,7 @@ from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.users import is_root
+from pistage.value import replace
 
 #: Names of networks, each with a container's aliases there.
 Joined = Sequence[tuple[str, Sequence[str]]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -39,6 +38,7 @@ from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
 from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
+from pistage.value import replace
 from pistage.wire import Assign
 
 _STARTED: Final = "exec:"  # note, before the key of a command

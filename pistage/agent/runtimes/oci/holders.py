@@ -9,11 +9,11 @@ import signal
 import subprocess
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.oci.tools import ToolError, said_by, tool_environment
+from pistage.value import Frozen
 from pistage.wire.clock import boot_id
 
 _START_TIMEOUT_S: Final = 30.0
@@ -34,8 +34,7 @@ def holding(file: Path, setup: str = "") -> list[str]:
     return ["/bin/sh", "-ec", _HOLD.format(setup=setup), "pistage-holder", str(file.parent), file.name]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Holder:
+class Holder(Frozen):
     """A process in a session of its own. `birth` tells it from any other that has, or will have, its id."""
 
     file: Path

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -20,12 +19,12 @@ from pistage.background import run_in_thread
 from pistage.config import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
+from pistage.value import Frozen
 
 _FULL_BYTES: Final = 16 * limits.MIB
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OciMachine:
+class OciMachine(Frozen):
     """What is there once the runtime is open. Only the agent's user may enter `root`: it has files of containers."""
 
     settings: AgentConfig

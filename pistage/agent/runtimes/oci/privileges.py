@@ -10,7 +10,6 @@ import contextlib
 import os
 import pwd
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +17,7 @@ from pistage.agent.runtimes.oci.holders import Holder, holding
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 #: The ids that images expect: `nobody` is 65,534.
 IDS_OF_IMAGES: Final = 65_536
@@ -29,8 +29,7 @@ _SUBORDINATE_HINT: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Privileges:
+class Privileges(Frozen):
     """Root, or root of a namespace. The user ids 0 to `uids` - 1 exist there, and the group ids likewise.
 
     `lacks` are sentences about what this machine cannot give, for `doctor` and the notes of attempts.

@@ -12,7 +12,6 @@ import re
 import signal
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +22,7 @@ from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.agent.runtimes.oci.tools import find_tool, said_by, tool_environment
 from pistage.core.plans.plan import FailureClass
+from pistage.value import Frozen
 
 _LISTENER: Final = 3  # as in keep.c
 _ERRORS: Final = "errors"
@@ -34,8 +34,7 @@ _SHORTAGES: Final = ("no space left", "quota exceeded", "cannot allocate memory"
 _IGNORED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Runc:
+class Runc(Frozen):
     """The program at `path`, with the state of this agent's containers in `state`."""
 
     path: str

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -41,6 +40,7 @@ from pistage.config import AgentConfig
 from pistage.core.model import Trait
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 from pistage.wire import Assign, new_id
 from pistage.wire.clock import boot_id
 

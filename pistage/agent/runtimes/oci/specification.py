@@ -11,7 +11,6 @@ import os
 import posixpath
 import resource
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint
 from pistage.agent.runtimes.oci.seccomp import seccomp_profile
 from pistage.core import limits
 from pistage.core.plans.plan import Resources
+from pistage.value import Frozen, field
 
 #: The supervisor's directory in a container.
 HOME: Final = posixpath.dirname(supervisor.PATH)
@@ -48,8 +48,7 @@ _PERIOD_US: Final = 100_000
 _QUOTA_MIN_US: Final = 1_000
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DirectoryMount:
+class DirectoryMount(Frozen):
     """A directory or file of this machine in a container. `source` is the agent's own, or has been checked.
 
     With `descriptor`, which is open, a task can rename what leads there: only that very file is mounted.
@@ -61,8 +60,7 @@ class DirectoryMount:
     descriptor: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerWish:
+class ContainerWish(Frozen):
     """All that can be said of a container. Without `endpoint` it has no network."""
 
     env: Mapping[str, str] = field(default_factory=dict)
@@ -71,8 +69,7 @@ class ContainerWish:
     endpoint: ContainerEndpoint | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerHost:
+class ContainerHost(Frozen):
     """What the specification depends on of the machine. `gids` is the number of groups that exist there."""
 
     architecture: str

@@ -7,7 +7,6 @@ import errno
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from fcntl import F_SETPIPE_SZ, fcntl
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from pistage.agent.runtimes.common.contract import (
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
+from pistage.value import Frozen
 
 _PIPE_BYTES = 64 * limits.KIB  # of a new pipe
 _WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # of one that was found half full: its command prints a lot
@@ -35,8 +35,7 @@ _LEFT_IN_PIPES_MAX = 4 * limits.MIB  # two pipes of the maximum size, and data r
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProcessSpec:
+class ProcessSpec(Frozen):
     """The description of a child process: its command, whole environment and working directory.
 
     `depth` is 1 for a plain command, and more if the first words create a sandbox around it (see `GuardedProcess`).

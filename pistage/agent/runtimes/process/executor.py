@@ -6,7 +6,6 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 from pistage.agent.gpus import GpuPool
@@ -35,13 +34,13 @@ from pistage.config.opened import opened_paths
 from pistage.core import ids
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
+from pistage.value import Frozen
 from pistage.wire import Assign
 
 WORKSPACE = "/workspace"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProcessResources:
+class ProcessResources(Frozen):
     """Shared by all attempts of a runtime: the parent directory, settings, the open executors, and scripts."""
 
     root: Path

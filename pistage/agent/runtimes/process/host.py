@@ -7,7 +7,6 @@ import contextlib
 import os
 import signal
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from pistage.agent.gpus import Gpu, GpuPool, found_below
@@ -22,6 +21,7 @@ from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.config import AgentConfig
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, Step
+from pistage.value import replace
 from pistage.wire import Assign
 
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from pathlib import Path
+
+from pistage.value import Frozen
 
 #: Parts of the host that a sandbox sees read-only. Of /etc only what programs need to start and to verify certificates.
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt")
@@ -30,8 +31,7 @@ ETC = (
 KERNEL = ("sys", "sysrq-trigger", "irq", "bus", "fs")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SandboxMounts:
+class SandboxMounts(Frozen):
     """What a sandbox can write to: `directory` with its workspace, /tmp and root, and volumes."""
 
     directory: Path

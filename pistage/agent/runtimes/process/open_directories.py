@@ -9,20 +9,19 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.core.plans.plan import FailureClass
+from pistage.value import Frozen
 
 DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC  # how one is opened
 _DEPTH_MAX: Final = 500  # each level holds a descriptor
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
+class Place(Frozen):
     """A directory of this machine, and the path in the tree by which a step knows it; "" is the top.
 
     What `is_shared` with others on this machine is not changed: only what is missing is written there, and links are

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import shutil
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from pistage.agent.gpus import Gpu, GpuPool
@@ -36,6 +35,7 @@ from pistage.core import ids
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, Step
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 from pistage.wire import Assign
 
 _PROBE_TIMEOUT_S = 10.0

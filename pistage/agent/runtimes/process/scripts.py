@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from pistage.agent.runtimes.common import programs
@@ -17,6 +16,7 @@ from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.config import AgentConfig, Interpreter
 from pistage.core.plans.plan import FailureClass, Program
+from pistage.value import replace
 
 #: Starts an installer: its command, a directory of its own, and volumes as in `SandboxMounts`.
 StartInstaller = Callable[[Sequence[str], Path, Sequence[tuple[Path, str, bool]]], Awaitable[ChildProcess]]

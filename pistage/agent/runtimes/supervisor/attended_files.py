@@ -6,7 +6,6 @@ import os
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -19,6 +18,7 @@ from pistage.agent.runtimes.supervisor.orders import PIECE_BYTES, file_orders
 from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.core.paths.selection import Selection
+from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
 _READS_AGAIN: Final = 3

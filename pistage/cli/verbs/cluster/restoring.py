@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 import sqlite3
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from pistage.master.secrets.needed_keys import needed_keys, try_keys
 from pistage.master.state.layout import find_states
 from pistage.master.state.queries import backup_queries
 from pistage.master.state.queries.restore_queries import CONFIRM
+from pistage.value import replace
 
 
 def restore_backup(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import KW_ONLY, dataclass
 from enum import Flag, auto
 from typing import Any, Final
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.values.nodes import MapNode, Node
+from pistage.value import Frozen
 
 #: How keys begin that say nothing to the program: notes of an author, and where an editor finds the schema.
 NOTE: Final = r"x-|\$schema$"
@@ -33,15 +33,13 @@ class Where(Flag):
     JSON_STEP = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class KeySpec:
+class KeySpec(Frozen, kw_only=False):
     """One key. A key inside another, such as `limit` of `retry`, has a name, help, a schema and spellings only."""
 
     name: str
     help: str  # for editors and the manual
     schema: Schema
     places: Where = Where.INSIDE_A_KEY
-    _: KW_ONLY
     read: Reader | None = None  # None: the planner reads it, since it needs other keys or parameters for that
     sets: PlanField | None = None  # gets the value; None with `read`: `SharedSettings` has a field for it
     more: str = ""  # Markdown that follows the help in the manual
@@ -52,8 +50,7 @@ class KeySpec:
     reaches_in: bool = True  # with `sets`: a caller could get at an action's secrets by it; see `isolation`
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Level:
+class Level(Frozen):
     """A kind of mapping in a document: its name for messages, and the names and declarations of its keys.
 
     `has_work` is true for definitions, tasks and steps, where other tools have keys for when and where work runs.

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
 from typing import Literal
 
 from pistage.core import limits
 from pistage.core.repositories.commits import DIRECTORY
 from pistage.core.values.nodes import ScalarNode, SourcePosition
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, asdict
 
 PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # in a file of another tool nearly every line has one
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class Finding(Frozen):
     """One error or warning: what was expected and what was found, what to do, and where.
 
     `path` is the place in the document (`uses.main[0].run`), `line` and `column` count from 1, and `action` names the
@@ -58,8 +57,7 @@ def origin_of(action: str | None) -> str:
     return action if action.startswith(f"{DIRECTORY}/") else f"action {action}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyHome:
+class KeyHome(Frozen):
     """Where a key belongs, in the words of a finding about it in another place."""
 
     level: str | None = None  # the first of a definition, a group and a step that takes it

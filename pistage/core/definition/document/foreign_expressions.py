@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
 from typing import Final
+
+from pistage.value import Frozen
 
 #: `${{ … }}`; it ends with the text if its braces do not.
 EXPRESSION: Final = re.compile(r"\$\{\{((?:(?!\}\}).)*)(?:\}\})?", re.DOTALL)
@@ -19,8 +20,7 @@ _FORGE: Final = r"(?:github|gitea|forgejo)"
 _IN_A_SCRIPT: Final = "a script reads"
 
 
-@dataclass(frozen=True, slots=True)
-class Translation:
+class Translation(Frozen, kw_only=False):
     """An expression as it is written here, None if it cannot be; and what else has to be done for its names."""
 
     text: str | None

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from dataclasses import replace
 from typing import Final
 
 from pistage.core import limits
 from pistage.core.values.nodes import ScalarNode
+from pistage.value import replace
 
 #: Persian and the scripts of India need these two within words, and emoji need them to combine.
 _JOINERS: Final = "\u200c\u200d"

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from pistage.core.definition.document.declaration import Level
@@ -21,10 +20,10 @@ from pistage.core.definition.document.foreign_hints import (
 )
 from pistage.core.values.nodes import shortened
 from pistage.errors import closest_match
+from pistage.value import Frozen, replace
 
 
-@dataclass(frozen=True, slots=True)
-class UnknownKey:
+class UnknownKey(Frozen, kw_only=False):
     """What is wrong with a key, and what to write. A `slip` is an error on submission, else a warning."""
 
     code: str
@@ -35,8 +34,7 @@ class UnknownKey:
     holds_value: bool = False  # a known key and its value were read as one key
 
 
-@dataclass(frozen=True, slots=True)
-class _Advice:
+class _Advice(Frozen, kw_only=False):
     called: str  # what it is called here; "" where there is no such thing
     hint: str
 

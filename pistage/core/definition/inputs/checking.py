@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from math import isfinite
 
 from pistage.core import limits
@@ -15,6 +14,7 @@ from pistage.core.definition.templates.values import Boolean, Number, Value
 from pistage.core.values.nodes import describe_text, shortened
 from pistage.core.values.scalars import ScalarKind, kind_of, number_of
 from pistage.errors import closest_match
+from pistage.value import Frozen
 
 WRONG, MISSING, UNKNOWN, TOO_LARGE = "wrong-input", "missing-input", "unknown-input", "inputs-too-large"
 FAULT_CODES = frozenset({WRONG, MISSING, UNKNOWN, TOO_LARGE})
@@ -26,8 +26,7 @@ _FORBIDDEN = re.compile("[\0\ud800-\udfff]")
 _JSON_NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
 
 
-@dataclass(frozen=True, slots=True)
-class InputFault:
+class InputFault(Frozen, kw_only=False):
     """What is wrong with a value. `at` is its path, as in `("ports", 2)`, empty if the inputs as a whole are wrong."""
 
     at: At
@@ -36,8 +35,7 @@ class InputFault:
     hint: str
 
 
-@dataclass(frozen=True, slots=True)
-class Checked:
+class Checked(Frozen, kw_only=False):
     """The valid values of inputs, given or default. If there are faults, nothing may be run."""
 
     values: Mapping[str, Value]

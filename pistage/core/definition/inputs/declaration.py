@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from enum import StrEnum
 
 from pistage.core.definition.inputs.pattern import InputPattern
 from pistage.core.definition.templates.values import Number, Value
 from pistage.core.values.nodes import SourcePosition
+from pistage.value import Frozen, field
 
 
 class InputType(StrEnum):
@@ -22,8 +22,7 @@ class InputType(StrEnum):
     LIST = "list"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Domain:
+class Domain(Frozen):
     """The set of valid values for an input or an item of a list.
 
     `length_min` and `length_max` count the characters of a text, or the items of a list.
@@ -44,8 +43,7 @@ class Domain:
         return self.pattern is not None or (self.items is not None and self.items.is_matched)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Input:
+class Input(Frozen, not_compared="declared"):
     """One input. `default` is a value of its domain, or None; `place` is the position of its name.
 
     `declared` is JSON that declares its domain, for values that are checked when the run goes on.
@@ -60,12 +58,11 @@ class Input:
     default: Value = None
     title: str = ""
     description: str = ""
-    declared: str = field(default="{}", compare=False)
+    declared: str = "{}"
     place: SourcePosition = field(default_factory=SourcePosition)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Inputs:
+class Inputs(Frozen):
     """The inputs of a definition by name, in order.
 
     `own_names` are the names in its `with`, which cannot be given. `is_sound` is false if the declaration has errors;

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from math import isfinite
 from typing import Final
 
@@ -35,6 +34,7 @@ from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, is_null, shortened, text_values
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
+from pistage.value import replace
 
 #: Names of types in other tools. The first two are accepted, the others get a suggestion.
 SAME_TYPES = {"choice": InputType.ENUM, "array": InputType.LIST}

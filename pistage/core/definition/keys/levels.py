@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.definition.document.declaration import KeySpec, Level, Where, level_of, spellings_of
@@ -11,6 +10,7 @@ from pistage.core.definition.document.findings import KeyHome
 from pistage.core.definition.keys.table import JSON, KEYS, ROOTS, STEPS, TASKS, WHOLE_DEFINITION
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.plans.plan import Plan
+from pistage.value import replace
 
 
 def _keys_at(place: Where, but: Iterable[str] = ()) -> list[KeySpec]:

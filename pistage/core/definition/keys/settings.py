@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
 from itertools import combinations
 from typing import Any, TypeVar
 
@@ -28,13 +27,13 @@ from pistage.core.plans.plan import (
 )
 from pistage.core.values.nodes import MapNode, shortened
 from pistage.core.values.structures import INSIDE
+from pistage.value import Frozen, field, replace
 
 T = TypeVar("T")
 _REACHING_IN = {key.sets: key.name for key in KEYS if key.sets is not None and key.reaches_in}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SharedSettings:
+class SharedSettings(Frozen):
     """The shared settings at one place; None or empty where a key is absent.
 
     `fields` has the values of keys that are declared with `sets`. The other keys are merged or split up on their way.

@@ -6,7 +6,6 @@ made from `KEYS`. Keys with a reader are read in this order. The keys inside a k
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -59,6 +58,7 @@ from pistage.core.definition.repository.checkouts import checkout_schema
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.definition.repository.filters import patterns_schema
 from pistage.core.plans.plan import OnPartition, Plan, Step, Task, Workspace
+from pistage.value import replace
 
 #: The same place in both dialects.
 ROOTS: Final = Where.DEFINITION | Where.JSON_PIPELINE

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
@@ -38,6 +37,7 @@ from pistage.core.definition.repository.filters import paths_field, refs_field
 from pistage.core.definition.templates.template import is_template
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import replace
 
 _FILTERED: Final = ("push", "pull_request")
 _OTHER_EVENTS: Final = {

@@ -5,7 +5,6 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -36,6 +35,7 @@ from pistage.core.definition.other_tools.rules import (
 )
 from pistage.core.paths.selection import root_of
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
+from pistage.value import replace
 
 _STAGES: Final = ("build", "test", "deploy")
 _EXTENDS_MAX: Final = 11  # as deep as GitLab goes

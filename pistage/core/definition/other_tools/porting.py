@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
@@ -21,6 +20,7 @@ from pistage.core.definition.other_tools.rules import Entries, ForeignKey, map_n
 from pistage.core.definition.other_tools.texts import check_texts
 from pistage.core.definition.templates.template import is_template
 from pistage.core.values.nodes import ListNode, MapNode, Node
+from pistage.value import replace
 
 #: Keys whose texts must be there for the rest of their step to be checked.
 _NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "name", "description"})

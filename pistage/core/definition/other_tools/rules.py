@@ -5,20 +5,19 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_hints import IN_REPOSITORY, ON_MAIN
 from pistage.core.definition.keys.levels import COMMANDS
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null, shortened
+from pistage.value import Frozen, replace
 
 Entries = dict[str, Node]
 _CODE: Final = "unknown-key"
 
 
-@dataclass(frozen=True, slots=True)
-class ForeignKey:
+class ForeignKey(Frozen, kw_only=False):
     """A key of another tool, with its value and the mapping that has it."""
 
     at: ScalarNode

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import islice
 from typing import Final
@@ -17,6 +16,7 @@ from pistage.core.definition.other_tools.variables import hint_for_variable, is_
 from pistage.core.definition.templates.template import is_template
 from pistage.core.plans.environment import matrix_variable_of, variable_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, shortened
+from pistage.value import Frozen, replace
 
 
 class _Use(Enum):
@@ -80,8 +80,7 @@ _HAS_CODE: Final = re.compile(r"(?:^|\s)-[a-z]{0,5}[ce][a-z]{0,5}\s|\b(?:awk|jq|
 _MAY_HAVE_ANY: Final = re.compile(r"[$`]|<<|::|\{[{%]|env|source |pipefail|\[\[|&>|=\(")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Place:
+class _Place(Frozen):
     """Where a text stands: what it is for, under which keys, and which variables are set there."""
 
     tool: OtherTool | None  # None in a definition

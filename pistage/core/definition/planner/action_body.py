@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 
 from pistage.core.definition.planner.graph import layers_of, needs_of
 from pistage.core.definition.source.parsing import Definition
-from pistage.core.plans.plan import Block, Node, When
+from pistage.core.plans.plan import Block, Node, ParallelBlock, SequenceBlock, When
 from pistage.core.values.nodes import ScalarNode
+from pistage.value import replace
 
 
 def body_of(definition: Definition, groups: Mapping[str, Block]) -> Node:
@@ -35,6 +35,6 @@ def _parallel(definition: Definition, groups: Mapping[str, Block]) -> Block:
                 "put 'when' on steps, or the group into the pipeline itself",
             )
     parallels = [
-        Block(kind="parallel", name=definition.name, children=tuple(groups[name] for name in layer)) for layer in layers
+        ParallelBlock(name=definition.name, children=tuple(groups[name] for name in layer)) for layer in layers
     ]
-    return parallels[0] if len(parallels) == 1 else Block(kind="sequence", children=tuple(parallels))
+    return parallels[0] if len(parallels) == 1 else SequenceBlock(children=tuple(parallels))

@@ -7,7 +7,6 @@ of such an input then counts as not known yet, so that one mistake causes one fi
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
@@ -22,6 +21,7 @@ from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretT
 from pistage.core.definition.templates.template import has_template
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, value_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, Path, SourcePosition, is_null, shortened
+from pistage.value import replace
 
 _GIVEN = Path() / "with"
 _STORED = f"{{{FROM_SECRET}: NAME}}"

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.environment import bytes_of, omitted_parameters, oversized_arguments, variable_of
 from pistage.core.plans.plan import Parameter, Step
 from pistage.core.values.nodes import SourcePosition, shortened
+from pistage.value import Mutable, field
 
 _HINT = "keep it in a file"
 
 
-@dataclass(slots=True)
-class Arguments:
+class Arguments(Mutable, kw_only=False):
     """Checks the steps of a plan. Parameters that steps share are measured once."""
 
     _measured: dict[int, tuple[tuple[Parameter, ...], int]] = field(default_factory=dict)

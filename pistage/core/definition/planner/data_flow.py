@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 
 from pistage.core.definition.planner.graph import Needs, all_upstream_of
 from pistage.core.definition.templates.late_templates import NEEDS, paths_read_by
 from pistage.core.plans.late_values import LateKind, LateValue
 from pistage.core.plans.plan import Plan, Task, Volume, When
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DataFlow:
+class DataFlow(Frozen):
     """Among the `tasks` that the plan does not skip. Outputs have defaults for a skipped task; files have none."""
 
     tasks: Mapping[str, Task]

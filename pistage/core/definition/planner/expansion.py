@@ -6,8 +6,6 @@ override the action's own; settings of the caller's group and definition apply w
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
-
 from pistage.core.definition.document.declaration import Where
 from pistage.core.definition.document.fields import texts_field, words_field
 from pistage.core.definition.document.findings import DocumentReport
@@ -47,17 +45,26 @@ from pistage.core.definition.templates.scope import Giver, Scope
 from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
 from pistage.core.plans.languages import SHELL
 from pistage.core.plans.late_values import LateValue, Matrix
-from pistage.core.plans.plan import RETRIED_DEFAULT, Block, Network, Program, Step, Volume, When, Workspace
+from pistage.core.plans.plan import (
+    RETRIED_DEFAULT,
+    Network,
+    Program,
+    SequenceBlock,
+    Step,
+    Volume,
+    When,
+    Workspace,
+)
 from pistage.core.plans.plan import Node as PlanNode
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
 from pistage.core.values.text import with_newlines
+from pistage.value import Frozen, Mutable, field, replace
 
 #: Keys of a step that runs something itself, and what to do where an action is used.
 _ALONE = {"cache": "write it in the steps of the action", "settings": "give parameters to the action by 'with'"}
 
 
-@dataclass(frozen=True, slots=True)
-class Surroundings:
+class Surroundings(Frozen, kw_only=False):
     """What a step inherits from its place: settings, images, the container of the step before it, and its task."""
 
     base: SharedSettings
@@ -66,8 +73,7 @@ class Surroundings:
     task: TaskBuilder
 
 
-@dataclass(frozen=True, slots=True)
-class Expanded:
+class Expanded(Frozen, kw_only=False):
     """A group's steps, the container of the last one, the group's settings and its `when`."""
 
     children: tuple[PlanNode, ...]
@@ -77,8 +83,7 @@ class Expanded:
     image: str | None = None  # for its first step
 
 
-@dataclass(slots=True)
-class Expander:
+class Expander(Mutable, kw_only=False):
     """Expands the groups of one document, and collects the volumes, networks and missing images of the plan."""
 
     library: Library
@@ -338,7 +343,7 @@ class Expander:
         self.action_uses.append(ActionUse(action=use.chain[-1], task=task.name, steps=steps, given=given))
         exit_ = container_left_by({name: group.exit for name, group in groups.items()})
         blocks = {
-            name: Block(kind="sequence", name=name, children=group.children, when=group.verdict.when or When.SUCCESS)
+            name: SequenceBlock(name=name, children=group.children, when=group.verdict.when or When.SUCCESS)
             for name, group in groups.items()
         }
         return body_of(definition, blocks), exit_

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.source.parsing import GroupSource
 from pistage.core.plans.plan import Task
 from pistage.core.values.nodes import ScalarNode, shortened
+from pistage.value import replace
 
 Needs = Mapping[str, tuple[str, ...]]
 

@@ -7,19 +7,18 @@ secrets there, or change what runs with them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
 from functools import partial
 
 from pistage.core.plans.changes import with_steps
 from pistage.core.plans.plan import Context, Step, Task
 from pistage.core.values.nodes import shortened
+from pistage.value import Frozen, replace
 
 #: A volume or a network: which of the two, and its name.
 Storage = tuple[str, str]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ActionUse:
+class ActionUse(Frozen):
     """The `steps` that a `dep` has become in a task, by their numbers, and what its caller has `given` to them."""
 
     action: str

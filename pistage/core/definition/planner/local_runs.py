@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container
-from dataclasses import replace
 
 from pistage.core.definition.document.findings import Finding
 from pistage.core.definition.planner.graph import with_needs_past_skipped
@@ -11,6 +10,7 @@ from pistage.core.definition.planner.planning import Planned
 from pistage.core.plans.changes import with_steps
 from pistage.core.plans.plan import Step, Task
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN
+from pistage.value import replace
 
 
 def within_secrets(planned: Planned, known: Container[str], reserved: Container[str] = ()) -> Planned:

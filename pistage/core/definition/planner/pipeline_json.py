@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core import limits
@@ -48,9 +47,10 @@ from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.late_values import LateValue, Matrix
 from pistage.core.plans.left_files import names_env
-from pistage.core.plans.plan import RETRIED_DEFAULT, Block, RegistryAuth, Step, Task, When, Workspace
+from pistage.core.plans.plan import RETRIED_DEFAULT, RegistryAuth, SequenceBlock, Step, Task, When, Workspace
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.core.values.text import strip_invisible
+from pistage.value import Frozen, replace
 
 NAMELESS: Final = "pipeline"
 #: A task passes `volumes` and `networks` on to its steps, although they are reported as unknown there.
@@ -148,8 +148,7 @@ def _start_node(root: MapNode, report: DocumentReport) -> ScalarNode | None:
     return normalised_reference(node) if is_named and isinstance(node, ScalarNode) else None
 
 
-@dataclass(frozen=True, slots=True)
-class _Pipeline:
+class _Pipeline(Frozen, kw_only=False):
     report: DocumentReport
     given: Scope
     renderer: Renderer
@@ -174,7 +173,7 @@ class _Pipeline:
         if not items and (steps_node is None or isinstance(steps_node, ListNode)):
             report.error(steps_node or node, "empty", f"the task '{shortened(name)}' has no steps", "give it 'steps'")
         made = [self._step(item, own, builder, late) for item in items]
-        body = Block(kind="sequence", name=name, children=tuple(step for step in made if step is not None))
+        body = SequenceBlock(name=name, children=tuple(step for step in made if step is not None))
         contexts = tuple(builder.contexts)
         check_growth(report, own.retry, name, contexts)
         parameters = builder.shared_parameters()  # before the late values, to which these may add

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
 from pistage.core.definition.planner.graph import Needs
 from pistage.core.definition.readers.schedules import Schedules
 from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.plans.plan import Concurrency, Network, Task, Volume
 from pistage.core.values.nodes import ScalarNode
+from pistage.value import Frozen, field
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PlanParts:
+class PlanParts(Frozen):
     """The tasks of a document, and what they share."""
 
     tasks: tuple[Task, ...]

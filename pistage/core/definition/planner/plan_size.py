@@ -6,27 +6,24 @@ steps. Here each action is counted once, and the sums need no expansion.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-
 from pistage.core import limits
 from pistage.core.definition.document.findings import StopError
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition
 from pistage.core.values.nodes import ScalarNode
+from pistage.value import Frozen, Mutable, field
 
 NODES_MAX = 500_000  # keys and values in all documents that expansion visits, counted once for each use
 
 
-@dataclass(frozen=True, slots=True)
-class Count:
+class Count(Frozen, kw_only=False):
     """The size of one use of a definition: its steps, and the keys and values that expansion visits."""
 
     steps: int
     nodes: int
 
 
-@dataclass(slots=True)
-class Counter:
+class Counter(Mutable, kw_only=False):
     """Counts the steps of definitions, each action once."""
 
     library: Library

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from pistage.core import limits
@@ -36,7 +35,7 @@ from pistage.core.definition.repository.events import Events, parts_of_on
 from pistage.core.definition.repository.files import name_by_file, run_name
 from pistage.core.definition.repository.filters import NameFilter
 from pistage.core.definition.source.library import Actions, Library, dialect_of
-from pistage.core.definition.source.loading import Document, read_document
+from pistage.core.definition.source.loading import Document, TreeReader, read_document
 from pistage.core.definition.source.parsing import parse_pistages
 from pistage.core.definition.templates.foreign_values import as_foreign
 from pistage.core.definition.templates.git_values import git_parameter
@@ -52,20 +51,20 @@ from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Network, Plan, Task, Volume
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.trigger_settings import After
+from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, SourcePosition, shortened
+from pistage.value import Frozen, Hidden, field, replace
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Planned:
+class Planned(Frozen):
     """A plan, the warnings about its document, and the secret values by the names that stand for them in the plan."""
 
     plan: Plan
     findings: tuple[Finding, ...]
-    secrets: Mapping[str, str] = field(default_factory=dict, repr=False)
+    secrets: Hidden[Mapping[str, str]] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Lint:
+class Lint(Frozen):
     """The result of checking a document without running it.
 
     `normalised` is its text after repairs (see `core.values.yaml.repairs`), None if it needed none. `images_missing`
@@ -115,6 +114,7 @@ def make_plan(
     commit: Commit | None = None,
     has_fingerprints: bool = False,
     foreign: Collection[str] = (),
+    parse: TreeReader = read_tree,
 ) -> Planned:
     """Plan a document; PistageError `invalid` has every finding in its details.
 
@@ -139,7 +139,7 @@ def make_plan(
     planner.library.default_image, planner.renderer.may_share = default_image, may_share
     planner.names_secrets, planner.renderer.keeps_parameters = names_secrets, keeps_parameters
     planner.knows_approvals, planner.library.commit = knows_approvals, commit
-    planner.foreign = frozenset(foreign)
+    planner.foreign, planner.library.parse = frozenset(foreign), parse
     if secret_suffix is not None:
         planner.renderer.secrets.suffix_of = secret_suffix
     plan = planner.plan(text, parameters or {}, start_node)
@@ -239,7 +239,9 @@ class _Planner:
     ) -> Plan | None:
         """The plan, or None. The caller must check the report for errors in either case."""
         try:
-            self.document = read_document(text, self.lint_report, bytes_max=self._bytes_max, may_be_foreign=True)
+            self.document = read_document(
+                text, self.lint_report, bytes_max=self._bytes_max, may_be_foreign=True, parse=self.library.parse
+            )
             if self.document is None:
                 return None
             report = self.lint_report.for_document()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pistage.core import limits
-from pistage.core.plans.plan import Block, Context, Node, Resources, Step
+from pistage.core.plans.plan import Block, Context, Node, ParallelBlock, Resources, Step
 
 
 def reservation_of(body: Block, contexts: tuple[Context, ...]) -> Resources:
@@ -42,7 +42,7 @@ def _peak(node: Node, weights: dict[str, int]) -> frozenset[str]:
     match node:
         case Step():
             return _held(node, weights)
-        case Block(kind="parallel"):
+        case ParallelBlock():
             return frozenset().union(*(_peak(child, weights) for child in node.children))
         case Block():
             return _peak_in_order(node, weights)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from itertools import filterfalse
 
 from pistage.core import limits
@@ -23,10 +22,10 @@ from pistage.core.plans.plan import Constraint, Task
 from pistage.core.values.nodes import shortened
 from pistage.core.values.parameters import loads
 from pistage.core.values.text import strip_invisible
+from pistage.value import Frozen, replace
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NeededTask:
+class NeededTask(Frozen):
     """A task that another needs: how it ended, and the JSON of the outputs that it left."""
 
     name: str
@@ -36,8 +35,7 @@ class NeededTask:
     legs: tuple[EndedLeg, ...] | None = None  # of a matrix, in its order
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndedLeg:
+class EndedLeg(Frozen):
     """A leg of a task that another needs: the JSON of its values and of the outputs that it left."""
 
     matrix: str
@@ -45,8 +43,7 @@ class EndedLeg:
     outputs: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResolvedTask:
+class ResolvedTask(Frozen):
     """The late values of a task in the order of its plan, and the constraints among them; or why it is skipped."""
 
     values: tuple[str, ...] = ()
@@ -55,8 +52,7 @@ class ResolvedTask:
     legs: tuple[ResolvedLeg, ...] | None = None  # of a matrix
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResolvedLeg:
+class ResolvedLeg(Frozen):
     """One leg of a matrix: a short name, its values as JSON, and all that a task has."""
 
     label: str

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping, Set
-from dataclasses import dataclass, replace
 from functools import cache
 from typing import Final
 
@@ -16,13 +15,13 @@ from pistage.core.definition.repository.filters import ChangedFiles, NameFilter
 from pistage.core.plans.fingerprints import WHOLE_FILE, Fingerprint
 from pistage.core.plans.plan import Network, Plan, Task, Volume
 from pistage.core.repositories.commits import Commit
+from pistage.value import Frozen, replace
 
 _SHORT_COMMIT_CHARS: Final = 7
 _DIGEST_BYTES: Final = 16
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LastResult:
+class LastResult(Frozen):
     """The last run in which a task, or a whole file, was to run on a ref. Its files are the same in `commit`."""
 
     run_id: str

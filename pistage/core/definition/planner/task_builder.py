@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
 from typing import Any
 
 from pistage.core import limits
@@ -21,13 +20,13 @@ from pistage.core.plans.late_values import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.plan import Constraint, Context, Parameter, RegistryAuth, Retry, Service, Step, Task, Workspace
 from pistage.core.plans.shared_parameters import SharedParameters, size_of
 from pistage.core.values.nodes import SourcePosition
+from pistage.value import Mutable, field, replace
 
 _STEP_BYTES = 400  # of a step in JSON, before its own texts
 _Constraints = tuple[Constraint | LateConstraint, ...]
 
 
-@dataclass(slots=True)
-class Budget:
+class Budget(Mutable, kw_only=False):
     """How much a plan may still grow. Spent during expansion, so that a small document cannot make a huge plan."""
 
     steps: int = limits.PLAN_STEPS_MAX
@@ -78,8 +77,7 @@ def _late_agent(constraint: Constraint | LateConstraint, at: str = "") -> LateVa
     return LateValue(kind=LateKind.AGENT, at=at, name=constraint.label, text=constraint.late)
 
 
-@dataclass(slots=True)
-class TaskBuilder:
+class TaskBuilder(Mutable, kw_only=False):
     """Collects the parts of a task that its steps need."""
 
     budget: Budget

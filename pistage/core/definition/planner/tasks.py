@@ -7,7 +7,6 @@ go on then, and the run fails.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.planner.admission import admit_to_run
@@ -39,8 +38,9 @@ from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix
 from pistage.core.plans.left_files import names_env
-from pistage.core.plans.plan import Block, Concurrency, Retry, Task, When
+from pistage.core.plans.plan import Concurrency, Retry, SequenceBlock, Task, When
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
+from pistage.value import replace
 
 
 def plan_groups(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> PlanParts:
@@ -143,7 +143,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         builder.matrix = matrix_of(group, scope, use.definition.report, expander.renderer)
     builder.settle_constraints()
     settings = expanded.settings
-    body = Block(kind="sequence", name=group.name, children=expanded.children)
+    body = SequenceBlock(name=group.name, children=expanded.children)
     contexts = tuple(builder.contexts)
     # In lint the memory limit may still come from a parameter, an action or a caller that is not known yet.
     unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)

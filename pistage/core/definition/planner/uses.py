@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
@@ -14,14 +13,14 @@ from pistage.core.definition.templates.late_templates import LateString
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import SourcePosition
+from pistage.value import Frozen
 
 _NO_SETTINGS = SharedSettings()
 _NO_IMAGES = InheritedImages()
 _NO_REACTIONS = Reactions()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Use:
+class Use(Frozen):
     """One use of a definition, at the root or by a `dep`. Two uses of one action do not affect each other."""
 
     definition: Definition

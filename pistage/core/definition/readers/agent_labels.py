@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import Schema
 from pistage.core.definition.document.fields import text_field, wrong_kind
@@ -14,10 +12,10 @@ from pistage.core.plans.late_values import LateText
 from pistage.core.plans.plan import Constraint
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True)
-class LateConstraint:
+class LateConstraint(Frozen, kw_only=False):
     """Constraints on an agent that are known only while the run goes on: whole ones, or the value of a label."""
 
     label: str

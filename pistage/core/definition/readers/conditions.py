@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from functools import partial
 
 from pistage.core.definition.document.fields import wrong_kind
@@ -18,6 +17,7 @@ from pistage.core.plans.plan import When
 from pistage.core.values.nodes import Node, ScalarNode, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
+from pistage.value import Frozen, replace
 
 _WORDS = frozenset(When)
 _DENIALS = frozenset({"no", "off", "n", "0", "null", "none"})  # texts that a person may have meant as false
@@ -25,8 +25,7 @@ _EXPECTED = "success, failure, always or a condition"
 _HINT = "a condition names parameters that are known, as in .branch == 'main'"
 
 
-@dataclass(frozen=True, slots=True)
-class ConditionResult:
+class ConditionResult(Frozen, kw_only=False):
     """The result of a `when`: a word for the run to heed, or a reason to skip. Neither if it is absent or true."""
 
     when: When | None = None

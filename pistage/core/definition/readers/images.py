@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
@@ -20,6 +19,7 @@ from pistage.core.definition.templates.late_templates import LateString
 from pistage.core.plans.plan import Task
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, shortened
 from pistage.core.values.text import strip_invisible
+from pistage.value import Frozen, field
 
 #: A character that no image reference contains, such as a typographic quote.
 _STRANGE = re.compile(r"[^A-Za-z0-9._/:@+\[\]-]")
@@ -27,16 +27,14 @@ UNKNOWN = "?"  # the context of a step after an error; such a plan is never made
 _CONTEXT_KEYS = ("resources", "volumes", "networks")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class InheritedImages:
+class InheritedImages(Frozen):
     """Images from outside for a first step: `replacement`, beside a `dep`, overrides its own, `fallback` does not."""
 
     replacement: str | None = None
     fallback: str | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeftContainer:
+class LeftContainer(Frozen):
     """The container that the next step may continue in; None if it must choose one of several groups' (`choices`)."""
 
     context: str | None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
@@ -33,6 +32,7 @@ from pistage.core.plans.late_values import LateKind, LateValue
 from pistage.core.plans.plan import Workspace
 from pistage.core.values.durations import seconds_of
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.value import Frozen
 
 FOREVER: Final = "forever"
 #: Keys whose texts may be late. `cache` has a `key`, too.
@@ -82,8 +82,7 @@ def artifact_schema() -> Schema:
     return schemas.any_of(_PATHS, schemas.mapping(ARTIFACT, "paths"))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeptFiles:
+class KeptFiles(Frozen):
     """What a group says of files, as its task has it; patterns that are known late stand in it as templates."""
 
     artifacts: tuple[Artifact, ...] = ()
@@ -110,8 +109,7 @@ def workspace_with_files(
     return Workspace.SHARED if present else asked
 
 
-@dataclass(frozen=True, slots=True)
-class FilesReader:
+class FilesReader(Frozen, kw_only=False):
     """Reads the keys about files at one place, whose patterns may have late values.
 
     Without `has_templates`, as in pipeline JSON, all of its texts are rendered before.

@@ -6,7 +6,6 @@ That is noted in `given`, under names that no template can spell. Masters of ear
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from pistage.core.definition.inputs import Domain, InputType, chars_in, value_in
@@ -19,6 +18,7 @@ from pistage.core.plans.plan import When
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import loads
 from pistage.core.values.structures import with_leaves
+from pistage.value import Mutable, field, replace
 
 _INPUT: Final = "$input"
 _SETTING: Final = "$setting"
@@ -45,8 +45,7 @@ def _noted(text: LateString, name: str, note: Value) -> LateString:
     return LateString(replace(text.late, given=dumps({**loads(text.late.given), name: note})))
 
 
-@dataclass(slots=True)
-class LateEvaluation:
+class LateEvaluation(Mutable, kw_only=False):
     """Evaluates late values of one task. `values` has what `needs` stands for; one budget bounds all templates."""
 
     values: Mapping[str, Value]

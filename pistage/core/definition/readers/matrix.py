@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import product
 from math import prod
 from typing import Any, Final
@@ -31,6 +30,7 @@ from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, shortened
 from pistage.core.values.parameters import loads
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import Frozen
 
 _INCLUDE, _EXCLUDE, _MAY_FAIL = "include", "exclude", "may_fail"
 _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
@@ -75,8 +75,7 @@ def versions_in_matrix(node: Node | None) -> dict[str, str]:
     return {name: text for name, text in texts if re.fullmatch(r"[1-9]\d*\.[1-9]\d", text)}
 
 
-@dataclass(frozen=True, slots=True)
-class MatrixReader:
+class MatrixReader(Frozen, kw_only=False):
     """Reads a `matrix`, whose values may come from parameters, and its lists from outputs of other groups."""
 
     report: DocumentReport
@@ -197,8 +196,7 @@ def is_single(value: object) -> bool:
 # --- legs ---------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LegValues:
+class LegValues(Frozen):
     """One leg: its values by name, and whether the matrix says of it alone that it may fail."""
 
     values: Mapping[str, Value]

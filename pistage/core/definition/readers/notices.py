@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from enum import StrEnum
 from typing import Final
 
@@ -15,6 +14,7 @@ from pistage.core.definition.templates.notice_messages import problem_of_body
 from pistage.core.notices import End, Notify, problem_of_url
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import replace
 
 #: Keys that only receivers set with `pistage notice add` may have: whoever can see a run can read its document.
 _OF_RECEIVERS = ("secret", "headers")

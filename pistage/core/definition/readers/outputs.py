@@ -6,7 +6,6 @@ They are declared as inputs are. The agent checks the files by the declaration t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from pistage.core import limits
 from pistage.core.definition.document.fields import text_field, wrong_kind
@@ -28,6 +27,7 @@ from pistage.core.values.nodes import (
     shortened,
 )
 from pistage.core.values.parameters import loads
+from pistage.value import Frozen
 
 
 def outputs_field(report: DocumentReport, node: Node | None) -> tuple[Output, ...]:
@@ -67,8 +67,7 @@ def _is_name(report: DocumentReport, at: SourcePosition, name: str) -> bool:
 # --- the values -------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputValues:
+class OutputValues(Frozen):
     """The values that the steps of a task left, as JSON by name, and what is wrong with others."""
 
     text: str

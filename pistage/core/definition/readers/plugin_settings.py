@@ -6,7 +6,6 @@ Names are in capitals behind PLUGIN_. A list of single values is joined by comma
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core.definition.document.fields import map_field
@@ -23,12 +22,12 @@ from pistage.core.plans.plan import StepSecret
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, shortened
 from pistage.core.values.parameters import value_of
 from pistage.core.values.structures import INSIDE
+from pistage.value import Frozen, replace
 
 PREFIX: Final = "PLUGIN_"
 
 
-@dataclass(frozen=True, slots=True)
-class PluginSettings:
+class PluginSettings(Frozen, kw_only=False):
     """Settings as variables. A late value is a LateString. `secrets` are each `from_secret` in them."""
 
     env: Mapping[str, str]

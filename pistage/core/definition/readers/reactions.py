@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import limits
@@ -12,6 +11,7 @@ from pistage.core.definition.document.fields import check_keys, count_field, tex
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.values.nodes import MapNode
 from pistage.core.values.text import with_newlines
+from pistage.value import Frozen
 
 ON: Final = level_of(
     "on",
@@ -21,8 +21,7 @@ ON: Final = level_of(
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reactions:
+class Reactions(Frozen):
     """The key `on` of a step; None where a key is absent.
 
     `retries` happen in the same container, with the scripts `reentry` before each. The scripts `failed` run after the

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import limits
@@ -14,6 +13,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import bytes_of
 from pistage.core.plans.plan import RETRIED_DEFAULT, Backoff, Context, FailureClass, MemoryGrowth, Retry
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened
+from pistage.value import Frozen
 
 RETRIED_WORDS = {
     "failure": FailureClass.FAILURE,
@@ -53,8 +53,7 @@ RETRY: Final = level_of(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class RetryAsked:
+class RetryAsked(Frozen, kw_only=False):
     """A parsed `retry`: the policy for a task, and the number of retries for a step."""
 
     task: Retry

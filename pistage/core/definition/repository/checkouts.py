@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from pistage.core import limits
@@ -13,6 +12,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.git import Checkout
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_true
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import replace
 
 CHECKOUT: Final = level_of(
     "checkout",

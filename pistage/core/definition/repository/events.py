@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core.definition.document import schemas
@@ -23,6 +22,7 @@ from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, is_true, shortened
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
+from pistage.value import Frozen, replace
 
 _KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST)
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
@@ -59,8 +59,7 @@ _FOREIGN: Final[Mapping[str, str]] = {
 _IGNORING: Final = ("paths-ignore", "paths_ignore")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Events:
+class Events(Frozen):
     """The key `on` of a file: a filter for each kind of event that starts it, and one for the changed files."""
 
     filters: Mapping[GitEvent, NameFilter]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import limits
@@ -19,6 +18,7 @@ from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.repositories.commits import Commit
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
 from pistage.core.values.scalars import ScalarKind
+from pistage.value import Frozen
 
 _NOT: Final = "!"
 _NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
@@ -28,8 +28,7 @@ _COMPILING_CHARS: Final = 5_000  # a pattern takes as long to compile as to matc
 _PATH_CHARS: Final = 16  # the same for the call that matches one path
 
 
-@dataclass(frozen=True, slots=True)
-class NameFilter:
+class NameFilter(Frozen, kw_only=False):
     """Patterns, of which those that begin with `!` exclude. A list that begins so begins with everything."""
 
     patterns: tuple[str, ...] = ("**",)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
 from hashlib import sha256
 
 from pistage.core import limits
@@ -13,17 +12,18 @@ from pistage.core.definition.document.unknown_keys import LATER, explain_unknown
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
-from pistage.core.definition.source.loading import read_document
+from pistage.core.definition.source.loading import TreeReader, read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Pin
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS, Commit
+from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import MapNode, ScalarNode, shortened
 from pistage.errors import closest_match
+from pistage.value import Frozen, Mutable, field
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ActionText:
+class ActionText(Frozen):
     """The document of a registered or predefined action, and its version, which is 0 for a predefined one."""
 
     name: str
@@ -36,8 +36,7 @@ class ActionText:
 Actions = Callable[[str], ActionText | None]
 
 
-@dataclass(frozen=True, slots=True)
-class Catalogue:
+class Catalogue(Frozen, kw_only=False):
     """A look-up of actions that also lists their names, so that a misspelt name gets a suggestion."""
 
     look_up: Actions
@@ -106,8 +105,7 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     )
 
 
-@dataclass(slots=True)
-class Library:
+class Library(Mutable, kw_only=False):
     """The actions of one plan. With `is_strict` false, as in lint, a missing action is only a warning."""
 
     actions: Actions | None
@@ -121,6 +119,7 @@ class Library:
     pins: dict[str, Pin] = field(default_factory=dict)
     missing: dict[str, None] = field(default_factory=dict)
     _definitions: dict[str, Definition | None] = field(default_factory=dict)
+    parse: TreeReader = read_tree
 
     def is_file(self, dep: str) -> bool:
         """Whether a `dep` names a file of the commit. That is never pinned, so it gets no secret of an action."""
@@ -179,7 +178,7 @@ class Library:
     def _parse(
         self, name: str, text: str | bytes, dep: ScalarNode, report: DocumentReport, *, file: str = ""
     ) -> Definition | None:
-        document = read_document(text, self.lint_report, action=name)
+        document = read_document(text, self.lint_report, action=name, parse=self.parse)
         if document is None:
             return None
         inside = self.lint_report.for_document(name)

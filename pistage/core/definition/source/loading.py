@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport, LintReport
@@ -10,13 +10,15 @@ from pistage.core.definition.other_tools.documents import file_of_another_tool, 
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, UnreadableError
 from pistage.core.values.text import NoTextError, decode_text, with_newlines
-from pistage.core.values.yaml.reader import read_all_yaml
+from pistage.core.values.yaml.reader import YamlText, read_all_yaml
+from pistage.value import Frozen
 
+#: `read_tree`, or something that keeps its results.
+TreeReader = Callable[[str], YamlText]
 _READ_BY_OTHERS = frozenset({"tag", "merge-key", "repeated-key", "several-documents"})
 
 
-@dataclass(frozen=True, slots=True)
-class Document:
+class Document(Frozen, kw_only=False):
     """A document that could be read. `normalised` is its text after repairs, None if it needed none.
 
     Only a file of another tool has `others`, its further documents.
@@ -34,6 +36,7 @@ def read_document(
     *,
     bytes_max: int = limits.DOCUMENT_BYTES_MAX,
     may_be_foreign: bool = False,
+    parse: TreeReader = read_tree,
 ) -> Document | None:
     """Read a document. Repairs are reported as warnings; None means that it cannot be read, which is an error.
 
@@ -43,7 +46,7 @@ def read_document(
     try:
         written = _text_in(text, bytes_max)
         try:
-            read = read_tree(written)
+            read = parse(written)
             document = Document(_root(read.root), read.normalised)
         except UnreadableError as error:
             if may_be_foreign and error.code in _READ_BY_OTHERS and (foreign := _foreign(written, report)):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-
 from pistage.core import limits
 from pistage.core.definition.document.fields import (
     boolean_field,
@@ -31,14 +29,14 @@ from pistage.core.definition.repository.filters import NameFilter, paths_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
 from pistage.core.plans.late_values import Output
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null
+from pistage.value import Frozen, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a definition that is one step these keys are for the whole.
 _NOT_OF_ONLY_STEP = DEFINITION.keys - {"uses", "image", "description"} | {"artifacts", "reports", "approve"}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepSource:
+class StepSource(Frozen):
     """A step of a document, not rendered yet."""
 
     node: MapNode
@@ -51,8 +49,7 @@ class StepSource:
     may_fail: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GroupSource:
+class GroupSource(Frozen):
     """A group of a document, not rendered yet."""
 
     name: str
@@ -76,8 +73,7 @@ class GroupSource:
     checkout: Node | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Definition:
+class Definition(Frozen):
     """A parsed Pistages document. The same document can be registered as an action and run as a pipeline."""
 
     name: str

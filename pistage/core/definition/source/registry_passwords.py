@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from msgspec.structs import force_setattr
+
 from pistage.core.definition.document.declaration import NOTE
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.core.values.documents import read_tree
@@ -52,7 +54,8 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
         start = rows[node.line - 1] + node.column - 1
         name = name_of(node.text)
         parts += [text[end:start], f'"{name}"']
-        end, node.text = _end_of(node, text, start), name
+        end = _end_of(node, text, start)
+        force_setattr(node, "text", name)  # nobody else has this tree
     changed = "".join([*parts, text[end:]])
     try:
         read = read_tree(changed).root

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 
 from pistage.core.definition.document.findings import LintReport, StopError
 from pistage.core.definition.keys.levels import HOMES
 from pistage.core.definition.repository.events import events_field, parts_of_on, skip_asked_in
 from pistage.core.definition.source.loading import read_document
 from pistage.core.repositories.commits import Commit
+from pistage.value import replace
 
 
 def has_schedule(content: bytes) -> bool:

@@ -6,7 +6,6 @@ A value from a runner or a payload is then refused. One from an editor runs, but
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.definition.templates.git_values import names_printed_by
@@ -14,6 +13,7 @@ from pistage.core.definition.templates.scope import ForeignText, Giver, Scope, S
 from pistage.core.definition.templates.shell_places import SYNTAX_IN_FRONT, ShellReader
 from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
 from pistage.core.definition.templates.values import Fuel, Value
+from pistage.value import replace
 
 _PLACE_FUEL_BYTES: Final = 256  # for finding the place of a text in its script
 

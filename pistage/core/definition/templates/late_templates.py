@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.core.definition.templates.template import Branching, Segment, Template, parse_template
@@ -17,6 +16,7 @@ from pistage.core.plans.late_values import LateText, Output
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import shortened
 from pistage.core.values.structures import leaves_of
+from pistage.value import Frozen, field
 
 NEEDS: Final = "needs"
 MATRIX: Final = "matrix"
@@ -36,8 +36,7 @@ class LateString(str):
         return made
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LateNames:
+class LateNames(Frozen):
     """What templates of a group can name: the outputs of each group that it needs, and its own matrix.
 
     Outside of groups, `needs` is None. Groups in `with_legs` have a matrix themselves.

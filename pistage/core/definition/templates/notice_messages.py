@@ -5,7 +5,6 @@ from __future__ import annotations
 import hmac
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
 
@@ -15,6 +14,7 @@ from pistage.core.definition.templates.template import parse_template, render
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value
 from pistage.core.notices import Receiver
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 RUN_ENDED: Final = "run.ended"
 APPROVAL_ASKED: Final = "approval.asked"
@@ -23,8 +23,7 @@ _NAMES: Final = frozenset({"event", "run", "tasks", "tasks_left_out", "approval"
 _FUEL_BYTES: Final = 4 * limits.MIB  # of CPU that one body may cost: about a tenth of a second
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NoticeContent:
+class NoticeContent(Frozen):
     """The content of a notice, as JSON values. `tasks` has at most 100, first those that did not succeed."""
 
     event: str

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from enum import Flag, auto
 from typing import Final
 
@@ -63,6 +62,7 @@ from pistage.core.values.nodes import (
 )
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
+from pistage.value import Frozen, Mutable, field, replace
 
 
 class Special(Flag):
@@ -80,8 +80,7 @@ _GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters 
 _NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
 
 
-@dataclass(frozen=True, slots=True)
-class _ParametersOfSteps:
+class _ParametersOfSteps(Frozen, kw_only=False):
     """The parameters of a scope as steps have them, and the values of secret ones."""
 
     entries: Mapping[str, ScopedParameter]
@@ -89,8 +88,7 @@ class _ParametersOfSteps:
     secret: Mapping[str, SecretText]
 
 
-@dataclass(slots=True)
-class Renderer:
+class Renderer(Mutable, kw_only=False, dict=True):
     """Renders nodes. One renderer serves a whole plan, so that its fuel bounds all templates together.
 
     With `is_strict` a missing parameter is an error. Without, as in lint, it is added to `needed` at the root and a
@@ -106,7 +104,6 @@ class Renderer:
     git: ScopedParameter | None = None  # `.git` of every scope, in the file of a repository
     _templates: dict[str, Template] = field(default_factory=dict)
     _parameters: dict[int, _ParametersOfSteps] = field(default_factory=dict)  # by the identity of their entries
-    scripts: ScriptChecks = field(init=False)
 
     def __post_init__(self) -> None:
         self.scripts = ScriptChecks(self.segments_of)

@@ -8,12 +8,12 @@ again.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, LateString
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Value
+from pistage.value import Frozen, field, replace
 
 #: The origin of parameters that whoever made the run gave to it.
 GIVEN_TO_RUN = "given to the run"
@@ -27,8 +27,7 @@ class Giver(Enum):
     CALLER = auto()  # the run's own text, beside a `dep`
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForeignText:
+class ForeignText(Frozen):
     """The `text` that was given as the parameter `name`, within a value that is made of it; see `foreign_values`.
 
     It stands `at` an offset as `printed`, which is None where the place is not known.
@@ -42,8 +41,7 @@ class ForeignText:
     is_quoted: bool = False  # by the filter `q`
 
 
-@dataclass(frozen=True, slots=True)
-class ScopedParameter:
+class ScopedParameter(Frozen, kw_only=False):
     """A parameter's value and origin. `is_binding`: it stands beside a `dep`, so a step's `with` cannot override it."""
 
     value: Value
@@ -54,8 +52,7 @@ class ScopedParameter:
     foreign: tuple[ForeignText, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Scope:
+class Scope(Frozen, kw_only=False):
     """The parameters visible to templates at one place.
 
     `is_root` is false inside an action, `is_skipped` is true where nothing will run.

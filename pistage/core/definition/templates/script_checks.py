@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.foreign_values import code_in, open_texts_in, traced
@@ -13,10 +12,10 @@ from pistage.core.definition.templates.template import Segment, is_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
 from pistage.core.plans.environment import variable_of
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, below, shortened
+from pistage.value import Mutable, field, replace
 
 
-@dataclass(slots=True)
-class ScriptChecks:
+class ScriptChecks(Mutable, kw_only=False):
     """`segments_of` parses a template. `injected` collects the values of editors that have become code."""
 
     segments_of: Callable[[str], Sequence[Segment]]

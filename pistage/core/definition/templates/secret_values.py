@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
 from typing import Final, Self
 
 from pistage.core.definition.templates.late_templates import LateString, late_structure
@@ -14,6 +13,7 @@ from pistage.core.plans.plan import Parameter, Step, StepSecret
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_NAME
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.structures import leaves_of, with_leaves
+from pistage.value import Hidden, Mutable, field, replace
 
 #: The key of `{from_secret: NAME}`, a stored secret as the value of a parameter.
 FROM_SECRET: Final = "from_secret"
@@ -111,12 +111,11 @@ def _unnamed(_: str) -> str:
     return "preview"
 
 
-@dataclass(slots=True)
-class SecretNames:
+class SecretNames(Mutable, kw_only=False):
     """Names the secret values of a plan. `values` has those that were given, which the masters must keep by name."""
 
     suffix_of: Callable[[str], str] = _unnamed
-    values: dict[str, str] = field(default_factory=dict, repr=False)
+    values: Hidden[dict[str, str]] = field(default_factory=dict)
 
     def name_of(self, text: SecretText) -> str:
         """The name of the secret for the text."""

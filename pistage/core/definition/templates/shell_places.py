@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Final
+
+from pistage.value import Frozen
 
 _SYNTAX: Final = r"""[;&|<>()$`\\"'\n\r]|(?<!\S)#"""
 SYNTAX: Final = re.compile(_SYNTAX)
@@ -40,8 +41,7 @@ _UNKNOWN_PLACE: Final = "<<'~'\n"  # a here-document, in which no quotes count
 _COMMAND_CHARS_MAX: Final = 400  # that are looked at, at each end of a command
 
 
-@dataclass(frozen=True, slots=True)
-class ScriptPlace:
+class ScriptPlace(Frozen, kw_only=False):
     """What is code at a place, what is if its quotes are ended, and whether the filter `q` prevents that."""
 
     syntax: re.Pattern[str] = SYNTAX

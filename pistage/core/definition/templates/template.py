@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 
 from pistage.core import limits
 from pistage.core.definition.templates.values import (
@@ -22,6 +21,7 @@ from pistage.core.definition.templates.values import (
     text_of,
 )
 from pistage.core.values.nodes import Node, ScalarNode, below
+from pistage.value import Frozen, Mutable, field
 
 #: Words that make a tag of `{%`. They are Jinja2's; only `if`, `elif`, `else`, `endif` and `raw` are allowed.
 _TAGS = "if|elif|else|import|from|include|extends|(?:end)?(?:if|raw|for|set|macro|call|filter|block|with|autoescape)"
@@ -31,8 +31,7 @@ _ENDRAW = re.compile(r"\{%(-?)\s*endraw\s*(-?)%\}")
 _BRANCHES_MAX = 16
 
 
-@dataclass(frozen=True, slots=True)
-class Branching:
+class Branching(Frozen, kw_only=False):
     """An `if` with its branches. The first one whose condition holds is rendered; the condition None is `else`."""
 
     branches: list[tuple[Expression | None, list[Segment]]]
@@ -41,8 +40,7 @@ class Branching:
 Segment = str | Expression | Branching
 
 
-@dataclass(frozen=True, slots=True)
-class Template:
+class Template(Frozen, kw_only=False):
     """A parsed text. `names` are parameters that must have a value, `optional` others that it uses."""
 
     segments: list[Segment]
@@ -125,8 +123,7 @@ def _evaluated(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -
     return evaluate(expression.tree, names, fuel)
 
 
-@dataclass(slots=True)
-class _Parser:
+class _Parser(Mutable, kw_only=False):
     text: str
     fuel: Fuel
     names: set[str] = field(default_factory=set)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core import limits
@@ -24,6 +23,7 @@ from pistage.core.values.nodes import (
 )
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
+from pistage.value import Frozen, replace
 
 _VARIABLE = re.compile(rf"{PARAMETER_PREFIX}[A-Z0-9_]+")
 _COMPARED_MAX: Final = 20  # unknown names: each is compared with up to a thousand known ones
@@ -33,8 +33,7 @@ _WORDS: Final = frozenset(When)
 Note = Callable[[SourcePosition, str, str, str], None]
 
 
-@dataclass(frozen=True, slots=True)
-class UsedParameters:
+class UsedParameters(Frozen, kw_only=False):
     """Parameters used by name (`{{ .repo }}`, or declared), and variables read (PISTAGE_PARAM_REPO)."""
 
     names: frozenset[str]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from math import isfinite
 from typing import TYPE_CHECKING
 
@@ -13,6 +12,7 @@ from pistage.core.values.json_writer import has_exact_json
 from pistage.core.values.parameters import value_of
 from pistage.core.values.scalars import Boolean, Number, ScalarKind, kind_of, scalar_value
 from pistage.core.values.text import strip_invisible
+from pistage.value import Frozen
 
 if TYPE_CHECKING:
     from jinja2 import nodes
@@ -52,8 +52,7 @@ class TemplateError(Exception):
         self.code = code
 
 
-@dataclass(frozen=True, slots=True)
-class Expression:
+class Expression(Frozen, kw_only=False):
     """A checked expression, and the names that it uses."""
 
     tree: nodes.Expr
@@ -61,8 +60,7 @@ class Expression:
     guarded: frozenset[str]  # names that may have no value: `| default(…)`, `is defined`
 
 
-@dataclass(frozen=True, slots=True)
-class MissingParameter:
+class MissingParameter(Frozen, kw_only=False):
     """A parameter without a value, by its name in the template."""
 
     name: str

@@ -6,12 +6,12 @@ The provider tells of groups only at a login, so nobody learns here when a perso
 from __future__ import annotations
 
 import sqlite3
-from dataclasses import replace
 from typing import Final
 
 from pistage.core.access import Account
 from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
+from pistage.value import replace
 
 _AT_ONCE: Final = 500  # users in one command, which blocks every master
 #: The strict projects: that of ?1, or all for NULL.

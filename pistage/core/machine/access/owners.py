@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from pistage.core.access import Account, Role
 from pistage.core.machine.access import rows
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.secrets import SecretRule
+from pistage.value import Frozen, replace
 
 #: The columns, as `table.column`, that say whose account a row is a part of. Such rows go with their user.
 OF_ACCOUNT: Final = (
@@ -85,8 +85,7 @@ ORDER BY 2, 1, 3, 4
 _DEMANDING: Final = "SELECT project, name, rule FROM secret WHERE INSTR(rule, ?) ORDER BY project, name"
 
 
-@dataclass(frozen=True, slots=True)
-class Dependent:
+class Dependent(Frozen, kw_only=False):
     """A thing that stops when its maker loses the role that it `needs`. `project` is "" for the whole cluster."""
 
     kind: DependentKind

@@ -5,7 +5,6 @@ So the old name stays theirs for good: they answer to it in approvals, and nobod
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from pistage.core import codec
@@ -14,6 +13,7 @@ from pistage.core.access import refuse_bad_user_name
 from pistage.core.approvals import Approver
 from pistage.core.machine.access import accounts, owners, rows
 from pistage.core.machine.outcome import Transaction
+from pistage.value import replace
 
 _APPROVERS: Final = "SELECT run_id, position, approver FROM approval WHERE decided_by = ? ORDER BY run_id, position"
 _TOKENS: Final = f"SELECT digest FROM token WHERE user = ?1 OR {owners.HAS_SEEN.format('token')} ORDER BY digest"

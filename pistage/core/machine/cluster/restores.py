@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sqlite3
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core import codec
@@ -17,6 +16,7 @@ from pistage.core.machine.runs import attempts, cancellation, legs, outputs, sto
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.retention import Drop
+from pistage.value import Frozen
 
 _HIGHEST: Final = f"""
 SELECT COALESCE(MAX(number), 0) FROM (
@@ -39,8 +39,7 @@ WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY
 _POST_AGAIN: Final = f"UPDATE commit_status SET is_final = 0, posted = '' WHERE event != 'tag' AND {IS_AT_HEAD}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RestoreMark:
+class RestoreMark(Frozen):
     """A restore `at` some time of a state whose last change was at `state_at`; both in milliseconds UTC."""
 
     at: int

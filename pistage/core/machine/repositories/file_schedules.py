@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 from posixpath import splitext
 from typing import Final
@@ -20,6 +19,7 @@ from pistage.core.machine.triggers import schedules
 from pistage.core.repositories.commits import ENDINGS, StoredCommit
 from pistage.core.repositories.pushes import Causes
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 _OWN: Final = "SELECT definition, id, name, file, spec FROM schedule WHERE repository_id = ? ORDER BY id"
 _IS_TAKEN: Final = "SELECT 1 FROM schedule WHERE project = ? AND name = ?"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
@@ -10,6 +9,7 @@ from pistage.core import codec
 from pistage.core.machine.outcome import Transaction
 from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 #: The columns for `StoredRepository.of`.
 COLUMNS: Final = (
@@ -26,8 +26,7 @@ class RepositoryStanding(StrEnum):
     REPLACED = "replaced"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredRepository:
+class StoredRepository(Frozen):
     """A row of the table `repository`."""
 
     id: str

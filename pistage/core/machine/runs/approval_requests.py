@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sqlite3
 from collections.abc import Collection, Iterable
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
@@ -26,6 +25,7 @@ from pistage.core.plans.plan import Task
 from pistage.core.plans.secrets import SecretRule
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 #: Whether a user is a person.
 HAS_PEOPLE: Final = f"SELECT EXISTS (SELECT 1 FROM user WHERE kind <> '{UserKind.SERVICE}')"

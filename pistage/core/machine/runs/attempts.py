@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import sqlite3
-from dataclasses import replace
 from typing import assert_never
 
 from pistage.core import codec, limits
@@ -20,6 +19,7 @@ from pistage.core.model import Result, State, StreamEnd, check_transition
 from pistage.core.plans.changes import with_more_memory
 from pistage.core.plans.plan import Backoff, FailureClass, Task
 from pistage.errors import PistageError
+from pistage.value import replace
 
 
 def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:

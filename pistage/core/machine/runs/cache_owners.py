@@ -9,13 +9,13 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 
 from pistage.core.commands import versions
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
 from pistage.core.plans.secrets import secret_uses_in
+from pistage.value import Frozen
 
 #: How the `action` of an owner begins that is a digest.
 APART: Final = "apart:"
@@ -34,8 +34,7 @@ WHERE attempt.id = ?
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CacheOwner:
+class CacheOwner(Frozen):
     """Who stores a cache. `action` is the SHA-256 of the action that the run is, or of those that ask for secrets.
 
     Where an approval or an action that is not accepted sets the task apart, it is a digest of that, too.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-from dataclasses import replace
 from typing import Final
 
 from pistage.core import codec, limits
@@ -13,6 +12,7 @@ from pistage.core.debugged import DebugMark, mark_in
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 _LIVE: Final = "SELECT 1 FROM attempt WHERE id = ? AND run_id = ? AND state = 'running'"
 _TITLE: Final = "SELECT name || '#' || number FROM run WHERE id = ?"

@@ -6,14 +6,13 @@ These are pure functions; `runs` and `submissions` write the results.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
 
 from pistage.core.model import State
 from pistage.core.plans.plan import When
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True)
-class PendingTask:
+class PendingTask(Frozen, kw_only=False):
     """A pending task, and the tasks that it waits for."""
 
     position: int
@@ -22,8 +21,7 @@ class PendingTask:
     run_when: When
 
 
-@dataclass(frozen=True, slots=True)
-class Transition:
+class Transition(Frozen, kw_only=False):
     """The transition of a pending task to `to`, with a reason if it is skipped."""
 
     position: int

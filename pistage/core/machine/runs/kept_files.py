@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import astuple
 from typing import Final, assert_never
 
 from pistage.core import commands as c
@@ -12,6 +11,7 @@ from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.model import INSTANT_MAX
+from pistage.value import astuple
 
 _PUT_ARTIFACT: Final = """
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until)

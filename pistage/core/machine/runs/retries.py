@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-from dataclasses import replace
 
 from pistage.core import codec
 from pistage.core import commands as c
@@ -17,6 +16,7 @@ from pistage.core.machine.runs.submissions import earlier_answer, remember_answe
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 
 _SOURCE = """
 SELECT project, name, number, state, plan, started_by, is_untrusted, stranger, repository_id FROM run WHERE id = ?

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.core import codec, limits
@@ -16,6 +15,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.model import Starter
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories.pushes import Causes, ForgeAccount
+from pistage.value import Frozen, replace
 
 _KIND: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), NULL)"
 _STARTED: Final = f"""
@@ -31,8 +31,7 @@ FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND sc
 _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND owner != ?"
 
 
-@dataclass(frozen=True, slots=True)
-class Starters:
+class Starters(Frozen, kw_only=False):
     """The `names` of users and logins, and why there may be others that are `unknown`; "" if there are none."""
 
     names: frozenset[str]

@@ -1,7 +1,6 @@
 """Creates runs, one or many in one command, with their tasks in their initial states.
 
-Runs that share a plan also share its prepared rows, so each further run costs only the inserts. That also holds for
-later commands with the same object as their plan.
+Runs that share a plan also share its prepared rows, so each further run costs only the inserts.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -18,7 +16,7 @@ from pistage.core.commands import versions
 from pistage.core.demand import demands_of
 from pistage.core.machine import commit_statuses, meta, notices, task_results
 from pistage.core.machine.masters import command_version
-from pistage.core.machine.outcome import ReleaseRun, Transaction, WrittenRun
+from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
 from pistage.core.machine.runs import concurrency as groups
 from pistage.core.machine.runs import strangers
@@ -28,9 +26,9 @@ from pistage.core.machine.runs.queued_tasks import expiry
 from pistage.core.machine.runs.starters import note_schedule
 from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.git import GitFacts
-from pistage.core.plans.plan import Concurrency, Overflow, Plan, Task, When
-from pistage.core.recent import Recent
+from pistage.core.plans.plan import Concurrency, Plan, Task, When
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, field, replace
 
 _FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
 
@@ -58,12 +56,9 @@ _REMEMBER_REQUEST = """
 INSERT INTO request (key, sha256, at, runs) VALUES (?, ?, ?, ?)
 ON CONFLICT (key) DO UPDATE SET sha256 = excluded.sha256, at = excluded.at, runs = excluded.runs
 """
-# By the identity of the plan, which a draft keeps alive: equal plans may differ in their JSON, as 1 and 1.0 do.
-_drafts: Recent[Draft] = Recent(limits.RECENT_PLANS_BYTES_MAX)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Origin:
+class Origin(Frozen):
     """The owner, document and trigger of new runs."""
 
     project: str
@@ -161,9 +156,6 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     if origin.repository_id is not None:
         tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
     tx.db.executemany(_INSERT_TASK, task_rows)
-    if len(made) == 1 and _stays_as_written(made[0][2]):
-        tasks = tuple(dict(zip(_TASK_COLUMNS, row, strict=True)) for row in task_rows)
-        tx.written = WrittenRun(dict(zip(_RUN_COLUMNS, run_rows[0], strict=True)), tasks)
     for run_id, number, draft in made:
         tx.changes.extend([TaskQueued(_waiting(origin, tx.at, run_id, draft, task)) for task in draft.queued])
         tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
@@ -185,12 +177,6 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
 def _confined(tx: Transaction, project: str, draft: Draft) -> Draft:
     plan, notes = strangers.confined(tx.db, project, draft.plan)
     return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
-
-
-def _stays_as_written(draft: Draft) -> bool:
-    """Whether the command adds nothing to the first rows of a run: no notice, no repository, no cancellation."""
-    cancels = draft.concurrency is not None and draft.concurrency.overflow is Overflow.CANCEL_OLD
-    return not (draft.state.is_terminal or cancels) and draft.plan.git is None
 
 
 def remember_answer(
@@ -221,8 +207,7 @@ def _numbered(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) 
     return numbered
 
 
-@dataclass(frozen=True, slots=True)
-class _Queued:
+class _Queued(Frozen, kw_only=False):
     """A task that is queued from the start."""
 
     position: int
@@ -232,8 +217,7 @@ class _Queued:
     timeout_ms: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class Draft:
+class Draft(Frozen, kw_only=False):
     """The common part of all runs that are made of one plan."""
 
     plan: Plan
@@ -303,14 +287,6 @@ def _limit_of(concurrency: Concurrency | None) -> int:
 def draft_of(tx: Transaction, plan: Plan) -> Draft:
     """Prepare a plan for runs that are made in this transaction."""
     is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
-    key = (id(plan), is_plain)
-    if (draft := _drafts.get(key)) is None:
-        draft = _new_draft(plan, is_plain=is_plain)
-        _drafts.keep(key, draft, len(draft.head) + sum(len(str(row[-1])) for _, row in draft.tasks))
-    return draft
-
-
-def _new_draft(plan: Plan, *, is_plain: bool) -> Draft:
     states = {task.name: State.PENDING for task in plan.tasks}
     needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
     moved = {move.name: move for move in _first_moves(plan, states, needs)}

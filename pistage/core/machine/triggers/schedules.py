@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
 from pistage.core import codec, limits
@@ -20,6 +19,7 @@ from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
 from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, replace
 
 _OVERFLOW: Final = {
     Overlap.SKIP: Overflow.REFUSE,
@@ -210,8 +210,7 @@ def own_group(name: str, overlap: Overlap) -> Concurrency:
     return Concurrency(group=f"schedule {name}", limit=1, overflow=_OVERFLOW[overlap])
 
 
-@dataclass(frozen=True, slots=True)
-class _Known:
+class _Known(Frozen, kw_only=False):
     id: str
     project: str
     name: str

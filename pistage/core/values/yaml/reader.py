@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core.values.nodes import ListNode, MapNode, Node, Path, ScalarNode, SourcePosition, UnreadableError
@@ -15,6 +14,7 @@ from pistage.core.values.yaml.anchors import merge
 from pistage.core.values.yaml.flow_collections import FlowReader
 from pistage.core.values.yaml.repairs import RepairRemark, deeper_keys, repaired
 from pistage.core.values.yaml.rows import BLANK, INDENT, skip_blanks
+from pistage.value import Frozen
 
 #: A key on one row, with its colon.
 _KEY: Final = re.compile(
@@ -28,8 +28,7 @@ _DIRECTIVE: Final = re.compile(r"%[A-Z]+[ \t]")
 _NOT_PLAIN: Final = frozenset("-?:,[]{}#&*!|>'\"%@`")
 
 
-@dataclass(frozen=True, slots=True)
-class YamlText:
+class YamlText(Frozen, kw_only=False):
     """A document: its tree (None if empty), remarks for warnings, and its text after repairs (None if unchanged)."""
 
     root: Node | None

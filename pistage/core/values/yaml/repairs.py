@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from pistage.core.values.nodes import SourcePosition
+from pistage.value import Frozen
 
 _TEMPLATE = re.compile(r"\{\{.*?\}\}")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RepairRemark:
+class RepairRemark(Frozen):
     """A warning about a document that can be read."""
 
     place: SourcePosition
@@ -24,7 +23,6 @@ class RepairRemark:
     hint: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Repair(RepairRemark):
     """A warning with the change that makes the document valid.
 

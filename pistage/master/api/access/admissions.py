@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import secrets
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import TYPE_CHECKING, Any, Final
 
@@ -32,6 +31,7 @@ from pistage.master.state.queries.admission_queries import ID_CHARS
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of
 
 if TYPE_CHECKING:
@@ -40,8 +40,7 @@ if TYPE_CHECKING:
 _SECRET_BYTES: Final = 32
 
 
-@dataclass
-class AdmissionHandlers:
+class AdmissionHandlers(Mutable, kw_only=False):
     """Handlers of invitations."""
 
     replica: Replica

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -34,13 +33,13 @@ from pistage.master.repositories.witness import ask_who_pushed
 from pistage.master.state.queries import approval_queries, run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _EXPECTED: Final = '{"task": name, "reject": false, "with": {…}, "comment": text}'
 _CURSOR: Final = re.compile(r"([0-9a-z]{26})-([0-9]{1,9})")
 
 
-@dataclass
-class ApprovalHandlers:
+class ApprovalHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/approvals, and of the decision on one."""
 
     replica: Replica

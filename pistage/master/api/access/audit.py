@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Final
 
@@ -28,14 +27,14 @@ from pistage.master.state.timestamps import FOREVER, rfc3339
 from pistage.master.web import http
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, replace
 
 _CURSOR: Final = re.compile(r"([0-9]{1,15})-([0-9]{1,18})")
 #: The action after which a project's name may be that of another project.
 PROJECT_REMOVED: Final = "projects.remove"
 
 
-@dataclass
-class AuditHandlers:
+class AuditHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/audit, and of the rows that other masters send."""
 
     replica: Replica

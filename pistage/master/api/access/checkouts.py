@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any
 
@@ -26,12 +25,12 @@ from pistage.master.state.queries.repositories import checkout_queries, reposito
 from pistage.master.web import http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest, GitRemote
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 
-@dataclass
-class CheckoutHandlers:
+class CheckoutHandlers(Mutable, kw_only=False, dict=True):
     """The handler of /agent/v1/checkouts."""
 
     replica: Replica

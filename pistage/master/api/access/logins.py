@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import secrets
-from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
@@ -27,19 +26,21 @@ from pistage.master.group.members import Members
 from pistage.master.group.replica import Replica
 from pistage.master.logins import proofs
 from pistage.master.logins.known import Logins
-from pistage.master.sso.provider import IdentityProvider
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, browser, http
 from pistage.master.web.caller import TOKEN_PREFIX, Credential, CredentialKind
 from pistage.master.web.permissions import Permission, visible_projects
+from pistage.value import Mutable
+
+if TYPE_CHECKING:
+    from pistage.master.sso.provider import IdentityProvider
 
 _SECRET_BYTES: Final = 32
 _NOT_STORED: Final = {"Cache-Control": "no-store"}
 _SHOWN: Final = '{"user", "password"}, {"token": the cluster\'s} or {"code": of a link}'
 
 
-@dataclass
-class LoginHandlers:
+class LoginHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/session."""
 
     replica: Replica

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Any
 
@@ -25,10 +24,10 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import account_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, replace
 
 
-@dataclass
-class MemberHandlers:
+class MemberHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/members."""
 
     replica: Replica

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from aiohttp import web
@@ -11,6 +10,7 @@ from aiohttp import web
 from pistage.api_types.projects import ListedProject, PurgedRuns, Strictness
 from pistage.api_types.requests.projects import ProjectBody
 from pistage.config import MasterConfig
+from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT, refuse_bad_project_name
 from pistage.core.commands import PutProject, RemoveProject
 from pistage.errors import Code, PistageError
@@ -24,6 +24,7 @@ from pistage.master.state.queries.access import project_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.caller import Caller
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, replace
 
 _EXPECTED: Final = (
     '{"is_public": boolean, "is_strict": boolean, "uses_shared_agents": boolean,'
@@ -32,8 +33,7 @@ _EXPECTED: Final = (
 _PURGES_MAX: Final = 10  # commands of one request, which must be answered within seconds
 
 
-@dataclass
-class ProjectHandlers:
+class ProjectHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/projects."""
 
     replica: Replica
@@ -128,7 +128,7 @@ class ProjectHandlers:
         )
         return [
             {"name": name, "role": caller.role_in(name), "is_configured": name in self.settings.projects}
-            | asdict(settings[name])
+            | codec.to_plain(type(settings[name]), settings[name])
             | {"used": used[name]}
             for name in names
         ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from functools import partial
 from sqlite3 import Row
 from typing import Any, Final
@@ -30,14 +29,14 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 from pistage.wire.secrets import REGISTRY_LOGIN_PATH, RegistryLogin, RegistryLoginRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 _EXPECTED: Final = '{"username": text, "password": text, "untrusted": false}'
 
 
-@dataclass
-class RegistryHandlers:
+class RegistryHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/registries, and the one for agents."""
 
     replica: Replica

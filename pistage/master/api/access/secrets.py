@@ -6,7 +6,6 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
 from functools import partial
 from sqlite3 import Row
 from typing import Any, Final
@@ -44,6 +43,7 @@ from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
 from pistage.predefined import predefined_actions
+from pistage.value import Mutable, replace
 from pistage.wire.secrets import (
     SECRETS_OF_MANY_PATH,
     SECRETS_PATH,
@@ -63,8 +63,7 @@ _AUDITED_AT_ONCE: Final = 2_000  # rows of one request; the other attempts ask f
 _GIVEN_AT_ONCE: Final = 1  # many attempts may begin together, and the leader has heartbeats to answer between them
 
 
-@dataclass
-class AgentSecretHandlers:
+class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
     """Handlers for agents."""
 
     replica: Replica
@@ -117,8 +116,7 @@ class AgentSecretHandlers:
         return web.Response(body=pack_fields(ManyGivenSecrets(values=given)), content_type="application/msgpack")
 
 
-@dataclass
-class IssuerHandlers:
+class IssuerHandlers(Mutable, kw_only=False):
     """Handlers for those who check identity tokens. They hold nothing secret, and anybody may ask."""
 
     id_tokens: IdTokenSigner
@@ -134,8 +132,7 @@ class IssuerHandlers:
         return http.answer(await self.id_tokens.load_public_keys())
 
 
-@dataclass
-class SecretHandlers:
+class SecretHandlers(Mutable, kw_only=False, dict=True):
     """Handlers under /api/v1/secrets."""
 
     replica: Replica

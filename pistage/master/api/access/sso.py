@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import logging
 import shlex
-from dataclasses import dataclass, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from aiohttp import hdrs, web
 from yarl import URL
@@ -24,10 +23,14 @@ from pistage.master.group.replica import Replica
 from pistage.master.logins.known import Logins
 from pistage.master.sso import flows, roles
 from pistage.master.sso.claims import ProviderUser
-from pistage.master.sso.provider import CALLBACK_PATH, IdentityProvider
+from pistage.master.sso.flows import CALLBACK_PATH
 from pistage.master.state.queries.access import sso_queries
 from pistage.master.web import browser, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, replace
+
+if TYPE_CHECKING:
+    from pistage.master.sso.provider import IdentityProvider
 
 log = logging.getLogger(__name__)
 
@@ -35,8 +38,7 @@ _LOGIN_PATH: Final = "/api/v1/sso/login"
 _COOKIE: Final = "pistage_sso"
 
 
-@dataclass
-class SsoHandlers:
+class SsoHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/sso."""
 
     settings: MasterConfig

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from aiohttp import web
@@ -28,6 +27,7 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, browser, http
 from pistage.master.web.caller import digest_of_token, new_token
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, field
 
 _TOKEN_NAME: Final = "pistage login"
 _ASK_EVERY_S: Final = 1.0
@@ -35,8 +35,7 @@ _NOT_STORED: Final = {"Cache-Control": "no-store"}
 T = TypeVar("T", bound=Body)
 
 
-@dataclass
-class TerminalLoginHandlers:
+class TerminalLoginHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/session/token and /api/v1/device-logins."""
 
     replica: Replica
@@ -44,7 +43,7 @@ class TerminalLoginHandlers:
     logins: Logins
     directory: Directory
     passwords: Passwords
-    _codes: DeviceCodes = field(default_factory=DeviceCodes, init=False)
+    _codes: DeviceCodes = field(default_factory=DeviceCodes)
 
     @Route(
         "POST",

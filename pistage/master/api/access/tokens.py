@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Final
 
@@ -27,6 +26,7 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.caller import TOKEN_PREFIX, digest_of_token, new_token
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, replace
 
 _EXPECTED: Final = '{"user": name, "project": name, "role": role, "age_s": seconds, "name": text}, or nothing'
 _CLUSTER_TOKEN: Final[ListedToken] = {
@@ -42,8 +42,7 @@ _CLUSTER_TOKEN: Final[ListedToken] = {
 }
 
 
-@dataclass
-class TokenHandlers:
+class TokenHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/tokens."""
 
     replica: Replica

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Any, Final, cast
 
@@ -30,6 +29,7 @@ from pistage.master.state.queries import notification_queries, webhook_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.web import http
 from pistage.master.web.caller import CALLER, digest_of_token, new_token
+from pistage.value import Frozen, replace
 
 _SECRET_BYTES: Final = 32
 #: The kinds that get a new credential, with the action of that in the audit trail.
@@ -49,8 +49,7 @@ async def answer_dependents(replica: Replica, before: Account, after: Account | 
     return http.answer(UserDependents(items=items))
 
 
-@dataclass(frozen=True, slots=True)
-class DependentTransfer:
+class DependentTransfer(Frozen, kw_only=False):
     """A request that removes a user or a role, and names an heir."""
 
     replica: Replica

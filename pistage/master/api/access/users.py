@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import json
 import secrets
-from dataclasses import dataclass
 from sqlite3 import Row
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
@@ -40,20 +39,22 @@ from pistage.master.api.request_keys import digest_of_request
 from pistage.master.group.replica import Replica
 from pistage.master.logins.known import Logins
 from pistage.master.secrets.credentials import Credentials
-from pistage.master.sso.provider import IdentityProvider
 from pistage.master.sso.roles import subject_of
 from pistage.master.state.queries.access import account_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, browser, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
+
+if TYPE_CHECKING:
+    from pistage.master.sso.provider import IdentityProvider
 
 _SECRET_BYTES: Final = 32
 _EXPECTED: Final = '{"kind": "local" or "service", "is_operator": false, "password": text}, or nothing'
 _LINK: Final = '{"forge": URL, "account_id": text, "login": text}, or {"subject": text}'
 
 
-@dataclass
-class UserHandlers:
+class UserHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/users."""
 
     replica: Replica

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any
 
@@ -25,10 +24,10 @@ from pistage.master.state.queries import agent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 
-@dataclass
-class AgentHandlers:
+class AgentHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/agents, and of the sessions of agents."""
 
     replica: Replica

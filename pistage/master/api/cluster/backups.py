@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from contextlib import closing
-from dataclasses import dataclass
 from typing import Final
 
 from aiohttp import web
@@ -29,13 +28,13 @@ from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 from pistage.wire.restores import RESTORE_PATH
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 
 
-@dataclass
-class BackupHandlers:
+class BackupHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/cluster/backup and /api/v1/cluster/confirm."""
 
     replica: Replica

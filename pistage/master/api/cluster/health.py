@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import Final, Literal
 
 from aiohttp import web
@@ -20,6 +19,7 @@ from pistage.master.output.sealer import Sealer
 from pistage.master.state.queries import cluster_queries
 from pistage.master.triggers.inbox import Inbox
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _STATES: Final[dict[Literal["run", "task", "agent"], Iterable[str]]] = {
     "run": State,
@@ -28,8 +28,7 @@ _STATES: Final[dict[Literal["run", "task", "agent"], Iterable[str]]] = {
 }
 
 
-@dataclass
-class HealthHandlers:
+class HealthHandlers(Mutable, kw_only=False):
     """Handlers of /livez, /readyz and /metrics."""
 
     replica: Replica

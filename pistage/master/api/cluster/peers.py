@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field, replace
 
 from aiohttp import web
 
@@ -22,12 +21,12 @@ from pistage.master.state.checksums import DamagedError
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, field, replace
 
 _FIRST_SCHEMA = 7  # of the first release, whose masters do not send their schema
 
 
-@dataclass
-class PeerHandlers:
+class PeerHandlers(Mutable, kw_only=False):
     """Handlers under /raft/v1."""
 
     replica: Replica
@@ -36,7 +35,7 @@ class PeerHandlers:
     snapshots: Snapshots
     logins: Logins
     replication: OutputReplication
-    _offering: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _offering: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", HELLO_PATH, Permission.PEER, By.THIS_MASTER)
     @summary("Answer with the hello of this master: its id, its group and its versions.")

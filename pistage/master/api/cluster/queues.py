@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Any, Final
 
 from aiohttp import web
@@ -20,13 +19,13 @@ from pistage.master.group.replica import Replica
 from pistage.master.state.queries import scheduler_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 #: The same names as in definitions; a test compares them.
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 
 
-@dataclass
-class QueueHandlers:
+class QueueHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/queues."""
 
     replica: Replica

@@ -7,11 +7,9 @@ import hashlib
 import json
 import shutil
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Any, BinaryIO
 
 from aiohttp import web
-from pydantic import ValidationError
 
 from pistage import __version__
 from pistage.api_types.cluster import ClusterAnswer, Leader, RemovedMaster
@@ -37,10 +35,10 @@ from pistage.master.state.queries.restore_queries import unconfirmed_restore
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, field
 
 
-@dataclass
-class ClusterHandlers:
+class ClusterHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/cluster."""
 
     replica: Replica
@@ -53,7 +51,7 @@ class ClusterHandlers:
     audit: AuditTrail
     refuse_unless_space: Callable[[], None]
     #: One copy at a time: the few threads also resolve the names of masters.
-    _copying: asyncio.Lock = field(default_factory=asyncio.Lock, init=False)
+    _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each", answers={200: ClusterAnswer})
     @summary("""Show the masters as this one sees them, and its own state. Only the leader knows how far each
@@ -220,7 +218,7 @@ def _reference_in(body: bytes) -> str:
     """The master that the body names, "" if it names none."""
     try:
         return MasterBody.model_validate(json.loads(body or b"{}")).master
-    except (ValueError, ValidationError, RecursionError):
+    except (ValueError, RecursionError):
         raise PistageError(Code.INVALID, "the body names no master", hint='send {"master": id or URL}') from None
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from itertools import islice, zip_longest
 from typing import Final
 
@@ -18,6 +17,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.feed.encoding import SCHEDULE_ID, encode_changes, for_visitor
 from pistage.master.api.feed.recent_changes import ChangedThing, FeedPosition, RecentChange, RecentChanges
 from pistage.master.group.replica import Replica
+from pistage.value import Frozen
 
 _PACE_S: Final = 0.25  # between two events of a busy run
 _PACE_OF_EACH_S: Final = 0.001  # with so much more time for each listener, all of them cost a few percent of a core
@@ -27,24 +27,21 @@ _BATCHES_KEPT: Final = 64
 _WOKEN_AT_ONCE: Final = 32
 
 
-@dataclass(frozen=True, slots=True)
-class FeedBatch:
+class FeedBatch(Frozen, kw_only=False):
     """Events for a listener as they are sent, and its position after them."""
 
     events: bytes
     position: FeedPosition
 
 
-@dataclass(frozen=True, slots=True)
-class FeedStatus:
+class FeedStatus(Frozen, kw_only=False):
     """Who leads, and whether what this master says may be old."""
 
     leader: str | None
     is_stale: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Audience:
+class Audience(Frozen):
     """What a listener is told of: its project, of that only the runs if it `is_visitor`, and maybe the cluster."""
 
     project: str

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final, NamedTuple
 
 from pistage.core import limits
+from pistage.value import Mutable
 
 _CHANGES_MAX: Final = 8_192
 _BYTES_MAX: Final = 16 * limits.MIB  # of the events that are encoded already
@@ -28,8 +28,7 @@ class ChangedThing(NamedTuple):
     project: str = ""
 
 
-@dataclass(slots=True)
-class RecentChange:
+class RecentChange(Mutable, kw_only=False):
     """The last change of a thing. `event` is None until somebody needs it, and b"" if there is nothing to say."""
 
     number: int

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
 
 from aiohttp import web
 
@@ -20,10 +19,10 @@ from pistage.master.api.output.streaming import SlicedResponse
 from pistage.master.group.replica import Replica
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 
-@dataclass
-class FeedHandlers:
+class FeedHandlers(Mutable, kw_only=False):
     """The handler of /api/v1/events."""
 
     replica: Replica

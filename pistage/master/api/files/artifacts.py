@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
 
@@ -29,6 +28,7 @@ from pistage.master.state.queries.artifact_queries import StoredArtifact
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 from pistage.wire.bundles import BundleEntry
 
 ENTRIES_MAX: Final = 10_000  # in an answer
@@ -36,8 +36,7 @@ _KINDS: Final = ("file", "directory", "link")
 _SLASHES: Final = 8  # before the path: /api/v1/runs/ID/artifacts/TASK/NAME/PATH
 
 
-@dataclass
-class ArtifactHandlers:
+class ArtifactHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/runs/{id}/artifacts."""
 
     replica: Replica

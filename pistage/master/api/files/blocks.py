@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from dataclasses import dataclass
 from typing import Final
 
 from aiohttp import web
@@ -22,6 +21,7 @@ from pistage.master.state.queries import file_queries
 from pistage.master.web import http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 from pistage.wire.stored_files import (
     CacheRequest,
     FoundCache,
@@ -36,8 +36,7 @@ _PACKED: Final = "application/msgpack"
 _TRANSFER_S: Final = limits.REQUEST_HEADER_TIMEOUT_S + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 
 
-@dataclass
-class AgentFileHandlers:
+class AgentFileHandlers(Mutable, kw_only=False):
     """Handlers for agents. One with the cluster's token may have any block, an invited one those of its own tasks."""
 
     replica: Replica
@@ -102,8 +101,7 @@ class AgentFileHandlers:
         return web.Response(body=pack_fields(answer), content_type=_PACKED)
 
 
-@dataclass
-class PeerBlockHandlers:
+class PeerBlockHandlers(Mutable, kw_only=False):
     """Handlers for other masters: only what is on this master's own disk."""
 
     replica: Replica

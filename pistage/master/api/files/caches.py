@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -21,13 +20,13 @@ from pistage.master.state.queries import file_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _KEY: Final = tuple[str, str, int, str, str, str, str, str, str]  # of a row, with which it begins
 _KEY_COLUMNS: Final = 9
 
 
-@dataclass
-class CacheHandlers:
+class CacheHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/caches."""
 
     replica: Replica

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import mimetypes
-from dataclasses import dataclass
 from typing import Final, assert_never
 from urllib.parse import quote, unquote_to_bytes
 
@@ -21,6 +20,7 @@ from pistage.master.group.replica import Replica
 from pistage.master.state.queries import artifact_queries
 from pistage.master.web.caller import NOBODY, Caller
 from pistage.master.web.permissions import Permission, refuse_unless_permitted
+from pistage.value import Mutable
 from pistage.wire.bundles import FileKind
 
 #: The page has no origin: it cannot read or ask anything as the one who looks at it.
@@ -38,8 +38,7 @@ _SHOWN: Final = {"text/html": str, **TEXT, **BYTES}  # and whatever else a repor
 _TYPES: Final = mimetypes.MimeTypes()  # without those of the machine: all masters answer the same
 
 
-@dataclass
-class ShownFileHandlers:
+class ShownFileHandlers(Mutable, kw_only=False):
     """The handler of /files/{ticket}/{path}."""
 
     replica: Replica

@@ -11,13 +11,13 @@ import hashlib
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import StrEnum, auto
 from typing import Final
 
 from pistage.core.access import ANONYMOUS
 from pistage.errors import Code, PistageError
 from pistage.master.web.caller import Caller
+from pistage.value import Frozen
 
 _HOUR_MS: Final = 3_600_000
 _HOURS: Final = 12
@@ -34,8 +34,7 @@ class HolderKind(StrEnum):
     NOTHING = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class TicketHolder:
+class TicketHolder(Frozen, kw_only=False):
     """Who has asked for a ticket, and in which project. `digest` is that by which the state knows the credential."""
 
     kind: HolderKind

@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 import re
 import types
-from dataclasses import is_dataclass
-from typing import Any, Final, NotRequired, Union, get_args, get_origin, get_type_hints, is_typeddict
-
-from pydantic import TypeAdapter
+from typing import Any, Final, Literal, NotRequired, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 from pistage.api_types.definitions import JsonDefinition
 from pistage.core.definition.keys.json_schema import definition_schema
+from pistage.master.api.openapi.value_schemas import value_schema
 
 Schema = dict[str, Any]
 
@@ -54,13 +52,11 @@ class Components:
     def _named(self, kind: Any) -> Schema:
         if kind is JsonDefinition:
             return self._definition()
+        if get_origin(kind) is Literal:
+            return {"type": "string", "enum": list(get_args(kind))}
         if is_typeddict(kind):
             return self._shape(kind)
-        is_answer = is_dataclass(kind)
-        made = TypeAdapter(kind).json_schema(
-            mode="serialization" if is_answer else "validation", ref_template=f"{_PLACE}{kind.__name__}.{{model}}"
-        )
-        return self._with_parts_apart(kind.__name__, made)
+        return self._with_parts_apart(kind.__name__, value_schema(kind, f"{_PLACE}{kind.__name__}."))
 
     def _shape(self, kind: Any) -> Schema:
         properties: dict[str, Schema] = {}

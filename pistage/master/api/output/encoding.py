@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import aclosing
-from dataclasses import replace
 from typing import Final
 
 from pistage.core import limits
@@ -15,6 +14,7 @@ from pistage.master.output.reading.files import OutputFiles
 from pistage.master.output.reading.lines import PART_BYTES, LineSpan, parts_of, whole_characters
 from pistage.master.output.reading.selection import StreamSelection
 from pistage.master.output.reading.walk import OutputPiece
+from pistage.value import replace
 
 _PART_BYTES: Final = 8 * limits.KIB  # of a piece in an event: usually its JSON fits into a slice then
 

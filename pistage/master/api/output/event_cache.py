@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
@@ -20,6 +19,7 @@ from pistage.master.output.reading.gaps import MissingOutput, missing_of
 from pistage.master.output.reading.selection import OutputQuery, StreamSelection
 from pistage.master.output.reading.walk import LiveRuns, OutputPiece, read_pieces
 from pistage.master.output.run_index import FrameRecord
+from pistage.value import Mutable, field
 
 _PAGE_RECORDS: Final = 64
 _PAGES_LOADED_AT_ONCE: Final = 8
@@ -32,8 +32,7 @@ Gaps = Sequence[tuple[FrameRecord, MissingOutput]]
 Event = tuple[int, bytes]  # the byte of the piece at which it ends, and the event as it is sent
 
 
-@dataclass(slots=True)
-class EventPage:
+class EventPage(Mutable, kw_only=False):
     """Consecutive records of a source, and their events as far as they were needed."""
 
     start: int

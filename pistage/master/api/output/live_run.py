@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 
 from pistage.errors import Code, PistageError
 from pistage.master.api.output.request import OFFSET_MAX
@@ -20,10 +19,10 @@ from pistage.master.output.run_index import FrameRecord, RecordKind
 from pistage.master.output.store import OutputStore
 from pistage.master.state.queries import output_queries, run_queries
 from pistage.master.state.timestamps import rfc3339
+from pistage.value import Frozen, replace
 
 
-@dataclass(frozen=True, slots=True)
-class OutputContext:
+class OutputContext(Frozen, kw_only=False):
     """The parts of a master that know how far the output of a run is."""
 
     replica: Replica
@@ -31,8 +30,7 @@ class OutputContext:
     replication: OutputReplication
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LiveRunStatus:
+class LiveRunStatus(Frozen):
     """Implements `LiveRuns` of `pistage.master.output.reading.walk` for one answer, which `sender` sends.
 
     The methods without a description do what it says there.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 from typing import Final
@@ -17,6 +16,7 @@ from pistage.master.output.reading.pattern import LinePattern
 from pistage.master.output.reading.selection import OutputQuery
 from pistage.master.state.timestamps import FOREVER
 from pistage.master.web import http
+from pistage.value import Frozen, replace
 
 STREAMS: Final = {"stdout": 1, "stderr": 2}
 OFFSET_MAX: Final = http.LAST_EVENT  # bytes, lines or records; beyond any file
@@ -36,8 +36,7 @@ class AnswerFormat(Enum):
     EVENTS = auto()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputOptions:
+class OutputOptions(Frozen):
     """Which output is wanted, and in which format. `by` is the unit of `offset` and `limit`.
 
     `part` is the number of bytes that the client already has of the piece at `offset`.

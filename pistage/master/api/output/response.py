@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -41,6 +40,7 @@ from pistage.master.output.reading.walk import (
 )
 from pistage.master.output.run_index import StreamKey
 from pistage.master.state.timestamps import FOREVER
+from pistage.value import replace
 
 #: The header with the number of lines that there are, of those streams that are asked for.
 LINES: Final = "Pistage-Lines"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 from typing import Final
 
 from aiohttp import web
@@ -29,6 +28,7 @@ from pistage.master.state.queries import output_queries, run_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, field
 
 log = logging.getLogger(__name__)
 
@@ -41,8 +41,7 @@ _CONTENT_TYPES: Final = {
 }
 
 
-@dataclass
-class OutputHandlers:
+class OutputHandlers(Mutable, kw_only=False):
     """The handler of /api/v1/runs/{id}/logs."""
 
     replica: Replica
@@ -51,7 +50,7 @@ class OutputHandlers:
     readers: ReaderResources
     output_context: OutputContext
     #: Why answers broke off, and when (monotonic seconds): their clients ask again at once, and are told then.
-    _unreadable: dict[tuple[str, OutputQuery], tuple[PistageError, float]] = field(default_factory=dict, init=False)
+    _unreadable: dict[tuple[str, OutputQuery], tuple[PistageError, float]] = field(default_factory=dict)
 
     @Route(
         "GET",

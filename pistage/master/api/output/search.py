@@ -9,7 +9,6 @@ import re
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass, replace
 from typing import Final
 
 from aiohttp import web
@@ -34,6 +33,7 @@ from pistage.master.output.reading.selection import StreamSelection
 from pistage.master.state.queries import output_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, Mutable, replace
 
 _RUNS_AT_ONCE: Final = 64  # compared with other masters at the same time
 #: How far the clocks of agents may be off: timestamps of output may be before or after those of its run.
@@ -41,8 +41,7 @@ _CLOCKS_MS: Final = 3_600_000
 _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASCII)
 
 
-@dataclass(frozen=True, slots=True)
-class _Cursor:
+class _Cursor(Frozen, kw_only=False):
     """Where to continue: at a line of a run. `sent` lines with this number were sent: parts around a gap share it."""
 
     run_id: str
@@ -53,8 +52,7 @@ class _Cursor:
         return f"{self.run_id}.{self.line}" + (f".{self.sent}" if self.sent else "")
 
 
-@dataclass(frozen=True, slots=True)
-class _SearchedRun:
+class _SearchedRun(Frozen, kw_only=False):
     """A run whose output is searched."""
 
     id: str
@@ -68,8 +66,7 @@ class _SearchedRun:
         return json.dumps(named, ensure_ascii=False)[1:-1] + ", "
 
 
-@dataclass
-class SearchHandlers:
+class SearchHandlers(Mutable, kw_only=False):
     """The handler of /api/v1/logs."""
 
     replica: Replica

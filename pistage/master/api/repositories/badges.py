@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import hmac
 import html
-from dataclasses import dataclass
 from pathlib import PurePosixPath
 from sqlite3 import Row
 from typing import Final
@@ -23,6 +22,7 @@ from pistage.master.api.views.repositories import badge_key
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries.repositories import head_queries
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _SVG: Final = "image/svg+xml"
 _COLOURS: Final[dict[State | None, str]] = {
@@ -42,8 +42,7 @@ _LABEL_CHARS_MAX: Final = 40
 _CHAR_PX, _MARGIN_PX = 7, 6
 
 
-@dataclass
-class BadgeHandlers:
+class BadgeHandlers(Mutable, kw_only=False):
     """The handler of /badges."""
 
     replica: Replica

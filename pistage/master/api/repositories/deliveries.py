@@ -8,11 +8,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Final
 
 from aiohttp import web
-from pydantic import ValidationError
 
 from pistage.core import codec, limits
 from pistage.core.access import DEFAULT_PROJECT
@@ -40,6 +38,8 @@ from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.signals import Signals
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.validation import InvalidValueError
+from pistage.value import Frozen, Mutable
 
 log = logging.getLogger(__name__)
 
@@ -53,16 +53,14 @@ _MOVING_ACTIONS: Final = frozenset({"", "opened", "reopened", "closed", "edited"
 _WORD_CHARS_MAX: Final = 100
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Wake:
+class _Wake(Frozen):
     repository_id: str
     cause: str
     sender: str
     pushes: tuple[Push, ...] = ()
 
 
-@dataclass
-class ForgeDeliveryHandlers:
+class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
     """Handlers of the deliveries of forges, and of other masters that have received one."""
 
     replica: Replica
@@ -155,7 +153,7 @@ def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
     """None for a delivery that cannot move a head. A large one is not read."""
     payload = ForgePayload()
     if len(delivery.body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
-        with suppress(ValidationError):
+        with suppress(InvalidValueError):
             payload = ForgePayload.model_validate_json(delivery.body)
     if delivery.event == "pull_request" and payload.action not in _MOVING_ACTIONS:
         return None

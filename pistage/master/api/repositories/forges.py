@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -32,12 +31,12 @@ from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _EXPECTED: Final = '{"kind": "gitea", "url": "https://git.example.org", "token": text}'
 
 
-@dataclass
-class ForgeHandlers:
+class ForgeHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/forges."""
 
     replica: Replica

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.api_types.forges import AddedHook
@@ -12,6 +11,7 @@ from pistage.master.api.masters import Masters
 from pistage.master.api.repositories.deliveries import HOOK_PATH
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.web import http
+from pistage.value import Frozen
 
 _DELIVERY_WAIT_S = 10.0
 _TRUST_HINT: Final = (
@@ -20,8 +20,7 @@ _TRUST_HINT: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForgeHook:
+class ForgeHook(Frozen):
     """The hook of a repository at `url`. One with `former_id`, or at one of `former_urls`, is the same hook."""
 
     repository: ForgeRepository

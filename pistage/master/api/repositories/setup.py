@@ -9,7 +9,6 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -50,6 +49,7 @@ from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.signals import Signals
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, Mutable, replace
 
 _EXPECTED: Final = '{"forge": name, "path": "shop/prices"} or {"url": "https://example.org/tools.git"}'
 _POLL_S: Final = 30.0
@@ -59,8 +59,7 @@ _ANSWER_S = 40.0  # for all; a repository that is not read by then is read on
 _REMOVAL_S = 5.0  # for the forge to remove a hook
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Addition:
+class _Addition(Frozen):
     project: str
     name: str
     owner: str
@@ -95,8 +94,7 @@ class _Addition:
         )
 
 
-@dataclass
-class RepositorySetupHandlers:
+class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     """The handlers under /api/v1/repositories that change something."""
 
     settings: MasterConfig

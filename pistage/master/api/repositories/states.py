@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -21,13 +20,13 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories import head_queries
 from pistage.master.web import browser, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _LAST: Final = (1 << 63) - 1  # no time and no number of the state is greater
 _HEAD_CURSOR: Final = re.compile(r"(?P<at>[0-9]{1,18})-(?P<ref>refs/.+)", re.DOTALL)
 
 
-@dataclass
-class RepositoryStateHandlers:
+class RepositoryStateHandlers(Mutable, kw_only=False):
     """The handlers that read under /api/v1/repositories."""
 
     replica: Replica

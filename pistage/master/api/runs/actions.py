@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from functools import cache
 from sqlite3 import Row
 from typing import Any
@@ -42,17 +41,17 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import predefined_actions
+from pistage.value import Mutable, field
 
 
-@dataclass
-class ActionHandlers:
+class ActionHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/actions, /api/v1/lint, /api/v1/plan and /api/v1/schema."""
 
     replica: Replica
     callers: Callers
     given_values: GivenValues
     planner: Planner
-    _about: dict[str, str] = field(default_factory=dict, init=False)  # by SHA-256
+    _about: dict[str, str] = field(default_factory=dict)  # by SHA-256
 
     @Route(
         "PUT",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from typing import Any
 
 from aiohttp import web
@@ -22,12 +21,12 @@ from pistage.master.state.signals import Signals
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _EVENTS_AT_ONCE = 256
 
 
-@dataclass
-class EventHandlers:
+class EventHandlers(Mutable, kw_only=False):
     """The handler of /api/v1/runs/{id}/events."""
 
     replica: Replica

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from aiohttp import web
@@ -18,12 +17,12 @@ from pistage.master.group.replica import Replica
 from pistage.master.state.queries import run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _EXPECTED: Final = '{"task": name, "step": id, "fail": false}'
 
 
-@dataclass
-class HoldHandlers:
+class HoldHandlers(Mutable, kw_only=False):
     """The handler of /api/v1/runs/{id}/resume."""
 
     replica: Replica

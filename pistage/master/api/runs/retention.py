@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, cast
 
 from aiohttp import web
@@ -23,12 +22,12 @@ from pistage.master.output.retention import OutputRetention
 from pistage.master.state.queries import retention_queries, run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _EXPECTED = '{"age_s": seconds or null, "bytes_max": bytes or null, "runs_max": number of runs or null}'
 
 
-@dataclass
-class RetentionHandlers:
+class RetentionHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/retention, and of pins."""
 
     replica: Replica

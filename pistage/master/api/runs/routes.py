@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from aiohttp import web
@@ -54,13 +53,13 @@ from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries import run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, Mutable, replace
 
 _PIPELINES_MAX: Final = 100
 _LAST_RUNS, _LAST_RUNS_MAX = 20, 100
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _RunRequest:
+class _RunRequest(Frozen):
     """A request to make runs. `key` is its Idempotency-Key within the project and owner, `sha256` that of its body."""
 
     project: str
@@ -70,8 +69,7 @@ class _RunRequest:
     sha256: str
 
 
-@dataclass
-class RunHandlers:
+class RunHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/runs."""
 
     replica: Replica
@@ -177,12 +175,8 @@ class RunHandlers:
         warnings = [view(finding) for finding in planned.findings]
         warnings += await missing_secrets(self.replica, [planned.plan], sent.project)
         warnings += await missing_receivers(self.replica, planned.plan.notify, sent.project)
-        if outcome.written is None:
-            status = 201 if outcome.value["is_new"] else 200
-            return await self._answer_run(str(outcome.value["run_id"]), warnings, status=status)
-        async with self.replica.reader.single() as snapshot:
-            run = await runs.show_new_run(snapshot, outcome.written, outcome.index, self.why_waiting)
-        return _answer_with(run, warnings, status=201)
+        status = 201 if outcome.value["is_new"] else 200
+        return await self._answer_run(str(outcome.value["run_id"]), warnings, status=status)
 
     @Route(
         "POST",
@@ -286,7 +280,8 @@ class RunHandlers:
     async def _answer_run(self, run_id: str, warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run = await runs.show_run(snapshot, run_id, self.why_waiting)
-        return _answer_with(run, warnings, status=status)
+        headers = {"Location": http.in_project(f"/api/v1/runs/{run['id']}", run["project"])}
+        return http.answer(run | {"warnings": list(warnings)}, status=status, headers=headers)
 
     async def _answer_batch(self, items: object, warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
@@ -416,8 +411,3 @@ class RunHandlers:
     async def _answer_run_now(self, run_id: str, *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting), status=status)
-
-
-def _answer_with(run: dict[str, Any], warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
-    headers = {"Location": http.in_project(f"/api/v1/runs/{run['id']}", run["project"])}
-    return http.answer(run | {"warnings": list(warnings)}, status=status, headers=headers)

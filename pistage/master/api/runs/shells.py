@@ -6,7 +6,6 @@ import asyncio
 import json
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Final
 
@@ -39,6 +38,7 @@ from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.caller import WITHDRAWN
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 from pistage.wire.shells import AGENT_SHELLS_PATH, MESSAGE_BYTES_MAX, ShellAnswer, ShellFrame, ShellOrder, error_frame
 
 _EXPECTED: Final = '{"task": name, "step": id or name, "command": [words], "terminal": {"rows", "columns", "name"}}'
@@ -46,8 +46,7 @@ _REFUSAL_S: Final = 10.0  # for a client to read it. Other last words may wait b
 _NAMED_MAX: Final = 10
 
 
-@dataclass
-class ShellHandlers:
+class ShellHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/runs/{id}/shells, and of the agents' ends of shells."""
 
     replica: Replica

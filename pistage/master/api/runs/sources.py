@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any
 
@@ -32,10 +31,10 @@ from pistage.master.state.queries.access import dependent_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import examples
+from pistage.value import Mutable
 
 
-@dataclass
-class SourceHandlers:
+class SourceHandlers(Mutable, kw_only=False):
     """Handlers of /api/v1/examples and of the `source` of runs and schedules."""
 
     replica: Replica

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any
 
@@ -22,12 +21,12 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import statistics_queries as queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _LAST, _LAST_MAX = 30, 100
 
 
-@dataclass
-class StatisticsHandlers:
+class StatisticsHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/statistics."""
 
     replica: Replica

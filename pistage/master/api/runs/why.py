@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -26,12 +25,12 @@ from pistage.master.state.queries import hold_queries, run_queries, task_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Frozen, Mutable
 
 _TASKS_MAX: Final = 100  # each lists every agent; ?task= shows any other
 
 
-@dataclass
-class WhyHandlers:
+class WhyHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/runs/{id}/why."""
 
     replica: Replica
@@ -131,8 +130,7 @@ def _attempt(row: Row, retry: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _RunFacts:
+class _RunFacts(Frozen):
     """What the state knows of a run: its tasks, their attempts, and the events that explain their ends."""
 
     tasks: list[Row]

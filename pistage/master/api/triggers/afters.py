@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from aiohttp import web
 
 from pistage.api_types.triggers import FollowingDefinition
@@ -16,10 +14,10 @@ from pistage.master.group.replica import Replica
 from pistage.master.state.queries import after_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 
-@dataclass
-class AfterHandlers:
+class AfterHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/afters."""
 
     replica: Replica

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -43,14 +42,14 @@ from pistage.master.triggers.notifier import Notifier, sample_notice
 from pistage.master.web import bodies, http
 from pistage.master.web.outbound import OutboundHttp
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _EXPECTED: Final = (
     '{"url": "https://…", "on": ["failed", …], "pipelines": [names] or null, "body", "headers", "secret"}'
 )
 
 
-@dataclass
-class NoticeHandlers:
+class NoticeHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/notices, and of the notices of a run."""
 
     replica: Replica

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -21,13 +20,13 @@ from pistage.core.trigger_settings import AfterRule
 from pistage.core.values.nodes import shortened
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import after_queries, schedule_queries
+from pistage.value import Frozen
 
 _UNSET: Final = "(not set)"
 _VALUE_CHARS_MAX: Final = 200
 
 
-@dataclass(frozen=True, slots=True)
-class _Trigger:
+class _Trigger(Frozen, kw_only=False):
     """A schedule or an `after` rule, with its settings as people read them."""
 
     owner: str

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from typing import Any, Final
 
 from aiohttp import web
@@ -33,13 +32,13 @@ from pistage.master.secrets.given import GivenValues
 from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable
 
 _NEXT_MAX: Final = 100
 _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": "0 2 * * *", …}}'
 
 
-@dataclass
-class ScheduleHandlers:
+class ScheduleHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/schedules."""
 
     replica: Replica

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 from pistage import wire
@@ -19,6 +18,7 @@ from pistage.master.api.views.triggers import show_rule, show_schedule
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.state.queries import after_queries, schedule_queries
+from pistage.value import replace
 
 
 def may_have_triggers(submission: Submission) -> bool:

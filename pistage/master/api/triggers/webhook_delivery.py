@@ -15,7 +15,6 @@ import json
 import re
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass
 from typing import Any, Final, NoReturn
 
 from aiohttp import web
@@ -25,6 +24,7 @@ from pistage.core.triggers.webhooks import not_an_object
 from pistage.core.values.text import NoTextError, decode_text, describe_character, encoding_of
 from pistage.errors import Code, PistageError
 from pistage.master.web import http
+from pistage.value import Frozen
 
 GITHUB_SIGNATURE: Final = "X-Hub-Signature-256"
 GITHUB_DELIVERY: Final = "X-GitHub-Delivery"
@@ -40,8 +40,7 @@ _LONE_PERCENT: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _REFUSED: Final = "the delivery's signature is wrong, or there is no such webhook"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Proof:
+class Proof(Frozen):
     """How a sender proves that it knows the secret: by a signature, or with `is_secret` by the secret itself.
 
     `signed_at` is the text of a timestamp, "" if the signature does not cover one.
@@ -52,8 +51,7 @@ class Proof:
     is_secret: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Delivery:
+class Delivery(Frozen):
     """A delivery as it arrived."""
 
     proof: Proof

@@ -7,7 +7,6 @@ If it does not answer in time, the delivery waits in the inbox of the master tha
 from __future__ import annotations
 
 import asyncio
-from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from aiohttp import web
@@ -42,6 +41,7 @@ from pistage.master.triggers.inbox import Inbox
 from pistage.master.web import http
 from pistage.master.web.client_address import address_of
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, asdict, replace
 
 _DUMMY_SECRET: Final = "\0" * 32  # checked for unknown webhooks, so that the time tells nothing about their existence
 _FRESH_WAIT_S: Final = 1.5  # to catch up with a majority; an election takes about one second
@@ -53,8 +53,7 @@ class _SkippedError(Exception):
     """The delivery makes no run; the message says why."""
 
 
-@dataclass
-class HookHandlers:
+class HookHandlers(Mutable, kw_only=False, dict=True):
     """Handlers of /hooks, and of deliveries that other masters forward."""
 
     replica: Replica

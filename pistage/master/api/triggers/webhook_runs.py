@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any, Final
 
 from pistage import wire
@@ -31,6 +30,7 @@ from pistage.master.planning import refused_run
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.queries import webhook_queries
+from pistage.value import Frozen
 
 #: Where other masters forward accepted deliveries to the leader.
 DELIVERY_PATH: Final = "/raft/v1/delivery"
@@ -38,16 +38,14 @@ DELIVERY_PATH: Final = "/raft/v1/delivery"
 _PERMANENT_CODES: Final = frozenset({Code.INVALID, Code.NOT_FOUND, Code.TOO_LARGE, Code.INTERNAL})
 
 
-@dataclass(frozen=True, slots=True)
-class DeliveryAnswer:
+class DeliveryAnswer(Frozen, kw_only=False):
     """The answer for the sender: a status and a JSON object."""
 
     status: int
     said: dict[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class OriginalDelivery:
+class OriginalDelivery(Frozen, kw_only=False):
     """The original request, to forward it to a leader of an older version."""
 
     path: str
@@ -55,8 +53,7 @@ class OriginalDelivery:
     body: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class _StoredWebhook:
+class _StoredWebhook(Frozen, kw_only=False):
     """A webhook as the state has it."""
 
     id: str
@@ -68,8 +65,7 @@ class _StoredWebhook:
     webhook: Webhook
 
 
-@dataclass(frozen=True, slots=True)
-class DeliveryRuns:
+class DeliveryRuns(Frozen, kw_only=False):
     """Makes the runs of accepted deliveries."""
 
     masters: Masters

@@ -6,7 +6,6 @@ import asyncio
 import json
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Any, Final
 from urllib.parse import quote
@@ -44,13 +43,13 @@ from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
+from pistage.value import Mutable, replace
 
 _EXPECTED: Final = '{"action": name or "definition": text, "inputs": {"tag": "release.tag_name", …}}'
 _DELIVERIES_SHOWN: Final = 20
 
 
-@dataclass
-class WebhookHandlers:
+class WebhookHandlers(Mutable, kw_only=False):
     """Handlers under /api/v1/webhooks."""
 
     replica: Replica

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hmac
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -23,6 +22,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.queries.repositories import head_queries, suspension_queries
 from pistage.master.state.timestamps import rfc3339
+from pistage.value import Frozen
 
 #: How the refs of each kind of head begin.
 HEAD_KINDS: Final = {"branch": BRANCHES, "tag": TAGS, "pull_request": PULL_REQUESTS}
@@ -30,8 +30,7 @@ _KEY_CHARS: Final = 32
 _UNPOSTED_MAX: Final = 5
 
 
-@dataclass(frozen=True, slots=True)
-class RepositoryView:
+class RepositoryView(Frozen, kw_only=False):
     """Shows a row of `head_queries.repository`. `public_url` is that of the cluster, "" if it has none."""
 
     snapshot: Snapshot

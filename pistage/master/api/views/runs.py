@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from sqlite3 import Row
-from typing import Any, Final, cast
+from typing import Any, Final
 
-from pistage.core import codec, limits
+from pistage.core import codec
 from pistage.core.approvals import ApprovalState
-from pistage.core.machine.outcome import WrittenRun
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import plan_for_display
-from pistage.core.recent import Recent
 from pistage.master.api import visitors
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
@@ -29,7 +26,6 @@ from pistage.master.state.timestamps import rfc3339
 
 WhyWaiting = Callable[[str, int], tuple[str, bool]]
 _EXPLAINED_MAX = 20  # waiting tasks; the route `why` explains all of them
-_specs: Recent[Task] = Recent(limits.RECENT_PLANS_BYTES_MAX)  # by their JSON
 
 
 def run_head(row: Row) -> dict[str, Any]:
@@ -101,8 +97,8 @@ async def show_run(
     )
     tasks = [_task(task, attempts.get(task["position"], []), steps, waiting) for task in rows]
     await _add_holds(snapshot, run_id, tasks)
-    in_background = await background_steps(snapshot, run_id)
-    tests = await counts_of_tests(snapshot, run_id)
+    in_background = await background_steps(snapshot, run_id) if attempts else {}
+    tests = await counts_of_tests(snapshot, run_id) if attempts else {}
     approvals = await approvals_of(snapshot, run_id) if any(row["is_late"] for row in rows) else {}
     for task, row_of_task in zip(tasks, rows, strict=True):
         task["approval"] = approvals.get(row_of_task["position"])
@@ -124,33 +120,6 @@ async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[dict[str, 
         for attempt in task["attempts"]:
             attempt["holds"] = holds.get(attempt["id"], [])
         task["holds"] = hold_queries.held_now(task["attempts"][-1]["holds"]) if task["attempts"] else []
-
-
-async def show_new_run(snapshot: Snapshot, written: WrittenRun, index: int, why_waiting: WhyWaiting) -> dict[str, Any]:
-    """What `show_run` gives for the state at `index`, whose command made the run. Only names of other runs are read."""
-    counts = Counter(task["state"] for task in written.tasks)
-    task_counts = json.dumps({state: counts[state] for state in State if state in counts})
-    row = _as_row(written.run, task_counts=task_counts, awaits_approval="[]", held="[]")
-    rows = [_as_row(task) for task in written.tasks]
-    waiting = await _waiting_reasons(
-        [row for row in rows if row["state"] == State.QUEUED][:_EXPLAINED_MAX], why_waiting
-    )
-    not_yet: dict[str, Any] = {"holds": [], "approval": None, "background_steps": [], "tests": None}
-    tasks = [_task(task, [], {}, waiting) | not_yet for task in rows]
-    with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), row["project"])
-    for task in tasks:
-        task["waiting"] = with_titles(task["waiting"])
-    return run_head(row) | {"tasks": tasks, "notices": [], "applied_index": index}
-
-
-class _Columns(dict[str, object]):
-    def __missing__(self, key: str) -> None:
-        return None
-
-
-def _as_row(columns: Mapping[str, object], **more: object) -> Row:
-    """Stands for the row of a query. What a new run does not have yet is NULL."""
-    return cast(Row, _Columns(columns, **more))
 
 
 def hide_from_visitor(run: dict[str, Any]) -> None:
@@ -199,7 +168,7 @@ async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int
 def _task(
     row: Row, attempts: list[Row], steps: dict[str, dict[str, Row]], waits: Mapping[int, tuple[str, bool]]
 ) -> dict[str, Any]:
-    spec = with_late_values(_spec_in(row["spec"]), json.loads(row["late"] or "[]"))
+    spec = with_late_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
     return {
         "name": row["name"],
@@ -225,13 +194,6 @@ def _task(
         "matrix": json.loads(row["matrix"] or "{}"),
         "may_fail": bool(row["may_fail"]),
     }
-
-
-def _spec_in(text: str) -> Task:
-    if (spec := _specs.get(text)) is None:
-        spec = codec.from_json(Task, text)
-        _specs.keep(text, spec, len(text))
-    return spec
 
 
 def _cleanup_until(row: Row, spec: Task) -> int | None:

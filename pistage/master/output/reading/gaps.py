@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.master.output.run_index import FrameRecord
+from pistage.value import Frozen
 from pistage.wire import GapReason
 
 RETENTION: Final = "retention"  # a reason in addition to those of GapReason
 
 
-@dataclass(frozen=True, slots=True)
-class MissingOutput:
+class MissingOutput(Frozen, kw_only=False):
     """Output of `count` bytes is missing, None if unknown; `text` is a sentence without its full stop."""
 
     count: int | None

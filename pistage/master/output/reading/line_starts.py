@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 from pistage.master.output import index_blocks, run_index
 from pistage.master.output.index_blocks import BLOCK_RECORDS, block_of
 from pistage.master.output.reading.files import read_whole
 from pistage.master.output.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True)
-class LineStart:
+class LineStart(Frozen, kw_only=False):
     """A line that begins at the stored byte `place`, and so far extends to the end of the record `last`."""
 
     place: int

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
 from typing import Final
 
 from pistage.master.output.reading.files import OutputFiles
 from pistage.master.output.reading.line_starts import LineStart
 from pistage.master.output.reading.walk import OutputPiece
 from pistage.master.output.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen, Mutable, replace
 
 PART_BYTES: Final = 64 * 1024  # longer lines are sent in parts of this size
 _HELD_BYTES_MAX: Final = 8 * 1024 * 1024  # of unfinished lines; those beyond are read again when they end
@@ -17,8 +17,7 @@ _HELD_BYTES_MAX: Final = 8 * 1024 * 1024  # of unfinished lines; those beyond ar
 Key = tuple[int, StreamKey]  # source and stream
 
 
-@dataclass(frozen=True, slots=True)
-class LineSpan:
+class LineSpan(Frozen, kw_only=False):
     """A line without its newline: `length` bytes of a stream from the stored byte `place` on.
 
     `record` is that of its last piece. `data` is None if the line must be read from the file. `is_open` means that no
@@ -34,8 +33,7 @@ class LineSpan:
     is_open: bool = False
 
 
-@dataclass(slots=True)
-class _OpenLine:
+class _OpenLine(Mutable, kw_only=False):
     """A line whose newline has not come yet. `data` is None if it is too long to keep."""
 
     place: int

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from pistage.master.output.reading.line_starts import LineStart, line_starts_of
 from pistage.master.output.reading.selection import SOURCE_RECORDS_MAX, StreamSelection
 from pistage.master.output.run_index import FrameRecord, StreamKey
 from pistage.master.state.timestamps import FOREVER
+from pistage.value import Frozen
 
 
 class OutputUnit(StrEnum):
@@ -28,8 +28,7 @@ class OutputUnit(StrEnum):
     LINE = "line"
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class OutputPosition:
+class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inner"):
     """A position in the output: before byte `skip` of a record of a source.
 
     The selection has `lines` newlines before that record, and `inner` newlines in the skipped part of it.
@@ -38,8 +37,8 @@ class OutputPosition:
     source: int = 0
     record: int = 0
     skip: int = 0
-    lines: int = field(default=0, compare=False)
-    inner: int = field(default=0, compare=False)
+    lines: int = 0
+    inner: int = 0
 
     @property
     def line(self) -> int:
@@ -47,8 +46,7 @@ class OutputPosition:
         return self.lines + self.inner
 
 
-@dataclass(frozen=True, slots=True)
-class _BlockSum:
+class _BlockSum(Frozen, kw_only=False):
     """How much of the selection a block holds, and when the first and last of all its records was printed."""
 
     size: int

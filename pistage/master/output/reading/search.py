@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -31,6 +30,7 @@ from pistage.master.output.reading.pattern import LinePattern
 from pistage.master.output.reading.selection import StreamSelection
 from pistage.master.output.reading.walk import OutputPiece, PieceBatch
 from pistage.master.output.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen, Mutable, field
 
 _CHUNK_BYTES: Final = 2 * 1024 * 1024
 _AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES
@@ -71,8 +71,7 @@ class SearchPool:
         return asyncio.get_running_loop().run_in_executor(self._threads, work)
 
 
-@dataclass(frozen=True, slots=True)
-class _Chunk:
+class _Chunk(Frozen, kw_only=False):
     """Consecutive pieces of one stream."""
 
     directory: Path
@@ -119,8 +118,7 @@ class _Chunk:
             yield _Newline(self.pieces[here], count, self.place + place)
 
 
-@dataclass(frozen=True, slots=True)
-class _Newline:
+class _Newline(Frozen, kw_only=False):
     """Newline number `count` of a piece, counted from 0, at the stored byte `place` of its stream."""
 
     piece: OutputPiece
@@ -137,8 +135,7 @@ class _Newline:
         return LineSpan(self.piece.lines + self.count, self.piece.source, self.piece.record, place, length, data)
 
 
-@dataclass(slots=True)
-class _ChunkMatches:
+class _ChunkMatches(Mutable, kw_only=False):
     """The result of searching a chunk: its first newline, and the matching lines behind that one.
 
     The bytes `before` the first and `after` the last newline belong to lines that cross the border of the chunk; they
@@ -153,8 +150,7 @@ class _ChunkMatches:
     more: int | None = None
 
 
-@dataclass(slots=True)
-class _OpenLine:
+class _OpenLine(Mutable, kw_only=False):
     """A line whose newline has not come yet. `held` is None if it is too long to keep; then it is read again."""
 
     place: int

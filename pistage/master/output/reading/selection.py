@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.master.output.run_index import StreamKey
 from pistage.master.state.queries.output_queries import AttemptOrigin
 from pistage.master.state.timestamps import FOREVER
+from pistage.value import Frozen
 
 #: More than any index has. Record `n` of source `i` has the number `i * SOURCE_RECORDS_MAX + n` among all records of a
 #: selection: so the numbers grow, and never change.
@@ -16,8 +16,7 @@ SOURCE_RECORDS_MAX: Final = 1 << 40
 _UNKNOWN: Final = AttemptOrigin("", 0)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutputQuery:
+class OutputQuery(Frozen):
     """Which part of a run's output is wanted: None stands for all. `since` <= time < `until`, in milliseconds UTC."""
 
     task: str | None = None  # of a matrix, all of its legs

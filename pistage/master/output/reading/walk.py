@@ -6,7 +6,6 @@ import asyncio
 import heapq
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -16,13 +15,13 @@ from pistage.master.output.reading.gaps import MissingOutput, missing_of
 from pistage.master.output.reading.locate import OutputPosition, OutputUnit
 from pistage.master.output.reading.selection import SOURCE_RECORDS_MAX, StreamSelection
 from pistage.master.output.run_index import FrameRecord, StreamKey
+from pistage.value import Frozen, Mutable, replace
 
 _RECORDS_AT_ONCE = 512
 _SORTED_AT_ONCE = 1 << 16  # records that are held while they are sorted: some 30 MB
 
 
-@dataclass(frozen=True, slots=True)
-class OutputPiece:
+class OutputPiece(Frozen, kw_only=False):
     """A piece of output: `kept` bytes of a record from byte `skip` on. If `missing` is set, it is a gap.
 
     `lines` newlines of the selection come before it.
@@ -75,8 +74,7 @@ class LiveRuns(Protocol):
 PieceBatch = list[OutputPiece]
 
 
-@dataclass(slots=True)
-class RecordWalk:
+class RecordWalk(Mutable, kw_only=False):
     """Walks through the records of a selection.
 
     `ends` says how many records of each source there are; it does not limit the run itself if that is followed.

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
-from typing import Any, Final, TypeVar
-
-from pydantic import AliasChoices, BaseModel, Field
+from typing import Annotated, Any, Final, TypeVar
 
 from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, PullRequest
@@ -16,6 +13,8 @@ from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
 from pistage.master.repositories.forges.interface import ForgeCredentials, OpenPullRequest
+from pistage.validation import FirstOf, Model
+from pistage.value import replace
 
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _HOOKS_MAX: Final = 500
@@ -25,10 +24,10 @@ _TEXT_CHARS_MAX: Final = 300
 T = TypeVar("T")
 
 
-class ForgeUser(BaseModel):
+class ForgeUser(Model):
     """A user of any kind of forge."""
 
-    login: str = Field("", validation_alias=AliasChoices("login", "username"))
+    login: Annotated[str, FirstOf(("login", "username"))] = ""
     id: int | None = None
     email: str | None = None
 
@@ -38,11 +37,11 @@ class ForgeUser(BaseModel):
         return ForgeAccount(login=login, id=str(self.id or ""), email=email)
 
 
-class _Base(BaseModel):
+class _Base(Model):
     ref: str
 
 
-class ClosedPull(BaseModel):
+class ClosedPull(Model):
     """A pull request, with the names of all three kinds of forges. GitHub tells who merged it only in a delivery."""
 
     merged_at: str | None = None
@@ -51,8 +50,8 @@ class ClosedPull(BaseModel):
     sha: str | None = None  # what GitLab has merged by fast-forward
     base: _Base | None = None
     target_branch: str = ""
-    user: ForgeUser | None = Field(None, validation_alias=AliasChoices("user", "author"))
-    merged_by: ForgeUser | None = Field(None, validation_alias=AliasChoices("merge_user", "merged_by"))
+    user: Annotated[ForgeUser | None, FirstOf(("user", "author"))] = None
+    merged_by: Annotated[ForgeUser | None, FirstOf(("merge_user", "merged_by"))] = None
 
     @property
     def pushes(self) -> list[Push]:
@@ -64,7 +63,7 @@ class ClosedPull(BaseModel):
         ]
 
 
-class _Config(BaseModel):
+class _Config(Model):
     url: str = ""
 
 

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from typing import Final
 
 import aiohttp
-from pydantic import BaseModel, Field, ValidationError
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Push
@@ -18,6 +16,8 @@ from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+from pistage.validation import InvalidValueError, Model
+from pistage.value import field, replace
 
 _STATES: Final = {
     StatusState.PENDING: "pending",
@@ -30,11 +30,11 @@ _STATES: Final = {
 _EVENTS: Final = ("push", "delete", "pull_request_only", "pull_request_sync")
 
 
-class _Found(BaseModel):
+class _Found(Model):
     ok: bool
 
 
-class _Permissions(BaseModel):
+class _Permissions(Model):
     push: bool = True
 
 
@@ -45,7 +45,7 @@ class _About(ForgeItem):
     permissions: _Permissions | None = None
 
 
-class _Side(BaseModel):
+class _Side(Model):
     label: str = ""  # the branch; "" if there never was one
     ref: str = ""  # the branch; `refs/pull/N/head` if there is none
     sha: str = ""
@@ -65,13 +65,13 @@ class _Pull(ForgeItem):
         return bool(self.head.label) and not self.head.ref.startswith(PULL_REQUESTS)
 
 
-class _Head(BaseModel):
-    sha: str = Field(alias="Sha1")
+class _Head(Model):
+    sha: str = field(name="Sha1")
 
 
-class _Pushed(BaseModel):
-    head: _Head = Field(alias="HeadCommit")
-    compare_url: str = Field("", alias="CompareURL")  # OWNER/NAME/compare/BEFORE...AFTER
+class _Pushed(Model):
+    head: _Head = field(name="HeadCommit")
+    compare_url: str = field(default="", name="CompareURL")  # OWNER/NAME/compare/BEFORE...AFTER
 
 
 class _Activity(ForgeItem):
@@ -166,7 +166,7 @@ def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:
         elif one.op_type == "commit_repo" and not one.content:
             creators[ref] = user
         elif one.op_type in {"commit_repo", "push_tag"}:
-            with suppress(ValidationError):
+            with suppress(InvalidValueError):
                 pushed = _Pushed.model_validate_json(one.content)
                 compared = pushed.compare_url.rpartition("/compare/")[2].partition("...")[0]
                 is_new = creators.pop(ref, None) == user

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 import aiohttp
-from pydantic import BaseModel
 
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.pushes import Push
@@ -18,6 +17,7 @@ from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+from pistage.validation import Model
 
 if TYPE_CHECKING:
     from pistage.master.repositories.forges.github_app import GitHubApp
@@ -32,7 +32,7 @@ _STATES: Final = {
 _EVENTS: Final = ("push", "pull_request")  # `push` also tells of tags, and of what is deleted
 
 
-class _Permissions(BaseModel):
+class _Permissions(Model):
     push: bool = True
 
 
@@ -40,7 +40,7 @@ class _About(ForgeItem):
     permissions: _Permissions | None = None
 
 
-class _Side(BaseModel):
+class _Side(Model):
     ref: str
     sha: str
     repo: ForgeItem | None = None  # None for a fork that was deleted
@@ -54,7 +54,7 @@ class _Pull(ForgeItem):
     base: _Side
 
 
-class _Activity(BaseModel):
+class _Activity(Model):
     ref: str
     before: str
     after: str

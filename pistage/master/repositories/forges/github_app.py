@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from typing import Final
+from typing import Annotated, Final
 
 import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from pydantic import BaseModel, Field
+from msgspec import Meta
 
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
+from pistage.validation import Model
+from pistage.value import Hidden, field
 
 _KEPT_S = 25 * 60.0  # so whoever gets a token has it for more than half an hour
 _DRIFT_S: Final = 60  # of clocks; GitHub takes no JWT from the future, and none that ends in over ten minutes
@@ -22,9 +24,9 @@ _JWT_S: Final = 5 * 60
 _KEY_BITS_MIN: Final = 2048
 
 
-class _Token(BaseModel):
-    token: str = Field(pattern=r"^[!-~]+$", repr=False)
-    permissions: dict[str, str] = {}
+class _Token(Model):
+    token: Hidden[Annotated[str, Meta(pattern=r"^[!-~]+$")]]
+    permissions: dict[str, str] = field(default_factory=dict)
 
 
 class GitHubApp:

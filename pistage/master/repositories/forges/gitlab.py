@@ -8,7 +8,6 @@ from typing import Final
 from urllib.parse import quote
 
 import aiohttp
-from pydantic import BaseModel
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import Push
@@ -17,6 +16,7 @@ from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
+from pistage.validation import Model
 
 _STATES: Final = {
     StatusState.PENDING: "pending",
@@ -35,7 +35,7 @@ _OF_DEVELOPER: Final = (
 _CHARS_MAX: Final = 255  # of each text of a status
 
 
-class _Member(BaseModel):
+class _Member(Model):
     access_level: int
 
 
@@ -45,14 +45,14 @@ class _About(ForgeItem):
     permissions: dict[str, _Member | None] | None = None  # in the project and in its group; an administrator has none
 
 
-class _Pushed(BaseModel):
+class _Pushed(Model):
     ref_type: str
     ref: str | None = None  # None for a push of many refs at once
     commit_from: str | None = None
     commit_to: str | None = None
 
 
-class _Event(BaseModel):
+class _Event(Model):
     author: ForgeUser | None = None
     created_at: datetime
     push_data: _Pushed | None = None

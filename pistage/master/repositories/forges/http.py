@@ -12,13 +12,10 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from dataclasses import dataclass
 from email.utils import mktime_tz, parsedate_tz
-from functools import cache
 from typing import Any, Final, TypeVar
 
 import aiohttp
-from pydantic import BaseModel, TypeAdapter, ValidationError
 from yarl import URL
 
 from pistage import __version__
@@ -27,6 +24,8 @@ from pistage.core import limits
 from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.interface import RateLimitedError
+from pistage.validation import InvalidValueError, Model, validated_json
+from pistage.value import Frozen
 
 _ANSWER_S = 20.0  # with the wait for its turn
 _ANSWER_BYTES_MAX = 32 * limits.MIB  # a hundred pull requests with the longest descriptions
@@ -37,7 +36,7 @@ _PAGES_KEPT: Final = 2 * limits.REPOSITORIES_MAX  # for conditional requests; th
 _SAID_CHARS_MAX: Final = 200
 
 
-class ForgeItem(BaseModel):
+class ForgeItem(Model):
     """An item of a list. Models of answers name only what is used."""
 
     id: int
@@ -56,15 +55,13 @@ class ForgeRefusalError(PistageError):
         self.status, self.said = status, said
 
 
-@dataclass(frozen=True, slots=True)
-class _Answer:
+class _Answer(Frozen, kw_only=False):
     status: int
     headers: Mapping[str, str]
     body: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class _Page:
+class _Page(Frozen, kw_only=False):
     items: Sequence[Any]
     etag: str
     has_next: bool
@@ -194,16 +191,13 @@ class ForgeHttp:
 
     def _parsed(self, kind: type[T], path: str, answer: _Answer) -> T:
         try:
-            parsed: T = _adapter_of(kind).validate_json(answer.body)  # type: ignore[arg-type]  # types are hashable
-        except ValidationError as error:
-            first = error.errors(include_url=False, include_input=False)[0]
-            problem = ": ".join([*map(str, first["loc"][-1:]), first["msg"]])
+            return validated_json(kind, answer.body)
+        except InvalidValueError as problem:
             raise PistageError(
                 Code.UNAVAILABLE,
                 f"{self._origin} did not answer {_named(path)} as this kind of forge does: {problem}",
                 hint="see that the address is the forge's front page, and that no login page stands before it",
             ) from None
-        return parsed
 
     def _limited(self, wait_s: float) -> RateLimitedError:
         return RateLimitedError(f"the rate limit of {self._origin} is used up", wait_s)
@@ -218,11 +212,6 @@ class ForgeHttp:
         elif isinstance(error, TimeoutError):
             reason = f"no answer within {_ANSWER_S:g} s"
         return PistageError(Code.UNAVAILABLE, f"{self._origin} does not answer: {reason}", hint=hint)
-
-
-@cache
-def _adapter_of(kind: Any) -> TypeAdapter[Any]:
-    return TypeAdapter(kind)
 
 
 def _named(path: str) -> str:

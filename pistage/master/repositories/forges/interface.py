@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Protocol
 
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.core.repositories.statuses import CommitStatus
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen, Hidden
 
 
 class RateLimitedError(PistageError):
@@ -20,17 +20,15 @@ class RateLimitedError(PistageError):
         self.wait_s = wait_s
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForgeCredentials:
+class ForgeCredentials(Frozen):
     """What is sealed of a forge: a `token`, or the private key of a GitHub App. Git gets the `clone_token`, if any."""
 
-    token: str = field(default="", repr=False)
-    app_key: str = field(default="", repr=False)
-    clone_token: str = field(default="", repr=False)
+    token: Hidden[str] = ""
+    app_key: Hidden[str] = ""
+    clone_token: Hidden[str] = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ForgeAccess:
+class ForgeAccess(Frozen):
     """What a forge says of a repository that the credentials can read."""
 
     may_post: bool  # False only if the forge says that they may not set statuses
@@ -39,8 +37,7 @@ class ForgeAccess:
     id: str = ""  # as `fetch_id` gives it
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OpenPullRequest:
+class OpenPullRequest(Frozen):
     """A pull request with the commit of its head. `git_ref` is where the repository itself has that commit."""
 
     about: PullRequest

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-from pydantic import AliasChoices, BaseModel, Field
+from typing import Annotated, Final
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.master.repositories.forges.common import ClosedPull, ForgeUser, commit_in
+from pistage.validation import FirstOf, Model
 
 PUSH_EVENTS: Final = frozenset({"push", "tag_push"})
 
 
-class _Named(BaseModel):
+class _Named(Model):
     id: int | str | None = None
 
 
-class _Head(BaseModel):
+class _Head(Model):
     sha: str = ""
 
 
@@ -26,7 +25,7 @@ class _Pull(ClosedPull):
     head: _Head = _Head()
 
 
-class ForgePayload(BaseModel):
+class ForgePayload(Model):
     """The body of a delivery. `user_id`, `user_username` and `checkout_sha` are GitLab's."""
 
     action: str = ""
@@ -37,7 +36,7 @@ class ForgePayload(BaseModel):
     head_commit: _Named | None = None
     checkout_sha: str | None = None
     pull_request: _Pull | None = None
-    repository: _Named | None = Field(None, validation_alias=AliasChoices("project", "repository"))
+    repository: Annotated[_Named | None, FirstOf(("project", "repository"))] = None
     sender: ForgeUser | None = None
     user_id: int | None = None
     user_username: str = ""

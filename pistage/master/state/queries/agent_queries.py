@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from sqlite3 import Row
 
 from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True)
-class AgentUp:
+class AgentUp(Frozen, kw_only=False):
     """An agent that is not lost."""
 
     agent_id: str

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import replace
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -16,6 +15,7 @@ from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
 from pistage.master.state.database import Snapshot
 from pistage.master.state.timestamps import rfc3339
+from pistage.value import replace
 
 _COLUMNS: Final = """
 approval.run_id, approval.position, approval.project, approval.task, approval.state, approval.asked_at, approval.until,

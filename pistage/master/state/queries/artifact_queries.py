@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core.commands import ArtifactKey
 from pistage.core.reports import passed_on_repeat
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredArtifact:
+class StoredArtifact(Frozen):
     """An artifact as a run shows it. A task that was kept from another run has it there: in `run_id`."""
 
     run_id: str

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import lru_cache
 from sqlite3 import Row
 
@@ -29,6 +28,7 @@ from pistage.core.values.parameters import loads
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import MissingArtifactError, files_at_start
+from pistage.value import replace
 
 log = logging.getLogger(__name__)
 

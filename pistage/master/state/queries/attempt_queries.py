@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Final
 
@@ -13,12 +12,12 @@ from pistage.core.machine.strictness import strict_sql
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 from pistage.wire.git import CheckoutRequest
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
-@dataclass(frozen=True, slots=True)
-class LiveAttempt:
+class LiveAttempt(Frozen, kw_only=False):
     """An attempt that is assigned to an agent and has not ended."""
 
     attempt_id: str

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from pistage.core.machine.cluster.admissions import IS_OPEN
 from pistage.core.machine.cluster.restores import RestoreMark
 from pistage.master.state.directories import read_only_uri
+from pistage.value import Frozen
 
 _RUNS: Final = """
 SELECT id, name || '#' || number, finished_at IS NOT NULL FROM run
@@ -29,8 +29,7 @@ ORDER BY artifact.run_id, artifact.position, artifact.name
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunWithOutput:
+class RunWithOutput(Frozen):
     """A run whose output is kept. `streams` has the kept bytes and the SHA-256 of what its ended steps printed."""
 
     id: str
@@ -86,8 +85,7 @@ def cache_bundles(db: sqlite3.Connection) -> list[str]:
     return _column(db, "SELECT DISTINCT bundle FROM cache ORDER BY bundle")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RestoreEffects:
+class RestoreEffects(Frozen):
     """What a restore brings back that may have changed since. Runs and agents are named as people know them."""
 
     unfinished_runs: list[str]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import posixpath
 import shlex
 from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
 from sqlite3 import Row
 from typing import Final
 
@@ -19,6 +18,7 @@ from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Reader, Snapshot
+from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
 # A task that was kept from another run has its artifacts there.
@@ -107,8 +107,7 @@ def directory_of_leg(matrix: str, leg: str) -> str:
     return values.replace(".", "%2E") if values in {".", ".."} else values
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoringAttempt:
+class StoringAttempt(Frozen):
     """A running attempt that asks for files or stores some."""
 
     run_id: str

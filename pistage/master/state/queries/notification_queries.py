@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -20,6 +19,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
 from pistage.master.state.queries.run_queries import debugged_view
 from pistage.master.state.timestamps import rfc3339
+from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +32,7 @@ SELECT run_id, position, project, pipeline, receiver, due_at FROM delivery WHERE
 _READ_AT_ONCE: Final = 1_000
 
 
-@dataclass(frozen=True, slots=True)
-class WaitingNotice:
+class WaitingNotice(Frozen, kw_only=False):
     """A notice to deliver at `due_at` (milliseconds UTC). `target` identifies its receiver among others."""
 
     key: Key
@@ -67,8 +66,7 @@ def _waiting(row: Row) -> WaitingNotice:
     )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Notice:
+class Notice(Frozen):
     """A notice with all that is needed to send it. `receiver` and `told` are None if their rows cannot be read."""
 
     key: Key

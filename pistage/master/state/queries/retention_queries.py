@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.core.machine.runs.outputs import IS_BOUND, IS_READ
 from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, IS_UNPOSTED, KEPT_UNTIL
 from pistage.core.retention import ALL_PIPELINES, EndedRun, Kept, Retention
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 
 _READ_AT_ONCE = 500
 # A notice of its end still waits.
@@ -28,8 +28,7 @@ _IS_OF_TRUST: Final = "COALESCE(? = (run.is_untrusted IS NOT NULL), 1)"
 Pipeline = tuple[str, str]  # its project, and its name
 
 
-@dataclass(frozen=True, slots=True)
-class RetentionSettings:
+class RetentionSettings(Frozen, kw_only=False):
     """The retention settings that were made, by project and name."""
 
     bounds: dict[Pipeline, Retention]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -14,14 +13,14 @@ from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import RUN_COLUMNS
 from pistage.master.state.timestamps import FOREVER
+from pistage.value import Frozen
 
 _CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS  # ids have the time of the master that made them, whose clock may be wrong
 _NAMES_EACH: Final = 20  # of so many names the runs are looked up by name
 _NAMES_MAX: Final = 2_000  # of more, each run is asked for its name
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GitFilter:
+class GitFilter(Frozen):
     """Which runs of commits are wanted: None and () stand for all. `commit` is a prefix, in lower case."""
 
     repository: str | None = None
@@ -31,8 +30,7 @@ class GitFilter:
     events: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunFilter:
+class RunFilter(Frozen):
     """Which runs are wanted: None and () stand for all. Times are milliseconds UTC, `since` <= created < `until`."""
 
     project: str

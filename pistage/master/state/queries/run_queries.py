@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -20,6 +19,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import removed_artifacts
 from pistage.master.state.timestamps import rfc3339
+from pistage.value import Frozen, replace
 
 
 def debugged_view(column: str | None) -> dict[str, Any] | None:
@@ -62,8 +62,7 @@ async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
     return replace(head, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunToRetry:
+class RunToRetry(Frozen):
     """A run as `core.partial_retry` needs it: its state, and its tasks with their dependencies."""
 
     title: str

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from pistage.core.cron import Schedule
 from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
@@ -21,8 +21,7 @@ END_OF_TIME: Final = 1 << 62  # later than any time of a schedule, and still an 
 _READ_AT_ONCE: Final = 1_000
 
 
-@dataclass(frozen=True, slots=True)
-class EnabledSchedule:
+class EnabledSchedule(Frozen, kw_only=False):
     """A schedule that is not paused; times are milliseconds UTC."""
 
     id: str

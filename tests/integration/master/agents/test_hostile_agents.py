@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import force_setattr
 
 from pistage import wire
 from pistage.core import commands as c
@@ -22,6 +23,12 @@ RESULTS = (
 )
 
 
+def with_result(event: c.AttemptEvent, result: Result) -> c.AttemptEvent:
+    """Past the checks of the constructor, which a hostile agent need not call."""
+    force_setattr(event, "result", result)
+    return event
+
+
 def poison_of(assign: wire.Assign) -> list[wire.ToMaster]:
     key = {"attempt_id": assign.attempt_id, "fence": assign.fence}
     done = Result(state=State.SUCCEEDED, exit_code=0)
@@ -31,8 +38,8 @@ def poison_of(assign: wire.Assign) -> list[wire.ToMaster]:
         c.Accepted(**key, at=1 << 58),
         c.StepStarted(**key, at=-1, step="1"),
         c.StepFinished(**key, at=1, step="1", result=done, stdout=long),
-        c.StepFinished(**key, at=1, step="1", result=Result(state=State.RUNNING)),
-        *(c.Finished(**key, at=1, result=result) for result in RESULTS),
+        with_result(c.StepFinished(**key, at=1, step="1", result=done), Result(state=State.RUNNING)),
+        *(with_result(c.Finished(**key, at=1, result=done), result) for result in RESULTS),
     ]
     too_many = [c.StepStarted(**key, at=1, step=str(n)) for n in range(limits.REPORT_BATCH_MAX + 1)]
     frame = wire.OutputFrame(attempt_id=assign.attempt_id, step="1", stream=1, offset=0, at=1, data=b"x")

@@ -2,12 +2,12 @@
 
 import re
 from collections import Counter
-from dataclasses import fields
 from pathlib import Path
 from types import UnionType
 from typing import get_type_hints
 
 from pistage.master.api.routes import ROUTE_CLASSES, declared_routes
+from pistage.master.sso.provider import IdentityProvider
 from pistage.master.web.permissions import Permission
 from tests.support.claims import assert_none
 from tests.support.master.fakes import a_master
@@ -41,8 +41,11 @@ async def test_each_part_has_the_type_that_its_route_class_expects(tmp_path: Pat
     async with a_master(tmp_path) as api:
         context = api.master.context  # type: ignore[attr-defined]
         for route_class in (one for classes in ROUTE_CLASSES.values() for one in classes):
-            for name in (part.name for part in fields(route_class) if part.init):
-                kind, part = get_type_hints(route_class)[name], getattr(context, name)
+            for name in (name for name in route_class.__struct_fields__ if not name.startswith("_")):
+                kind, part = (
+                    get_type_hints(route_class, localns={"IdentityProvider": IdentityProvider})[name],
+                    getattr(context, name),
+                )
                 assert isinstance(part, kind) if isinstance(kind, type | UnionType) else callable(part), (
                     route_class,
                     name,

@@ -248,7 +248,7 @@ async def test_log_time_never_goes_back_over_a_restart(tmp_path: Path) -> None:
 async def test_a_command_that_not_every_master_knows_is_not_proposed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(versions.SINCE, c.SubmitRun, 2)
+    monkeypatch.setattr(c.SubmitRun, "first_version", 2)
     async with a_replica(tmp_path) as replica:
         with pytest.raises(PistageError, match="not every master knows"):
             await replica.propose(a_run("r1"))

@@ -55,7 +55,7 @@ async def test_a_report_has_no_more_outputs_than_an_entry_of_the_log() -> None:
     reports = Reports()
     result = Result(state=State.SUCCEEDED)
     for number in range(3):
-        reports.add(Finished(at=number, attempt_id="a", fence=1, result=result, outputs="x" * 700_000))
+        reports.add(Finished(at=number, attempt_id="a", fence=1, result=result, outputs=f'{{"a": "{"x" * 700_000}"}}'))
     assert [len(report.events) for report in await pumped(reports, 3)] == [1, 1, 1]
 
 

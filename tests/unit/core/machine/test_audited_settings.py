@@ -81,7 +81,7 @@ JSON = {
 
 
 def test_each_command_is_classified() -> None:
-    every = {kind.__name__ for kind in get_args(get_args(c.Command)[0])}
+    every = {kind.__name__ for kind in get_args(c.Command)}
     assert every - {kind.__name__ for kind in ROWS_OF} == set(OTHER_COMMANDS.split()), ADVICE
 
 

@@ -7,7 +7,6 @@ import hashlib
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 import aiohttp
@@ -34,6 +33,7 @@ from pistage.config import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.values.text import beginning_of
+from pistage.value import Mutable, field
 
 T = TypeVar("T")
 
@@ -163,8 +163,7 @@ async def _fetch_documents(
     return reference.digest or digest_of(content), manifest, configuration
 
 
-@dataclass(slots=True)
-class _Known:
+class _Known(Mutable, kw_only=False):
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     outcome: ImageConfiguration | str = ""
     until_s: float = float("-inf")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Annotated, Final, TypeVar
 
-from pydantic import BaseModel, Field, ValidationError
+from msgspec import Meta
 
 from pistage.agent.runtimes.common.registry.references import DIGEST
 from pistage.core.values.text import beginning_of
+from pistage.validation import InvalidValueError, Model, validated_json
+from pistage.value import Frozen, field
 
 MANIFEST_TYPES: Final = (
     "application/vnd.oci.image.index.v1+json",
@@ -26,9 +27,9 @@ _CONFIGURATION_TYPES: Final = (
 _PLAIN_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
 _LISTS_DEEP_MAX: Final = 3
 
-Document = TypeVar("Document", bound=BaseModel)
-_Count = Annotated[int, Field(ge=0, lt=2**63)]
-_Digest = Annotated[str, Field(pattern=f"^(?:{DIGEST})$")]
+Document = TypeVar("Document")
+_Count = Annotated[int, Meta(ge=0, lt=2**63)]
+_Digest = Annotated[str, Meta(pattern=f"^(?:{DIGEST})$")]
 
 
 class RegistryError(Exception):
@@ -39,8 +40,7 @@ class RegistryError(Exception):
         self.pause_s = pause_s
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImagePlatform:
+class ImagePlatform(Frozen):
     """A kind of machine, in Go's words: `amd64`, `arm64`, or `arm` with the variant `v7`."""
 
     architecture: str
@@ -51,8 +51,7 @@ class ImagePlatform:
         return "/".join(filter(None, (self.os, self.architecture, self.variant)))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImageHealthCheck:
+class ImageHealthCheck(Frozen):
     """An image's own check. `test` is ("CMD", words…) or ("CMD-SHELL", script); numbers are 0 where it says none."""
 
     test: tuple[str, ...]
@@ -62,8 +61,7 @@ class ImageHealthCheck:
     retries: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImageConfiguration:
+class ImageConfiguration(Frozen):
     """How an image wants to be run. `digest` is what its name stood for: a manifest, or a list of them."""
 
     digest: str
@@ -77,8 +75,7 @@ class ImageConfiguration:
     volumes: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImageLayer:
+class ImageLayer(Frozen):
     """A layer as it is sent: `size` bytes with this `digest`, if that is known. `diff_id` is the digest of its tar."""
 
     digest: str
@@ -86,8 +83,7 @@ class ImageLayer:
     diff_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImageContents:
+class ImageContents(Frozen):
     """What an image is made of, the lowest layer first. `id` is the digest of its configuration."""
 
     id: str
@@ -95,17 +91,17 @@ class ImageContents:
     layers: tuple[ImageLayer, ...]
 
 
-class BlobDescriptor(BaseModel):
+class BlobDescriptor(Model):
     """Names a manifest, a configuration or a layer."""
 
-    media_type: str = Field("", alias="mediaType")
+    media_type: str = field(default="", name="mediaType")
     digest: _Digest
     size: _Count
     platform: ImagePlatform | None = None
     annotations: dict[str, str] | None = None
 
 
-class ImageManifest(BaseModel):
+class ImageManifest(Model):
     """Either an image, with its `config` and `layers`, or a list of `manifests` for several platforms."""
 
     config: BlobDescriptor | None = None
@@ -137,11 +133,9 @@ class ImageManifest(BaseModel):
 def read_document(kind: type[Document], what: str, content: bytes) -> Document:
     """JSON of that kind; RegistryError for anything else."""
     try:
-        return kind.model_validate_json(content)
-    except ValidationError as error:
-        first = error.errors(include_url=False, include_input=False)[0]
-        place = ".".join(map(str, first["loc"]))
-        raise RegistryError(f"{what} cannot be read: {place}{place and ': '}{first['msg']}") from None
+        return validated_json(kind, content)
+    except InvalidValueError as error:
+        raise RegistryError(f"{what} cannot be read: {error}") from None
 
 
 def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
@@ -214,7 +208,7 @@ def _variant_of(platform: ImagePlatform) -> str:
     return platform.variant or _PLAIN_VARIANTS.get(platform.architecture, "")
 
 
-class _Check(BaseModel):
+class _Check(Model):
     Test: tuple[str, ...] | None = None
     Interval: _Count = 0  # nanoseconds, as the next two
     Timeout: _Count = 0
@@ -222,7 +216,7 @@ class _Check(BaseModel):
     Retries: _Count = 0
 
 
-class _Execution(BaseModel):
+class _Execution(Model):
     Entrypoint: tuple[str, ...] | None = None
     Cmd: tuple[str, ...] | None = None
     Env: tuple[str, ...] | None = None
@@ -233,13 +227,13 @@ class _Execution(BaseModel):
     Volumes: dict[str, object] | None = None
 
 
-class _Configuration(BaseModel):
+class _Configuration(Model):
     config: _Execution | None = None
 
 
-class _Root(BaseModel):
+class _Root(Model):
     diff_ids: tuple[_Digest, ...] | None = None
 
 
-class _Layered(BaseModel):
+class _Layered(Model):
     rootfs: _Root

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from pistage.agent.output.masking import MASK, Masks
@@ -11,6 +10,7 @@ from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB, registry_of
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
+from pistage.value import replace
 from pistage.wire import Assign
 
 #: What engines know Docker Hub by, where credentials are concerned.

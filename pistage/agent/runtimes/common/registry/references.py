@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -11,6 +10,7 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.registries import DOCKER_HUB, registry_host, registry_of, without_registry
 from pistage.core.values.text import beginning_of
 from pistage.errors import PistageError
+from pistage.value import Frozen
 
 DIGEST: Final = r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}"
 _PART: Final = r"[a-z0-9]+(?:(?:\.|__?|-+)[a-z0-9]+)*"
@@ -18,8 +18,7 @@ _NAME: Final = re.compile(rf"({_PART}(?:/{_PART})*)(?::(\w[\w.-]{{0,127}}))?(?:@
 _REPOSITORY_CHARS_MAX: Final = 255
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImageReference:
+class ImageReference(Frozen):
     """An image's full name. It has a tag, a digest or both; with a digest, the tag is not looked at."""
 
     registry: str

@@ -7,11 +7,10 @@ import re
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
 
 import aiohttp
-from pydantic import BaseModel, Field
+from msgspec import Meta
 from yarl import URL
 
 from pistage.agent.runtimes.common.registry.documents import (
@@ -26,6 +25,8 @@ from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.values.text import beginning_of
 from pistage.errors import PistageError
+from pistage.validation import Model
+from pistage.value import Frozen
 
 _ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to take
 _REDIRECTS_MAX: Final = 5
@@ -212,8 +213,7 @@ class _Download:
             raise RegistryError(reason, pause_s=_PAUSE_S)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Request:
+class _Request(Frozen):
     method: str = "GET"
     accepted: str = "*/*"
     download: _Download | None = None
@@ -223,23 +223,22 @@ class _Request:
         return (200,) if self.download is None else (200, 206)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Answer:
+class _Answer(Frozen):
     url: URL
     status: int
     headers: Mapping[str, str]
     body: bytes
 
 
-class _Token(BaseModel):
-    token: str = Field("", pattern="^[!-~]*$")
-    access_token: str = Field("", pattern="^[!-~]*$")  # its name in OAuth 2
+class _Token(Model):
+    token: Annotated[str, Meta(pattern="^[!-~]*$")] = ""
+    access_token: Annotated[str, Meta(pattern="^[!-~]*$")] = ""  # its name in OAuth 2
 
 
-class _Error(BaseModel):
+class _Error(Model):
     code: str
     message: str
 
 
-class _Errors(BaseModel):
-    errors: list[_Error] = Field(min_length=1)
+class _Errors(Model):
+    errors: Annotated[list[_Error], Meta(min_length=1)]

@@ -10,7 +10,6 @@ import ssl
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 from typing import Final
@@ -18,6 +17,7 @@ from typing import Final
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, CredentialPlugin, ServerEntry
 from pistage.core.values.text import end_of
+from pistage.value import Frozen, Hidden
 
 _FILES_READ_EVERY_S: Final = 60.0
 _PLUGIN_S: Final = 60.0
@@ -25,12 +25,11 @@ _EARLY_S: Final = 10.0  # before a plugin's credential expires
 _SAID_CHARS: Final = 300
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Presented:
+class Presented(Frozen):
     """What a request is sent with."""
 
     tls: ssl.SSLContext
-    headers: Mapping[str, str] = field(repr=False)
+    headers: Hidden[Mapping[str, str]]
 
 
 class ApiCredentials:

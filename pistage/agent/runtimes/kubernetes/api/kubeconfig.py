@@ -2,56 +2,61 @@
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import yaml
-from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, ValidationError
+from msgspec import Meta
 
 from pistage.config import AgentConfig
 from pistage.errors import Code, PistageError
+from pistage.validation import BeforeValidator, InvalidValueError, Model
+from pistage.value import Frozen, Hidden, field
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _FILE_BYTES_MAX: Final = 16 * 1024**2
 
 
-class _Entry(BaseModel):
-    model_config = ConfigDict(frozen=True, alias_generator=lambda name: name.replace("_", "-"), populate_by_name=True)
+_Base64 = Annotated[bytes, BeforeValidator(lambda given: b64decode(given) if isinstance(given, str | bytes) else given)]
+
+
+class _Entry(Model, rename="kebab"):
+    pass
 
 
 class ServerEntry(_Entry):
     """A `cluster` of a kubeconfig."""
 
-    server: str = Field(pattern=r"^https?://[^\s/]")
+    server: Annotated[str, Meta(pattern=r"^https?://[^\s/]")]
     certificate_authority: Path | None = None
-    certificate_authority_data: Base64Bytes | None = None
+    certificate_authority_data: _Base64 | None = None
     insecure_skip_tls_verify: bool = False
     tls_server_name: str | None = None
-    proxy_url: str | None = Field(None, pattern=r"^https?://", repr=False)
+    proxy_url: Hidden[Annotated[str, Meta(pattern=r"^https?://")] | None] = None
 
 
 class CredentialPlugin(_Entry):
     """The `exec` of a user: a program that prints credentials."""
 
-    api_version: str = Field(alias="apiVersion")
+    api_version: str = field(name="apiVersion")
     command: str
-    args: Sequence[str] | None = Field(None, repr=False)
-    env: Sequence[Mapping[Literal["name", "value"], str]] | None = Field(None, repr=False)
-    provides_cluster: bool = Field(False, alias="provideClusterInfo")
+    args: Hidden[Sequence[str] | None] = None
+    env: Hidden[Sequence[Mapping[Literal["name", "value"], str]] | None] = None
+    provides_cluster: bool = field(default=False, name="provideClusterInfo")
 
 
 class UserEntry(_Entry):
     """A `user` of a kubeconfig."""
 
     client_certificate: Path | None = None
-    client_certificate_data: Base64Bytes | None = None
+    client_certificate_data: _Base64 | None = None
     client_key: Path | None = None
-    client_key_data: Base64Bytes | None = Field(None, repr=False)
-    token: str | None = Field(None, repr=False)
-    token_file: Path | None = Field(None, alias="tokenFile")
-    plugin: CredentialPlugin | None = Field(None, alias="exec")
+    client_key_data: Hidden[_Base64 | None] = None
+    token: Hidden[str | None] = None
+    token_file: Path | None = field(default=None, name="tokenFile")
+    plugin: CredentialPlugin | None = field(default=None, name="exec")
 
 
 #: Keys of a user that would change who the agent is, and that it does not heed.
@@ -60,8 +65,7 @@ _PATHS: Final = ("certificate-authority", "client-certificate", "client-key", "t
 Entry = TypeVar("Entry", ServerEntry, UserEntry)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ApiAccess:
+class ApiAccess(Frozen):
     """A server, a user and a namespace."""
 
     server: ServerEntry
@@ -81,7 +85,7 @@ def find_access(
         address = f"https://{f'[{host}]' if ':' in host else host}:{environ.get('KUBERNETES_SERVICE_PORT', '443')}"
         return ApiAccess(
             server=ServerEntry(server=address, certificate_authority=account / "ca.crt"),
-            user=UserEntry(tokenFile=account / "token"),
+            user=UserEntry(token_file=account / "token"),
             namespace=settings.kubernetes_namespace or (account / "namespace").read_text(encoding="ascii").strip(),
         )
     return _of_files(files or [(home or Path.home()) / ".kube/config"], settings)
@@ -138,9 +142,8 @@ def _named(documents: Sequence[tuple[Path, dict[str, Any]]], kind: str, name: ob
 def _checked(kind: type[Entry], entry: Mapping[str, Any]) -> Entry:
     try:
         return kind.model_validate(entry)
-    except ValidationError as error:
-        first = error.errors(include_url=False, include_input=False)[0]
-        raise _wrong(f"{'.'.join(map(str, first['loc']))} of the kubeconfig: {first['msg']}") from None
+    except InvalidValueError as error:
+        raise _wrong(f"{error.where} of the kubeconfig: {error.problem}") from None
 
 
 def _wrong(message: str) -> PistageError:

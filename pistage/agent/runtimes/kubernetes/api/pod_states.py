@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
+from pistage.value import Frozen, field
 
 #: The labels of what the agent makes begin with this.
 LABEL: Final = "pistage/"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerState:
+class ContainerState(Frozen):
     """A container. `ended` is the kubelet's word for how its first life has ended; "" while that has not."""
 
     is_running: bool = False
@@ -28,8 +27,7 @@ class ContainerState:
         return self.ended == "OOMKilled" or "OOM-killed" in self.message
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PodState:
+class PodState(Frozen):
     """A pod. `end` says in a sentence why Kubernetes ends it or has ended it; "" if it does not."""
 
     uid: str

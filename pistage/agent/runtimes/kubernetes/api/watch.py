@@ -6,13 +6,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import PodState, state_of
+from pistage.value import replace
 
 log = logging.getLogger(__name__)
 

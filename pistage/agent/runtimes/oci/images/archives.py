@@ -11,8 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from pydantic import BaseModel, Field, RootModel
-
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import (
     BlobDescriptor,
@@ -31,6 +29,8 @@ from pistage.agent.runtimes.common.registry.references import ImageReference, pa
 from pistage.agent.runtimes.common.registry.repository import WritePiece
 from pistage.background import run_in_thread
 from pistage.core import limits
+from pistage.validation import Model
+from pistage.value import field
 
 _SAVED, _INDEX = "manifest.json", "index.json"
 _DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
@@ -77,7 +77,7 @@ class ImageArchive:
         self._members_of_layers: dict[ImageLayer, str] = {}
         self._entries: dict[ImageReference, _Saved | BlobDescriptor] = {}
         if self._members is not None and _SAVED in self._members:
-            for saved in read_document(_SavedImages, _SAVED, self._read(_SAVED)).root:
+            for saved in read_document(list[_Saved], _SAVED, self._read(_SAVED)):
                 self._enter(saved, saved.RepoTags or ())
         else:
             for listed in read_document(ImageManifest, _INDEX, self._read(_INDEX)).manifests or ():
@@ -173,11 +173,7 @@ def _names_of(listed: BlobDescriptor, path: Path) -> list[str]:
     return [name, f"{name}@{listed.digest}", f"{repository if colon and '/' not in tag else name}@{listed.digest}"]
 
 
-class _Saved(BaseModel):
-    configuration: str = Field(alias="Config")
+class _Saved(Model):
+    configuration: str = field(name="Config")
     RepoTags: list[str] | None = None
     Layers: list[str] | None = None
-
-
-class _SavedImages(RootModel[list[_Saved]]):
-    pass

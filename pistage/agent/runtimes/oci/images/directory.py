@@ -20,21 +20,20 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
-from pydantic import BaseModel, ValidationError
-
 from pistage.agent.directory import has_locked
 from pistage.agent.runtimes.common.registry.documents import ImageContents, ImageLayer
 from pistage.agent.runtimes.common.registry.references import ImageReference
+from pistage.validation import InvalidValueError, Model
 from pistage.wire import new_id
 from pistage.wire.clock import boot_id
 
-Record = TypeVar("Record", bound=BaseModel)
+Record = TypeVar("Record", bound=Model)
 
 _LOCK_WAIT_MAX_S, _LOCK_AGAIN_S = 60.0, 0.002
 _SOURCES_MAX: Final = 16  # beyond it the oldest is forgotten, and would have to send the layer again
 
 
-class LayerRecord(BaseModel):
+class LayerRecord(Model):
     """A complete layer. `sources` have sent all of it, each as `ORIGIN DIGEST`."""
 
     diff_id: str
@@ -45,14 +44,14 @@ class LayerRecord(BaseModel):
     made_at: float = 0.0
 
 
-class NameRecord(BaseModel):
+class NameRecord(Model):
     """A pulled image. `is_public`: it was pulled without a login."""
 
     contents: ImageContents
     is_public: bool
 
 
-class _Hold(BaseModel):
+class _Hold(Model):
     name: str
     contents: ImageContents
     is_given: bool
@@ -214,7 +213,7 @@ class ImageDirectory:
         with suppress(FileNotFoundError):
             (self.layers / key).rename(self._work / new_id())
 
-    def _save(self, file: Path, record: BaseModel) -> None:
+    def _save(self, file: Path, record: Model) -> None:
         draft = self._root / "draft"
         draft.write_text(record.model_dump_json(), encoding="utf-8")
         draft.replace(file)
@@ -241,7 +240,7 @@ def _hashed(text: str) -> str:
 def _load(kind: type[Record], file: Path) -> Record | None:
     try:
         return kind.model_validate_json(file.read_bytes())
-    except (FileNotFoundError, ValidationError):  # a loss of power may leave it empty
+    except (FileNotFoundError, InvalidValueError):  # a loss of power may leave it empty
         return None
 
 
@@ -249,7 +248,7 @@ def _holds_in(file: Path) -> list[_Hold]:
     holds = []
     with suppress(FileNotFoundError):
         for line in filter(None, file.read_bytes().split(b"\n")):
-            with suppress(ValidationError):
+            with suppress(InvalidValueError):
                 holds.append(_Hold.model_validate_json(line))
     return holds
 

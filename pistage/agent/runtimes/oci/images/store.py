@@ -15,7 +15,6 @@ import os
 import time
 from collections.abc import Collection, Hashable
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
@@ -43,6 +42,7 @@ from pistage.config import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
@@ -58,8 +58,7 @@ _TIDY_EVERY_S: Final = 600.0
 _SYNC_AFTER_S: Final = 60.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredImage:
+class StoredImage(Frozen):
     """An image that is ready. `id` is the digest of its configuration.
 
     `layers` are names in `directory`, topmost first and none twice: with that as the working directory they are the
@@ -282,8 +281,7 @@ class ImageStore:
         return self._locks.setdefault(key, asyncio.Lock())
 
 
-@dataclass(frozen=True, slots=True)
-class HeldImages:
+class HeldImages(Frozen, kw_only=False):
     """The store for one holder, as `PulledImages`."""
 
     store: ImageStore

@@ -7,19 +7,18 @@ import json
 import secrets
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.oci.network import names
 from pistage.agent.runtimes.oci.network.router import TABLE_OUT
+from pistage.value import Frozen, asdict
 
 _FILES: Final = ("hosts", "resolv.conf", "hostname")
 _RECORD: Final = "member.json"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NetworkMember:
+class NetworkMember(Frozen):
     """A container at the router. `tables` and `aliases` are by the names of its networks."""
 
     container: str

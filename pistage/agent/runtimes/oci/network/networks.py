@@ -12,7 +12,6 @@ import logging
 import secrets
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -27,6 +26,7 @@ from pistage.background import fail_future
 from pistage.config import AgentConfig
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
+from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
@@ -36,8 +36,7 @@ _SPARES: Final = 8
 _TEND_EVERY_S: Final = 2.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ContainerEndpoint:
+class ContainerEndpoint(Frozen):
     """What a container's specification needs of its network."""
 
     namespace: str  # the path of its network namespace, under `Privileges.prefix`

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from sqlite3 import Row
 from typing import Final
 
 from pistage.core.commands import AuditOutcome
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
 
 _PROBED_MAX: Final = 20_000  # entries of an index that are counted
 _COLUMNS: Final = "id, at, first_at, count, outcome, user, project, action, credential, address, target, details"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AuditFilter:
+class AuditFilter(Frozen):
     """Which rows are wanted; None is any. They are from `since` on, and before the time and the id in `before`."""
 
     since: int

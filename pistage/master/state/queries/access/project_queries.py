@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Final
 
 from pistage.core.machine.runs.project_rooms import RESERVING
 from pistage.core.quotas import Quota
 from pistage.master.state.database import Snapshot
+from pistage.value import Frozen, field
 
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 _SETTINGS: Final = f"""
@@ -25,8 +25,7 @@ _USES: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProjectSettings:
+class ProjectSettings(Frozen):
     """What an operator has set for a project."""
 
     is_public: bool = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass, replace
 from sqlite3 import Row
 from typing import Final
 
@@ -12,6 +11,7 @@ from pistage.core.model import State
 from pistage.core.repositories.statuses import RefStanding, RunStanding
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
+from pistage.value import Frozen, replace
 
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
@@ -27,8 +27,7 @@ ORDER BY run_id
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OpenStatus:
+class OpenStatus(Frozen):
     """The part of one ref in a status of a commit. `posted` and `problem` are of the last tries."""
 
     run_id: str

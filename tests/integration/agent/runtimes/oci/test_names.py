@@ -6,7 +6,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from pydantic import ValidationError
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.oci.network.members import NetworkMember, NetworkMembers
@@ -14,6 +13,7 @@ from pistage.agent.runtimes.oci.network.names import container_resolver_settings
 from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.config import AgentConfig
+from pistage.validation import InvalidValueError
 
 
 def added(members: NetworkMembers, number: int, **aliases: list[str]) -> NetworkMember:
@@ -102,5 +102,5 @@ def test_any_settings_of_the_machine_give_the_forwarder_first_and_no_loopback() 
 
 @pytest.mark.parametrize("subnet", ["10.0.0.0/24", "10.0.0.1/20", "127.0.0.0/16", "224.0.0.0/16", "fd00::/64", "x"])
 def test_a_subnet_that_cannot_hold_containers_is_refused(subnet: str) -> None:
-    with pytest.raises(ValidationError):
+    with pytest.raises(InvalidValueError):
         AgentConfig(oci_subnet=subnet)

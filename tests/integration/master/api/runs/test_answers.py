@@ -1,16 +1,21 @@
-"""The short way of a submission gives what the long one does: the answer without a read, and a plan that was kept."""
+"""The answer to a submission, and the one cache of the planner: it keeps parsed texts, and changes no plan."""
 
 import asyncio
 import json
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from pistage.core import commands as c
 from pistage.core.definition import make_plan
-from pistage.master.api.views import runs
+from pistage.core.values.documents import read_tree
+from pistage.errors import PistageError
+from pistage.master.planning.planner import predefined_action
 from tests.support.master.fakes import HELLO_YAML, Api
 from tests.support.master.people import a_project, a_user, propose
+from tests.support.paths import ROOT
 
 STEP = {"run": "true", "image": "busybox"}
 DEFINITIONS: list[dict[str, Any]] = [
@@ -26,12 +31,10 @@ ECHO_YAML = "name: Echo\nimage: busybox\ninputs: {x: {}}\nrun: echo {{ .x }}\n"
 
 
 @pytest.fixture
-def planned(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Has an item for each plan that was made."""
+def parsed(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """Has each text that the planner has parsed."""
     made: list[object] = []
-    monkeypatch.setattr(
-        "pistage.master.planning.planner.make_plan", lambda text, **given: made.append(text) or make_plan(text, **given)
-    )
+    monkeypatch.setattr("pistage.master.planning.planner.read_tree", lambda text: made.append(text) or read_tree(text))
     return made
 
 
@@ -50,12 +53,10 @@ async def register(api: Api, name: str, script: str, project: str = "default") -
     assert status in {200, 201}, answer
 
 
-async def test_the_answer_to_a_submission_is_the_run_as_it_is_shown(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_answer_to_a_submission_is_the_run_as_it_is_shown(api: Api) -> None:
     for n, definition in enumerate(DEFINITIONS):
         body = json.dumps({"definition": json.dumps({"name": f"d{n}"} | definition), "untrusted": n == 2})
-        with monkeypatch.context() as patch:
-            patch.delattr(runs, "show_run")
-            answer = await api.submit(body)
+        answer = await api.submit(body)
         shown = await api.run(answer["id"])
         assert 0 < answer["applied_index"] <= shown["applied_index"]
         shown |= {"applied_index": answer["applied_index"], "warnings": answer["warnings"]}
@@ -67,20 +68,20 @@ async def test_a_run_that_ends_at_once_is_answered_as_ended(api: Api) -> None:
     assert answer["finished_at"] == answer["created_at"] == answer["tasks"][0]["finished_at"]
 
 
-async def test_the_same_is_planned_once_and_other_parameters_anew(api: Api, planned: list[object]) -> None:
+async def test_a_text_is_parsed_once_whatever_its_parameters(api: Api, parsed: list[object]) -> None:
     def body(value: str) -> str:
         return f'{{"definition": {json.dumps(ECHO_YAML)}, "with": {{"x": {value}}}}}'
 
     values = ["1", "1.0", "1.00", "true", '"one"']
     for _ in range(2):
         assert [await script_of(api, body(one)) for one in values] == ["echo " + one.strip('"') for one in values]
-    assert len(planned) == len(values)
+    assert parsed == [ECHO_YAML]
 
 
-async def test_a_kept_plan_follows_its_actions(api: Api, planned: list[object]) -> None:
+async def test_a_plan_follows_its_actions(api: Api, parsed: list[object]) -> None:
     await register(api, "Inner", "echo first")
     assert [await script_of(api, USER_YAML) for _ in range(2)] == ["echo first"] * 2
-    assert len(planned) == 1
+    assert len(parsed) == 2
     await register(api, "Inner", "echo second")
     assert await script_of(api, USER_YAML) == "echo second"
     text = "name: Inner\nimage: busybox\nrun: echo replaced\n"
@@ -101,17 +102,27 @@ async def test_projects_and_roles_share_no_plan(api: Api) -> None:
     assert (await runner.call("POST", "/api/v1/runs", data=body))[0] == 403  # x is no declared input
 
 
-async def test_warnings_of_what_is_missing_are_not_kept_with_a_plan(api: Api, planned: list[object]) -> None:
+async def test_warnings_of_what_is_missing_are_made_each_time(api: Api, parsed: list[object]) -> None:
     text = HELLO_YAML + "notify: [{to: ops}]\n"
     assert [one["code"] for one in (await api.submit(text))["warnings"]] == ["no-receiver"]
     status, answer = await api.call("PUT", "/api/v1/notices/ops", json={"url": "https://example.com/hook"})
     assert status in {200, 201}, answer
     assert (await api.submit(text))["warnings"] == []
-    assert len(planned) == 1
+    assert parsed == [text]
 
 
-async def test_a_text_that_many_submit_at_once_is_planned_once(api: Api, planned: list[object]) -> None:
-    made = await asyncio.gather(*(api.submit() for _ in range(20)))
-    assert (len({run["id"] for run in made}), len(planned)) == (20, 1)
+async def test_each_of_many_at_once_gets_its_own_plan_and_findings(api: Api) -> None:
+    bodies = [json.dumps({"definition": ECHO_YAML, "with": {"x": n}}) for n in range(20)]
+    assert await asyncio.gather(*(script_of(api, body) for body in bodies)) == [f"echo {n}" for n in range(20)]
     wrong = [api.call("POST", "/api/v1/runs", data=HELLO_YAML + "needs: nobody\n") for _ in range(5)]
     assert [status for status, _ in await asyncio.gather(*wrong)] == [422] * 5
+
+
+@pytest.mark.parametrize("example", sorted(ROOT.glob("conf/examples/*.yaml")), ids=lambda path: path.stem)
+def test_planning_leaves_a_tree_as_it_was(example: Path) -> None:
+    text = example.read_text(encoding="utf-8")
+    tree = read_tree(text)
+    before = repr(tree)
+    with suppress(PistageError):  # for lack of a parameter
+        make_plan(text, actions=predefined_action, parse=lambda one: tree if one == text else read_tree(one))
+    assert repr(tree) == before

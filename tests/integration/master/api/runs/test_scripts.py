@@ -73,7 +73,7 @@ async def test_definitions_and_batches_use_the_configured_languages(api: Api) ->
 @each(
     ("body", "told"),
     [
-        ("", "script: Field required"),
+        ("", "script: this key is required"),
         ("[]", "the body: "),
         ("{", "the body: "),
         ('{"script": 5}', "script: "),

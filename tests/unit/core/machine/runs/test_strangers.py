@@ -1,7 +1,7 @@
 """A stranger's definition names only what is open, and untrusted runs take no place of others."""
 
 from collections.abc import Iterator
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -56,7 +56,7 @@ def notified(cluster: Cluster) -> list[str | None]:
 
 def test_every_field_of_a_plan_is_classified() -> None:
     for kind, own in untrusted.OWN.items():
-        assert sorted([*own.split(), *untrusted.GUARDED[kind]]) == sorted(one.name for one in fields(kind))
+        assert sorted([*own.split(), *untrusted.GUARDED[kind]]) == sorted(kind.__struct_fields__)
 
 
 def test_a_field_that_nobody_classified_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,42 @@
+"""Marks the fields that a later version of the commands brought, and finds the version that a value needs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache, partial
+from operator import ne
+from typing import Any
+
+from pistage.value import Frozen, default_of, fields
+
+
+class Since(Frozen, kw_only=False):
+    """In `Annotated`: older masters would ignore the field, so any value but its default needs this version.
+
+    With `is_new`, only the values for which that holds need it.
+    """
+
+    version: int
+    is_new: Callable[[Any], bool] | None = None
+
+
+def versions_in(value: object) -> Iterator[int]:
+    """The version of each class and each marked field that is used in `value`, at any depth."""
+    inner: list[Any] = [value]
+    for one in inner:
+        if isinstance(one, Frozen):
+            yield getattr(one, "first_version", 1)
+            yield from (version for name, version, is_new in _marks_of(one.__class__) if is_new(getattr(one, name)))
+            inner += (part for name in one.__struct_fields__ if (part := getattr(one, name)) and type(part) is not str)
+        elif isinstance(one, tuple | list | Mapping):
+            inner += one.values() if isinstance(one, Mapping) else one
+
+
+@cache
+def _marks_of(kind: Any) -> list[tuple[str, int, Callable[[Any], bool]]]:
+    marks = [(one.name, note) for one in fields(kind) for note in getattr(one.type, "__metadata__", ())]
+    return [
+        (name, mark.version, mark.is_new or partial(ne, default_of(kind, name)))
+        for name, mark in marks
+        if isinstance(mark, Since)
+    ]

@@ -1,0 +1,104 @@
+"""The JSON Schema of a value or a request body. msgspec's own would rename the parts that generated clients know."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import EnumType
+from inspect import cleandoc
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+
+from msgspec import NODEFAULT, Meta
+
+from pistage.core import codec
+from pistage.validation import Model
+from pistage.value import Tagged, default_of, fields
+
+Schema = dict[str, Any]
+
+_PLAIN: Final = {str: "string", bool: "boolean", int: "integer", float: "number", NoneType: "null"}
+_KEYWORDS: Final = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
+_COUNTED: Final = {"string": "Length", "array": "Items", "object": "Properties"}
+
+
+def value_schema(kind: Any, place: str) -> Schema:
+    """The schema of a class. Those of the classes in it are in `$defs`, and references to them begin with `place`."""
+    maker = _Maker(place)
+    return maker.of_class(kind) | {"$defs": maker.parts}
+
+
+class _Maker:
+    def __init__(self, place: str) -> None:
+        self._place = place
+        self.parts: dict[str, Schema] = {}
+
+    def of_class(self, kind: Any) -> Schema:
+        head = {"title": kind.__name__} | ({"description": cleandoc(kind.__doc__)} if kind.__doc__ else {})
+        if isinstance(kind, EnumType):
+            return head | {"type": "string", "enum": list(map(str, kind))}
+        properties = {
+            one.encode_name: self._of_field(kind, one.name, one.type, one.encode_name) for one in fields(kind)
+        }
+        required = [one.encode_name for one in fields(kind) if one.required]
+        if issubclass(kind, Tagged):
+            kinds = [one.kind for one in kind.__subclasses__()]
+            tag = {"enum": kinds} if kinds else {"const": kind.kind, "default": kind.kind}
+            properties = {"kind": tag | {"title": "Kind", "type": "string"}} | properties
+            required = ["kind", *required] if kinds else required
+        closed = {"additionalProperties": False} if kind.__struct_config__.forbid_unknown_fields else {}
+        return (
+            head | closed | {"type": "object", "properties": properties} | ({"required": required} if required else {})
+        )
+
+    def _of_field(self, kind: Any, name: str, hint: Any, key: str) -> Schema:
+        schema, default = self._of(hint), default_of(kind, name)
+        if "$ref" not in schema.get("anyOf", [schema])[0]:
+            schema["title"] = key.replace("_", " ").title()
+        # A client that sent all defaults of an inner body would reset what it meant to leave as it is.
+        return (
+            schema
+            if default is NODEFAULT or isinstance(default, Model)
+            else schema | {"default": codec.to_jsonable(hint, default)}
+        )
+
+    def _of(self, hint: Any) -> Schema:  # noqa: PLR0911 - one arm a kind of type
+        origin, parts = get_origin(hint), get_args(hint)
+        if origin is Annotated:
+            return _with_limits(self._of(parts[0]), [one for one in parts if isinstance(one, Meta)])
+        if origin is Literal:
+            return {"type": "string", "enum": list(parts)}
+        if origin in (Union, UnionType):
+            return self._of_union(parts)
+        if origin is tuple and parts[-1] is not ...:
+            items = {"prefixItems": list(map(self._of, parts)), "minItems": len(parts), "maxItems": len(parts)}
+            return {"type": "array"} | items
+        if origin in (list, tuple):
+            return {"type": "array", "items": self._of(parts[0])}
+        if origin in (dict, Mapping):
+            names = {"propertyNames": said} if (said := self._of(parts[0])) != {"type": "string"} else {}
+            return {"type": "object", "additionalProperties": self._of(parts[1]) or True} | names
+        if hint is Any or hint in _PLAIN:
+            return {} if hint is Any else {"type": _PLAIN[hint]}
+        if hint.__name__ not in self.parts:
+            self.parts[hint.__name__] = {}  # it may contain itself
+            self.parts[hint.__name__] = self.of_class(hint)
+        return {"$ref": self._place + hint.__name__}
+
+    def _of_union(self, members: tuple[Any, ...]) -> Schema:
+        if not all(hasattr(one, "kind") and issubclass(one, Tagged) for one in members):
+            return {"anyOf": list(map(self._of, members))}
+        # Classes that differ only in their kind are one schema, that of their base.
+        places = {one.kind: self._of(one if one.__base__ is Tagged else one.__base__)["$ref"] for one in members}
+        either = [{"$ref": place} for place in dict.fromkeys(places.values())]
+        if len(either) == 1:
+            return either[0]
+        return {"oneOf": either, "discriminator": {"propertyName": "kind", "mapping": places}}
+
+
+def _with_limits(schema: Schema, notes: list[Meta]) -> Schema:
+    for meta in notes:
+        counted = _COUNTED.get(schema.get("type", ""))
+        said = {keyword: getattr(meta, name) for name, keyword in _KEYWORDS.items()}
+        said |= {f"min{counted}": meta.min_length, f"max{counted}": meta.max_length, "pattern": meta.pattern}
+        schema = dict(meta.extra_json_schema or schema) | {key: one for key, one in said.items() if one is not None}
+    return schema

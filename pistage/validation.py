@@ -1,0 +1,317 @@
+"""Validates what people and other programs write: settings, request bodies and documents of other servers.
+
+msgspec checks types. Alone it stops short of what such input needs: it has no validators for single fields, leaves the
+keys of mappings out of paths, does not say which keys were given, and lets `$` match before a final newline.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import operator
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from enum import EnumType
+from functools import cache, cached_property, partial
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeVar, Union, get_args, get_origin
+
+import msgspec
+from msgspec import Meta
+
+from pistage.value import Frozen, KeywordOnly, asdict, default_of, fields, replace
+
+T = TypeVar("T")
+_Reader = Callable[[Any], Any]
+
+_TRUTH: Final = dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True)
+_TRUTH.update(dict.fromkeys(("0", "off", "f", "false", "n", "no"), False))
+_BOUNDS: Final = {"ge": "at least", "gt": "more than", "le": "at most", "lt": "less than"}
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
+_TYPE_WORDS: Final = {
+    "str": "a string",
+    "int": "an integer",
+    "float": "a number",
+    "bool": "true or false",
+    "array": "a list",
+    "object": "a mapping",
+}
+
+
+class InvalidValueError(ValueError):
+    """The first mistake in a value. `path` leads to it; `known` are the keys that exist, if its last one does not."""
+
+    def __init__(self, problem: str, path: tuple[str | int, ...] = (), known: Collection[str] | None = None) -> None:
+        super().__init__(problem)
+        self.problem, self.path, self.known = problem, path, known
+
+    @property
+    def where(self) -> str:
+        """The path as text, such as `runs[3].with`."""
+        return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in self.path).removeprefix(".")
+
+    def __str__(self) -> str:
+        return f"{self.where}: {self.problem}" if self.path else self.problem
+
+
+class BeforeValidator(Frozen, kw_only=False):
+    """In `Annotated`: converts what was given, before its type is checked. It refuses by ValueError."""
+
+    convert: _Reader
+
+
+class AfterValidator(Frozen, kw_only=False):
+    """In `Annotated`: checks or converts a value of the right type. It refuses by ValueError."""
+
+    convert: _Reader
+
+
+class FirstOf(Frozen, kw_only=False):
+    """In `Annotated`: the keys that a field may have in a document. The first one that is there counts."""
+
+    keys: tuple[str, ...]
+
+
+class ModelField(Frozen):
+    """What help texts and the manual show of a field. `alias` is its key, if that is not its name.
+
+    `description` is the string in its `Annotated`.
+    """
+
+    annotation: Any
+    alias: str | None
+    description: str | None
+    notes: tuple[object, ...]  # of `Annotated`, also those of the type beside None
+
+
+class _Validating(KeywordOnly, type):
+    def __call__(cls: Any, **named: Any) -> Any:
+        keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+        return cls.model_validate({keys.get(name, name): value for name, value in named.items()})
+
+    @property
+    def model_fields(cls) -> Mapping[str, ModelField]:
+        return _fields_of(cls)
+
+
+class Model(Frozen, metaclass=_Validating, dict=True):
+    """A value that is validated when it is made, also by its constructor: InvalidValueError.
+
+    Its methods keep the names that they had in releases, which used pydantic.
+    """
+
+    #: Whether numbers and booleans may be given as strings.
+    is_lax: ClassVar[bool] = True
+
+    @classmethod
+    def model_validate(cls, given: object) -> Self:
+        """Make one from a mapping with its keys."""
+        return validated(cls, given)
+
+    @classmethod
+    def model_validate_json(cls, text: str | bytes) -> Self:
+        return validated_json(cls, text)
+
+    @cached_property
+    def model_fields_set(self) -> set[str]:
+        """The fields that were given. A copy by `replace` knows only which differ from their defaults."""
+        return {name for name, value in asdict(self).items() if value != default_of(type(self), name)}
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None) -> Self:
+        """A copy with changes, which are not validated."""
+        made = replace(self, **(update or {}))
+        vars(made)["model_fields_set"] = self.model_fields_set | set(update or ())
+        return made
+
+    def model_dump(
+        self,
+        *,
+        mode: str = "python",
+        exclude: Collection[str] = (),
+        exclude_unset: bool = False,
+        exclude_none: bool = False,
+    ) -> dict[str, Any]:
+        """The fields by their names, with a dict for each model in them. With `mode` "json" all is as JSON has it."""
+
+        def dumped(value: Any) -> Any:
+            if isinstance(value, Model):
+                return value.model_dump(exclude_unset=exclude_unset, exclude_none=exclude_none)
+            if isinstance(value, list | tuple):
+                return type(value)(map(dumped, value))
+            return {key: dumped(one) for key, one in value.items()} if isinstance(value, dict) else value
+
+        given = self.model_fields_set if exclude_unset else self.__struct_fields__
+        kept = {name: dumped(value) for name, value in asdict(self).items() if name in given and name not in exclude}
+        kept = {name: value for name, value in kept.items() if value is not None} if exclude_none else kept
+        return json.loads(json.dumps(kept, default=_jsonable)) if mode == "json" else kept
+
+    def model_dump_json(self) -> str:
+        return json.dumps(self.model_dump(), default=_jsonable, separators=(",", ":"))
+
+
+def validated(kind: type[T], given: object) -> T:
+    """The value of type `kind` that `given` describes; else InvalidValueError."""
+    made: T = _reader(kind, True)(given)  # type: ignore[arg-type]  # types are hashable
+    return made
+
+
+def validated_json(kind: type[T], text: str | bytes) -> T:
+    """The same for JSON."""
+    try:
+        given = msgspec.json.decode(text)
+    except (ValueError, RecursionError):
+        raise InvalidValueError("expected JSON") from None
+    return validated(kind, given)
+
+
+@cache
+def _reader(hint: Any, is_lax: bool) -> _Reader:
+    origin, parts = get_origin(hint), get_args(hint)
+    if hint in (Any, object):
+        return lambda given: given
+    if origin is Annotated:
+        steps = [one.convert for one in parts if isinstance(one, BeforeValidator)] + [_reader(parts[0], is_lax)]
+        steps += [partial(_constrained, one) for one in parts if isinstance(one, Meta)]
+        return partial(_read_in_steps, steps + [one.convert for one in parts if isinstance(one, AfterValidator)])
+    if origin in (Union, UnionType) and len(parts) == 2 and parts[1] is NoneType:
+        read = _reader(parts[0], is_lax)
+        return lambda given: None if given is None else read(given)
+    if origin in (list, tuple, Sequence):
+        return partial(_read_list, tuple if origin is tuple else list, _reader(parts[0], is_lax))
+    if origin in (dict, Mapping):
+        return partial(_read_mapping, _reader(parts[0], is_lax), _reader(parts[1], is_lax))
+    return partial(_read_model, hint) if isinstance(hint, _Validating) else partial(_read_plain, hint, is_lax)
+
+
+def _read_in_steps(steps: Sequence[_Reader], value: Any) -> Any:
+    for step in steps:
+        value = step(value)
+    return value
+
+
+def _read_at(part: Any, read: _Reader, given: object) -> Any:
+    try:
+        return read(given)
+    except InvalidValueError as error:
+        raise InvalidValueError(error.problem, (part, *error.path), error.known) from None
+    except (ValueError, OverflowError) as error:
+        raise InvalidValueError(str(error), (part,)) from None
+
+
+def _read_list(make: _Reader, read: _Reader, given: object) -> Any:
+    if not isinstance(given, list | tuple | set | frozenset):
+        raise InvalidValueError("expected a list")
+    return make([_read_at(number, read, one) for number, one in enumerate(given)])
+
+
+def _read_mapping(read_key: _Reader, read: _Reader, given: object) -> Any:
+    if not isinstance(given, Mapping):
+        raise InvalidValueError("expected a mapping")
+    return {_read_at(key, read_key, key): _read_at(key, read, one) for key, one in given.items()}
+
+
+def _read_model(kind: Any, given: object) -> Any:
+    if isinstance(given, kind):
+        return given
+    if not isinstance(given, Mapping):
+        raise InvalidValueError("expected a mapping")
+    known, values = kind.__struct_encode_fields__, {}
+    if kind.__struct_config__.forbid_unknown_fields and (unknown := [key for key in given if key not in known]):
+        raise InvalidValueError("there is no such key", (str(unknown[0]),), known)
+    for name, keys, read, is_required in _readers_of(kind):
+        if (key := next((one for one in keys if one in given), None)) is not None:
+            values[name] = _read_at(key, read, given[key])
+        elif is_required:
+            raise InvalidValueError("this key is required", keys[:1])
+    made = KeywordOnly.__call__(kind, **values)
+    vars(made)["model_fields_set"] = set(values)
+    return made
+
+
+def _read_plain(hint: Any, is_lax: bool, given: Any) -> Any:
+    if hint is Path:
+        return given if isinstance(given, Path) else Path(_read_plain(str, False, given))
+    if is_lax and hint in (bool, int, float):
+        given = _from_text(hint, given)
+    if not isinstance(given, bool):  # msgspec takes no subclass of a number, such as one that keeps its spelling
+        given = int(given) if isinstance(given, int) else float(given) if isinstance(given, float) else given
+    try:
+        value = msgspec.convert(given, hint)
+    except msgspec.ValidationError as error:
+        raise InvalidValueError(_expectation(hint, str(error))) from None
+    if hint is float and not math.isfinite(value):
+        raise InvalidValueError("expected a finite number")
+    return value
+
+
+def _from_text(hint: type, given: Any) -> Any:
+    """What a flag or a variable means as a boolean or a number; `given` itself if it means none."""
+    if hint is bool:
+        return _TRUTH.get(str(given).lower(), given) if isinstance(given, str | int) else given
+    if isinstance(given, str | int) and str(given).isascii():
+        with suppress(ValueError, OverflowError):
+            return hint(re.sub(r"(?<=\d)\.0+\s*$", "", given) if isinstance(given, str) else given)
+    return int(given) if hint is int and isinstance(given, float) and given.is_integer() else given
+
+
+def _expectation(hint: Any, message: str) -> str:
+    """msgspec's message in the words of JSON and YAML. It never quotes the value, which may be a secret."""
+    if choices := get_args(hint) if get_origin(hint) is Literal else hint if isinstance(hint, EnumType) else ():
+        return f"expected one of {', '.join(map(str, choices))}"
+    if found := re.fullmatch(r"Expected `([\w |]+)`, got `\w+`", message):
+        return f"expected {' or '.join(_TYPE_WORDS.get(one, one) for one in found[1].split(' | '))}"
+    return message[0].lower() + message[1:]
+
+
+def _constrained(limits: Meta, value: Any) -> Any:
+    if value is None:
+        return value
+    for name, words in _BOUNDS.items():
+        if (bound := getattr(limits, name)) is not None and not getattr(operator, name)(value, bound):
+            raise InvalidValueError(f"expected {words} {bound:,}")
+    unit = "character" if isinstance(value, str) else "item"
+    if (least := limits.min_length) is not None and len(value) < least:
+        raise InvalidValueError(f"expected at least {least:,} {unit}{'s' * (least != 1)}")
+    if (most := limits.max_length) is not None and len(value) > most:
+        raise InvalidValueError(f"expected at most {most:,} {unit}s")
+    if isinstance(value, str) and (least or most or limits.pattern) and _SURROGATE.search(value):
+        raise InvalidValueError("expected text, not half of a surrogate pair")
+    if limits.pattern is not None and not re.search(re.sub(r"\$$", r"\\Z", limits.pattern), value):
+        raise InvalidValueError(f"expected a string that matches {limits.pattern}")
+    return value
+
+
+@cache
+def _readers_of(kind: Any) -> list[tuple[str, tuple[str, ...], _Reader, bool]]:
+    """Name, keys and reader of each field, and whether it is required."""
+    readers = []
+    for one in fields(kind):
+        keys = next((note.keys for note in _notes_of(one.type) if isinstance(note, FirstOf)), (one.encode_name,))
+        readers.append((one.name, keys, _reader(one.type, kind.is_lax), one.required))
+    return readers
+
+
+@cache
+def _fields_of(kind: Any) -> Mapping[str, ModelField]:
+    return {
+        one.name: ModelField(
+            annotation=get_args(one.type)[0] if get_origin(one.type) is Annotated else one.type,
+            alias=None if one.encode_name == one.name else one.encode_name,
+            description=next((note for note in _notes_of(one.type) if isinstance(note, str)), None),
+            notes=_notes_of(one.type),
+        )
+        for one in fields(kind)
+    }
+
+
+def _notes_of(hint: Any) -> tuple[object, ...]:
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        return (*parts[1:], *_notes_of(parts[0]))
+    return _notes_of(parts[0]) if origin in (Union, UnionType) else ()
+
+
+def _jsonable(value: object) -> object:
+    return str(value) if isinstance(value, Path) else msgspec.to_builtins(value)

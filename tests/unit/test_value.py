@@ -1,0 +1,95 @@
+"""The base classes of values, and what must hold for every class that is built on them."""
+
+import copy
+import dataclasses
+import pickle
+import pkgutil
+import re
+from importlib import import_module
+from typing import get_args, get_type_hints
+
+import pytest
+
+import pistage
+from pistage.core import codec
+from pistage.core.plans.plan import Block, ParallelBlock, RegistryAuth, Step, Task
+from pistage.core.values.scalars import Number
+from pistage.errors import PistageError
+from pistage.value import Frozen, Hidden, Mutable, Tagged, replace, shown_fields
+
+
+class Place(Frozen, kw_only=False, order=True, not_compared="note"):
+    line: int
+    note: str = ""
+
+
+class Login(Tagged, tag="login"):
+    user: str
+    password: Hidden[str] = ""
+
+
+@pytest.fixture(scope="module")
+def classes() -> list[type]:
+    for module in pkgutil.walk_packages(pistage.__path__, "pistage."):
+        if not module.name.endswith("__main__"):
+            import_module(module.name)
+    found = [Frozen, Mutable]
+    for kind in found:
+        found += kind.__subclasses__()
+    return [kind for kind in found if kind.__module__.startswith("pistage.")]
+
+
+def test_a_field_that_is_not_compared_counts_for_nothing() -> None:
+    assert Place(1, "a") == Place(1, "b") and len({Place(1, "a"), Place(1, "b")}) == 1
+    assert Place(1, "b") < Place(2, "a") and Place(1, "b") <= Place(1, "a") and Place(1) != Place(2)
+    assert Place(1) != (1, "")
+
+
+def test_a_hidden_field_is_in_no_repr_but_is_stored() -> None:
+    login = Login(user="ada", password="s3cret")
+    assert repr([login]) == "[Login(user='ada')]" and "s3cret" not in f"{login} {login.__rich_repr__()}"
+    assert codec.to_plain(Login, login) == {"kind": "login", "user": "ada", "password": "s3cret"}
+    assert "s3cret" not in repr(RegistryAuth(username="s3cret", password="s3cret"))
+
+
+def test_every_class_has_a_repr_without_its_passwords(classes: list[type]) -> None:
+    assert len(classes) > 700
+    secret = re.compile(r"password|app_key|clone_token|hook_secret|verifier|secret_if_new")
+    shown = [(kind, name) for kind in classes for name in shown_fields(kind) if secret.fullmatch(name)]
+    assert [(kind, name) for kind, name in shown if get_type_hints(kind)[name] in (str, str | None)] == []
+
+
+def test_a_default_of_a_float_is_a_float(classes: list[type]) -> None:
+    """Else `3600` would be stored where other releases store `3600.0`, and their states would differ."""
+    floats = [
+        (kind.__name__, one.name, one.default)
+        for kind in classes
+        for one in dataclasses.fields(kind)
+        if float in (one.type, *get_args(one.type))
+    ]
+    assert len(floats) > 20 and [one for one in floats if type(one[2]) is int] == []
+
+
+def test_programs_may_treat_a_value_as_the_dataclass_that_it_was() -> None:
+    step = Step(kind="step", id="1", name="a", context="c1")
+    block = Block(kind="parallel", children=(step,))
+    assert isinstance(block, ParallelBlock) and block.kind == "parallel"
+    assert dataclasses.replace(block, name="b") == replace(block, name="b")
+    assert dataclasses.replace(block, kind="sequence") == Block(kind="sequence", children=(step,))
+    assert dataclasses.asdict(block)["children"][0]["kind"] == "step"
+    assert pickle.loads(pickle.dumps(block)) == copy.deepcopy(block) == block
+    assert codec.from_json(Block, codec.to_json(Block, block)) == block
+    with pytest.raises(TypeError, match="no kind"):
+        Step(kind="login", id="1", name="a", context="c1")
+    with pytest.raises(AttributeError):
+        step.name = "b"
+
+
+def test_a_number_that_keeps_its_spelling_is_stored_as_a_number() -> None:
+    assert codec.to_json(dict, {"a": Number("1.50"), "b": Number("7"), "c": 1e-5}) == '{"a":1.5,"b":7,"c":1e-05}'
+
+
+@pytest.mark.parametrize("text", ["", "[" * 100_000, b"\xff", "\ud800", None, 7, '{"name": 1}'], ids=lambda _: "")
+def test_a_damaged_row_is_an_error_of_ours(text: object) -> None:
+    with pytest.raises(PistageError, match="not a valid Task"):
+        codec.from_json(Task, text)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from pistage.agent.gpus import Gpu
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.model import Capacity
 

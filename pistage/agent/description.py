@@ -9,7 +9,7 @@ from pistage import __version__
 from pistage.agent.capacity import capacity_of, labels_of
 from pistage.agent.gpus import Gpu
 from pistage.agent.runtimes.common.contract import Runtime
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.demand import PROGRAMS
 from pistage.core.model import AgentInfo, Feature
 from pistage.core.runtimes import WITH_IMAGES

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.errors import Code, PistageError
 from pistage.wire import new_id

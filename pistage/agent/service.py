@@ -32,7 +32,7 @@ from pistage.agent.session.reports import Reports
 from pistage.agent.session.shell_sockets import serve_shell
 from pistage.background import begin_in
 from pistage.client.shells.line import ShellLine
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.core.attempt_events import Finished
 from pistage.core.model import Result, State

@@ -14,7 +14,8 @@ from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.cli.connection import Target
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
     from pistage.core.definition import ActionText, Catalogue
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from pistage.cli.screen.terminal import one_line
 from pistage.client import Client
 from pistage.client.blocking import pause
 from pistage.client.sockets import SocketNetwork
-from pistage.config import read_authority, read_token
+from pistage.config.layers import read_authority, read_token
 from pistage.config.opened import open_paths as open_to_agent
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file
@@ -27,7 +27,8 @@ from pistage.files import read_token_file
 if TYPE_CHECKING:
     from pistage.api_types.runs import RunHead
     from pistage.cli.local.home import Endpoint
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.sockets import SocketNetwork
 from pistage.client.workers import Tell, Workers
-from pistage.config import is_loopback
+from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out
 from pistage.cli.screen import stdio, terminal
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.errors import Code, PistageError
 

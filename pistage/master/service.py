@@ -17,7 +17,8 @@ from aiohttp.typedefs import Middleware
 
 from pistage import wire
 from pistage.background import running
-from pistage.config import MasterConfig, is_loopback, split_address
+from pistage.config.addresses import is_loopback, split_address
+from pistage.config.services import MasterConfig
 from pistage.core.addresses import AddressRules
 from pistage.core.commands import versions
 from pistage.core.machine import Outcome

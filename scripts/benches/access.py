@@ -12,7 +12,7 @@ from aiohttp.test_utils import make_mocked_request
 
 from benches.groups import TOKEN, Pistage, definition, free_ports, running
 from benches.load import RefusedError, ask, drive, request, spread
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.master.service import Master

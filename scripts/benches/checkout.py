@@ -19,7 +19,7 @@ from aiohttp.test_utils import TestServer
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.open_directories import Place
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import Block, Task
 from pistage.git.program import run_git

@@ -26,10 +26,10 @@ from benches.load import spread
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.specs import RESTRICTED
-from pistage.cli.process.open_files import allow_many_open_files
+from pistage.cli.verbs.cluster.serve import allow_many_open_files
 from pistage.client import Client
 from pistage.client.aio import AioNetwork
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support.e2e.processes import until
 from tests.support.kubernetes.cluster import Cluster
 from tests.support.kubernetes.simulation import a_simulated_cluster, resident_bytes

@@ -14,7 +14,7 @@ from benches.rounds import show, timed
 from pistage.agent.capacity import architecture
 from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.privileges import Privileges
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from tests.support.agent.runtimes.registries import a_registry
 from tests.support.image_archives import CONFIG, LAYER, Pusher
 from tests.support.oci_images import Layer, entry

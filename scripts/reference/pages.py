@@ -15,8 +15,8 @@ from typing import Any, Final
 import click
 
 from pistage.cli.root import VERBS, declared
-from pistage.config import AgentConfig, ClientConfig, MasterConfig
-from pistage.config.services import as_written
+from pistage.config.client import ClientConfig
+from pistage.config.services import AgentConfig, MasterConfig, as_written
 from pistage.master.api.declaration import routes_in
 from pistage.master.api.routes import ROUTE_CLASSES
 from pistage.master.web.permissions import INTERNAL, Permission

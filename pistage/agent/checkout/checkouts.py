@@ -7,21 +7,20 @@ import time
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
-from pistage.agent.checkout.sources import CheckoutSource
 from pistage.agent.checkout.working_tree import WorkingTreeSource
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import run_in_thread, together
-from pistage.config import AgentConfig
 from pistage.config.opened import opened_trees
+from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.errors import Code, PistageError
@@ -125,3 +124,10 @@ async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, su
         return unpack_fields(CheckoutAccess, answer)
     except PistageError as error:
         raise ExecutionError(_REFUSALS.get(error.code, FailureClass.PULL), error.message) from None
+
+
+class CheckoutSource(Protocol):
+    """A Git server, or a working tree."""
+
+    async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
+        """Add all files of the checkout, `.git` too. ExecutionError, PistageError or OSError if that fails."""

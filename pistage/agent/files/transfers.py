@@ -15,7 +15,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import Contents, FileTree, Piece
 from pistage.agent.session.connection import MasterSession
 from pistage.background import run_in_thread
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
 from pistage.value import Frozen, replace

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.process.host import HostRuntime
 from pistage.agent.runtimes.process.sandbox import SandboxRuntime
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
 
 

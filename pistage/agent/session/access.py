@@ -11,7 +11,8 @@ from yarl import URL
 from pistage.client.aio import through_proxy
 from pistage.client.network import untrusted
 from pistage.client.trust import trusting
-from pistage.config import AgentConfig, read_authority
+from pistage.config.layers import read_authority
+from pistage.config.services import AgentConfig
 from pistage.value import Frozen, Hidden
 
 _JOIN: Final = "start it with --join and a new join token from `pistage agent token`"

@@ -16,7 +16,7 @@ from pistage.agent.directory import lock_directory, renew_id, sync_names
 from pistage.agent.session.access import MasterAccess
 from pistage.agent.session.master_calls import refusal_in
 from pistage.client.trust import trusting
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of, invitation_in, proof_of
 

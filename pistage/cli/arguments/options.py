@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from pistage.cli.arguments.parsed import Parsed
-from pistage.config import ClientConfig, load
+from pistage.config.client import ClientConfig
+from pistage.config.layers import load
 
 if TYPE_CHECKING:
-    from pistage.config import Config
+    from pistage.config.layers import Config
     from pistage.config.services import AgentConfig, MasterConfig
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]

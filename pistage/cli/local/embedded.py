@@ -12,7 +12,8 @@ from pistage.cli.local import oci_probes, probes
 from pistage.cli.local.home import Endpoint
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
-from pistage.config import AgentConfig, MasterConfig, load
+from pistage.config.layers import load
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.core.plans.languages import DEFAULTS, SHELL
 from pistage.core.runtimes import RUNTIMES, WITH_IMAGES
 from pistage.errors import Code, PistageError

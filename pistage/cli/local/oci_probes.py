@@ -18,7 +18,7 @@ from pistage.cli.local.probes import Probe
 from pistage.errors import PistageError
 
 if TYPE_CHECKING:
-    from pistage.config import AgentConfig
+    from pistage.config.services import AgentConfig
 
 _VARIABLES: Final = ("PISTAGE_OCI_", "PISTAGE_IMAGES_", "PISTAGE_IMAGE_ARCHIVES", "PISTAGE_REGISTRY_MIRRORS")
 _TRIAL_S: Final = 60.0
@@ -31,7 +31,8 @@ _REFUSAL_KEPT_S: Final = 300.0
 
 def oci_settings(agent_dir: Path) -> AgentConfig:
     """The settings of an embedded agent with this runtime, from the environment."""
-    from pistage.config import AgentConfig, load
+    from pistage.config.layers import load
+    from pistage.config.services import AgentConfig
 
     environ = {key: text for key, text in os.environ.items() if key.startswith(_VARIABLES)}
     return load(AgentConfig, flags={"data_dir": str(agent_dir)}, environ=environ).settings

@@ -76,12 +76,14 @@ async def probe_sandbox() -> Probe:
     from pistage.agent.runtimes.process.namespaces import bubblewrapped
     from pistage.agent.runtimes.process.sandbox import find_wrapper
 
-    with tempfile.TemporaryDirectory(prefix="pistage-probe-") as scratch:
-        try:
+    try:
+        with tempfile.TemporaryDirectory(prefix="pistage-probe-") as scratch:
             async with asyncio.timeout(_PATIENCE_S):
                 wrapper = await find_wrapper(Path(scratch))
-        except TimeoutError:
-            return Probe(is_usable=False, reason="making a sandbox took too long")
-        except PistageError as error:
-            return Probe(is_usable=False, reason=error.message)
+    except TimeoutError:
+        return Probe(is_usable=False, reason="making a sandbox took too long")
+    except OSError as error:
+        return Probe(is_usable=False, reason=f"{error.strerror}; set TMPDIR to a writable directory")
+    except PistageError as error:
+        return Probe(is_usable=False, reason=error.message)
     return Probe(is_usable=True, reason="bubblewrap" if wrapper is bubblewrapped else "unshare")

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from pistage.cli.screen import terminal
-from pistage.core.repositories.commits import DIRECTORY
 
 if TYPE_CHECKING:
     from pistage.errors import PistageError
@@ -28,6 +27,8 @@ def plain(found: Sequence[Any]) -> list[Finding]:
 def line(finding: Finding, file: str = "") -> str:
     """A finding as one line; unknown parts are left out."""
     action = finding.get("action")
+    from pistage.core.repositories.commits import DIRECTORY
+
     is_file = str(action).startswith(f"{DIRECTORY}/")
     origin = str(action) if is_file else f"action {action}" if action else str(file or "definition")
     numbers = [str(finding[key]) for key in ("line", "column") if finding.get(key)]

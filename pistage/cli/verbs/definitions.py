@@ -19,7 +19,8 @@ from pistage.errors import PistageError
 from pistage.files import read_text
 
 if TYPE_CHECKING:
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
     from pistage.core.definition import Actions, Lint
     from pistage.core.repositories.commits import Commit
 

@@ -19,7 +19,8 @@ from pistage.cli.local.home import Home
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.open_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import stdio, terminal
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, asdict
 
@@ -108,7 +109,8 @@ async def _examine(config: Config[ClientConfig], images: Sequence[str]) -> list[
 async def _kubernetes(file: Path | None) -> list[Check]:
     refuse_unless_linux()
     from pistage.agent.runtimes.kubernetes.checks import examine_cluster
-    from pistage.config import AgentConfig, load
+    from pistage.config.layers import load
+    from pistage.config.services import AgentConfig
 
     return [
         Check(name=one.name, verdict="bad" if one.hint else "fine", text=one.text, hint=one.hint)

@@ -14,7 +14,8 @@ from pistage.cli.connection import ask
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
 from pistage.client.calls import quoted
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 
 

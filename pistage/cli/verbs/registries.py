@@ -11,7 +11,8 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core.plans.registries import refuse_unless_username, registry_host
 from pistage.errors import Code, PistageError
 from pistage.files import read_text

@@ -13,7 +13,8 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core import limits
 from pistage.core.repositories.ref_rules import refs_text
 from pistage.core.values.text import strip_invisible

@@ -13,7 +13,8 @@ import click
 from pistage import __version__
 from pistage.cli.arguments import options
 from pistage.cli.screen import stdio, terminal
-from pistage.config import AgentConfig, MasterConfig, as_written, load
+from pistage.config.layers import load
+from pistage.config.services import AgentConfig, MasterConfig, as_written
 
 
 @click.command(

@@ -10,22 +10,3 @@ from pistage.core.cron.parsing import parse_cron
 from pistage.core.cron.schedules import CatchUp, Due, Missed, Overlap, Schedule, Timer
 from pistage.core.cron.steps import CronRemark, remarks_on
 from pistage.core.cron.zones import zone_named
-
-__all__ = [
-    "CatchUp",
-    "Cron",
-    "CronError",
-    "CronRemark",
-    "Dialect",
-    "Due",
-    "Missed",
-    "Overlap",
-    "Schedule",
-    "Timer",
-    "last_between",
-    "next_after",
-    "parse_cron",
-    "remarks_on",
-    "times_between",
-    "zone_named",
-]

@@ -35,28 +35,3 @@ from pistage.core.definition.source.facts import (
 )
 from pistage.core.definition.source.library import Actions, ActionText, Catalogue, meant_action
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN
-
-__all__ = [
-    "GIVEN_TO_RUN",
-    "ActionText",
-    "Actions",
-    "Catalogue",
-    "Checked",
-    "Finding",
-    "InputFault",
-    "Inputs",
-    "Lint",
-    "Planned",
-    "about",
-    "check_inputs",
-    "declared_inputs",
-    "document_name",
-    "form_schema",
-    "inputs_schema",
-    "lint",
-    "make_plan",
-    "meant_action",
-    "name_and_notify",
-    "parse_schedule",
-    "script_document",
-]

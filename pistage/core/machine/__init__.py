@@ -23,25 +23,3 @@ from pistage.core.machine.outcome import (
 from pistage.core.machine.stored_texts import TEXTS, log_forgotten_to
 from pistage.core.machine.subjects import Subject
 from pistage.core.machine.tables import SCHEMA, create_tables
-
-__all__ = [
-    "SCHEMA",
-    "TEXTS",
-    "AccessChange",
-    "CancelAttempt",
-    "Effect",
-    "Outcome",
-    "Position",
-    "ReleaseRun",
-    "SendAssignment",
-    "SendHoldOutcome",
-    "Subject",
-    "applied_index",
-    "apply",
-    "command_version",
-    "create_tables",
-    "forget_all_but",
-    "log_forgotten_to",
-    "position",
-    "set_position",
-]

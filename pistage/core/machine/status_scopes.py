@@ -5,15 +5,15 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-# Forges ignore the case of letters in a path.
+# Forges ignore the case of letters in a path. Not lower(): with ICU it folds more, and masters would differ.
 _OTHERS: Final = """
 SELECT other.status_scope FROM repository AS own JOIN repository AS other ON other.id != own.id AND other.forge != ''
-WHERE own.id = ? AND lower(json_extract(other.spec, '$.url')) = lower(json_extract(own.spec, '$.url'))
+WHERE own.id = ? AND json_extract(other.spec, '$.url') = json_extract(own.spec, '$.url') COLLATE NOCASE
 """
 _LATER_ONES: Final = """
 SELECT id FROM (
   SELECT id, created_at,
-         row_number() OVER (PARTITION BY lower(json_extract(spec, '$.url')) ORDER BY created_at, id) AS number
+         row_number() OVER (PARTITION BY json_extract(spec, '$.url') COLLATE NOCASE ORDER BY created_at, id) AS number
   FROM repository WHERE forge != '')
 WHERE number > 1 ORDER BY created_at, id
 """

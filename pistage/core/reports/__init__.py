@@ -5,5 +5,3 @@ from pistage.core.reports.junit import JUnitResults
 from pistage.core.reports.repeats import passed_on_repeat
 from pistage.core.reports.summary import summary_of
 from pistage.core.reports.xml_events import ReportError
-
-__all__ = ["CoverageReport", "JUnitResults", "ReportError", "passed_on_repeat", "summary_of"]

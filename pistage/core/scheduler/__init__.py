@@ -6,5 +6,3 @@ Both depend only on the view and the given time: nothing here reads a clock, a d
 from pistage.core.scheduler.decision import PLACED_AT_ONCE_MAX, Decision, Placement, decide
 from pistage.core.scheduler.explanation import Explainer, Explanation
 from pistage.core.scheduler.view import View
-
-__all__ = ["PLACED_AT_ONCE_MAX", "Decision", "Explainer", "Explanation", "Placement", "View", "decide"]

@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Callable
 from functools import partial
 
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.master.files.archived_blocks import archived_blocks
 from pistage.master.files.block_archiver import BlockArchiver

@@ -21,7 +21,8 @@ from yarl import URL
 
 from pistage import raft, wire
 from pistage.background import finish_even_if_cancelled
-from pistage.config import MasterConfig, split_address
+from pistage.config.addresses import split_address
+from pistage.config.services import MasterConfig
 from pistage.core import ids
 from pistage.errors import Code, PistageError
 from pistage.master.group.hello import HELLO_PATH, fetch_hello, hello_of, other_key_error
@@ -34,6 +35,7 @@ from pistage.master.web.authentication import require_token
 from pistage.master.web.credentials import headers_of_master
 from pistage.master.web.server import PortTls, listening
 from pistage.value import Frozen, Hidden
+from pistage.wire.peers import PeerHello, pack_hello
 
 log = logging.getLogger(__name__)
 
@@ -183,12 +185,12 @@ def _candidate_id(path: Path) -> str:
     return made
 
 
-async def _agree_on_founders(founder: Founder, hello: wire.PeerHello, session: aiohttp.ClientSession) -> Identity:
+async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohttp.ClientSession) -> Identity:
     others = [url for url in founder.peers if url != founder.url]
     rounds = 0
     while True:
         answers = await asyncio.gather(*(_fetch_founder(session, url, hello) for url in others))
-        known = {url: one for url, one in zip(others, answers, strict=True) if isinstance(one, wire.PeerHello)}
+        known = {url: one for url, one in zip(others, answers, strict=True) if isinstance(one, PeerHello)}
         if identity := _group_of_another_founder(founder, hello, known) or _group_of_all_founders(
             founder, hello, known
         ):
@@ -205,17 +207,13 @@ async def _agree_on_founders(founder: Founder, hello: wire.PeerHello, session: a
         await asyncio.sleep(_ASK_EVERY_S)
 
 
-async def _fetch_founder(
-    session: aiohttp.ClientSession, url: str, ours: wire.PeerHello
-) -> wire.PeerHello | PistageError:
+async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHello) -> PeerHello | PistageError:
     """The hello of another founder, or why it does not count. Either of the two may have the wrong cluster key."""
     theirs = await fetch_hello(session, url)
     return theirs if isinstance(theirs, PistageError) else other_key_error(ours, theirs) or theirs
 
 
-def _group_of_another_founder(
-    founder: Founder, hello: wire.PeerHello, known: Mapping[str, wire.PeerHello]
-) -> Identity | None:
+def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
     """The group that another founder has already begun, if any: with this master in it, or for it to join."""
     if founder.may_join and len({one.group_id for one in known.values()} - {""}) > 1:
         raise PistageError(
@@ -236,9 +234,7 @@ def _group_of_another_founder(
     return None
 
 
-def _group_of_all_founders(
-    founder: Founder, hello: wire.PeerHello, known: Mapping[str, wire.PeerHello]
-) -> Identity | None:
+def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
     """The new group; None until every founder answers. PistageError if their configured peers differ."""
     if len(known) < len(founder.peers) - 1:
         return None
@@ -260,11 +256,11 @@ def _group_of_all_founders(
 
 
 @asynccontextmanager
-async def _placeholder_server(founder: Founder, hello: wire.PeerHello) -> AsyncIterator[None]:
+async def _placeholder_server(founder: Founder, hello: PeerHello) -> AsyncIterator[None]:
     """Serve the master's port while it waits: answer the other founders, and tell everybody else to wait."""
 
     async def introduce(request: web.Request) -> web.Response:
-        return web.Response(body=wire.pack_hello(hello), content_type="application/octet-stream")
+        return web.Response(body=pack_hello(hello), content_type="application/octet-stream")
 
     async def live(request: web.Request) -> web.Response:
         return web.Response(text="ok\n")

@@ -7,12 +7,13 @@ from typing import Final
 
 import aiohttp
 
-from pistage import __version__, wire
+from pistage import __version__
 from pistage.client.network import untrusted
 from pistage.core.commands import versions
 from pistage.errors import Code, PistageError
 from pistage.master.group.raft_log import Identity
 from pistage.wire import clock
+from pistage.wire.peers import PeerHello, unpack_hello
 
 HELLO_PATH: Final = "/raft/v1/hello"
 _ANSWER_S = 2.0
@@ -29,9 +30,9 @@ def hello_of(
     *,
     incarnation: str = "",
     cluster_keys: tuple[str, ...] = (),
-) -> wire.PeerHello:
+) -> PeerHello:
     """The hello of a master; `incarnation` identifies its process."""
-    return wire.PeerHello(
+    return PeerHello(
         node_id=identity.node_id,
         group_id=identity.group_id,
         url=url,
@@ -45,7 +46,7 @@ def hello_of(
     )
 
 
-async def fetch_hello(session: aiohttp.ClientSession, url: str) -> wire.PeerHello | PistageError:
+async def fetch_hello(session: aiohttp.ClientSession, url: str) -> PeerHello | PistageError:
     """The hello of the master at `url`, or why there is none."""
     try:
         async with session.get(url + HELLO_PATH, timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as response:
@@ -55,7 +56,7 @@ async def fetch_hello(session: aiohttp.ClientSession, url: str) -> wire.PeerHell
                 )
             if response.status != 200:
                 return PistageError(Code.UNAVAILABLE, f"{url} answered {response.status}")
-            return wire.unpack_hello(await response.read())
+            return unpack_hello(await response.read())
     except UNREACHABLE as error:
         return PistageError(Code.UNAVAILABLE, f"{url}: {why_unreachable(error)}")
     except PistageError as error:
@@ -72,7 +73,7 @@ def why_unreachable(error: Exception) -> str:
             return str(error) or type(error).__name__
 
 
-def other_key_error(ours: wire.PeerHello, theirs: wire.PeerHello) -> PistageError | None:
+def other_key_error(ours: PeerHello, theirs: PeerHello) -> PistageError | None:
     """The error if both masters have cluster keys, and none in common. Masters get their first one in turn."""
     if not ours.cluster_keys or not theirs.cluster_keys or set(ours.cluster_keys) & set(theirs.cluster_keys):
         return None
@@ -84,10 +85,10 @@ def other_key_error(ours: wire.PeerHello, theirs: wire.PeerHello) -> PistageErro
     )
 
 
-async def has_duplicate(session: aiohttp.ClientSession, hello: wire.PeerHello, url: str) -> bool:
+async def has_duplicate(session: aiohttp.ClientSession, hello: PeerHello, url: str) -> bool:
     """Whether a different process with the id of `hello` answers at `url`: one directory is a copy of the other."""
     found = await fetch_hello(session, url) if hello.incarnation else None
-    return isinstance(found, wire.PeerHello) and (
+    return isinstance(found, PeerHello) and (
         found.node_id == hello.node_id and found.incarnation not in {"", hello.incarnation}
     )
 

@@ -15,7 +15,7 @@ from typing import Final
 
 import aiohttp
 
-from pistage import raft, wire
+from pistage import raft
 from pistage.core.commands import FoundCluster, RaiseVersion, RegisterMaster, versions
 from pistage.errors import Code, PistageError
 from pistage.master.group.hello import (
@@ -31,6 +31,7 @@ from pistage.master.group.replica import Replica
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries import cluster_queries
 from pistage.value import Frozen
+from pistage.wire.peers import PeerHello, pack_hello
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +106,7 @@ class Members:
         urls = ({one.url for one in self.registered.values()} | self._seeds) - {self._peers.hello().url}
         hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(urls)))
         ours = self._replica.identity
-        answers = [one for one in hellos if isinstance(one, wire.PeerHello) and one.group_id == ours.group_id]
+        answers = [one for one in hellos if isinstance(one, PeerHello) and one.group_id == ours.group_id]
         self._peers.learn_urls({one.node_id: one.url for one in answers})
         is_removed = any(one.members and ours.node_id not in one.members for one in answers)
         if is_removed and not self.is_removed:
@@ -131,11 +132,11 @@ class Members:
         if not ours.cluster_keys:
             return None
         hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(self._seeds - {ours.url})))
-        errors = [other_key_error(ours, one) for one in hellos if isinstance(one, wire.PeerHello) and one.cluster_keys]
+        errors = [other_key_error(ours, one) for one in hellos if isinstance(one, PeerHello) and one.cluster_keys]
         return errors[0] if errors and all(errors) else None
 
     async def _request_to_join(self) -> None:
-        ours = wire.pack_hello(self._peers.hello())
+        ours = pack_hello(self._peers.hello())
         for url in sorted(self._seeds - {self._peers.hello().url}):
             try:
                 timeout = aiohttp.ClientTimeout(total=30)
@@ -202,7 +203,7 @@ class Members:
         for node_id, hello in (known | {self._replica.node_id: self._peers.hello()}).items():
             await self._register(node_id, hello)
 
-    async def _register(self, node_id: str, hello: wire.PeerHello) -> None:
+    async def _register(self, node_id: str, hello: PeerHello) -> None:
         current = Registration(hello.url, hello.version, hello.command_version)
         if self.registered.get(node_id) != current:
             await self._replica.propose(
@@ -248,7 +249,7 @@ class Members:
                 await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.PROMOTE, node_id=learner))
                 log.info("master=%s has caught up and votes", learner)
 
-    async def join(self, hello: wire.PeerHello) -> None:
+    async def join(self, hello: PeerHello) -> None:
         """Add a master as a learner. It replaces the member at its URL, if there is one. Idempotent.
 
         PistageError `conflict` for another group, for an older version, or if the member at that URL is alive.
@@ -275,7 +276,7 @@ class Members:
             await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.ADD_LEARNER, node_id=hello.node_id))
             log.info("master=%s at %s joins", hello.node_id, hello.url)
 
-    def _refuse_to_replace_live_member(self, hello: wire.PeerHello, replaced: Sequence[str]) -> None:
+    def _refuse_to_replace_live_member(self, hello: PeerHello, replaced: Sequence[str]) -> None:
         """A wrong URL in a configuration must not remove a master that is alive."""
         if any(node_id in self._replica.live_followers or node_id == self._replica.node_id for node_id in replaced):
             raise PistageError(

@@ -22,7 +22,7 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import WSMsgType, web
 
-from pistage import raft, wire
+from pistage import raft
 from pistage.background import run_in_thread
 from pistage.core import limits, machine
 from pistage.core.clocks import Reading, measure, preferred_reading
@@ -33,6 +33,17 @@ from pistage.master.state.directories import sync_directory
 from pistage.master.web.credentials import headers_of_master
 from pistage.value import replace
 from pistage.wire import clock
+from pistage.wire.peers import (
+    PEER_PROTOCOL,
+    PeerHello,
+    pack_clock_answer,
+    pack_clock_question,
+    pack_hello,
+    pack_peer_message,
+    unpack_clock_answer,
+    unpack_hello,
+    unpack_peer_message,
+)
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +69,7 @@ class Peers:
 
     def __init__(
         self,
-        hello: Callable[[], wire.PeerHello],
+        hello: Callable[[], PeerHello],
         token: str | None,
         tls: ssl.SSLContext | None = None,
         key_proofs: Sequence[str] = (),
@@ -73,7 +84,7 @@ class Peers:
         self._receive: Callable[[raft.Message], None] = lambda message: None
         self._accepted: set[web.WebSocketResponse] = set()
         self._is_closing = False
-        self.hellos: dict[str, wire.PeerHello] = {}  # the newest from each master that has dialled this one
+        self.hellos: dict[str, PeerHello] = {}  # the newest from each master that has dialled this one
         self.clocks: dict[str, Reading] = {}  # the best reading of each master's clock
         self._clock_read: Callable[[], None] = lambda: None
         self._on_duplicate: Callable[[str], None] = lambda url: None
@@ -109,7 +120,7 @@ class Peers:
     def send(self, message: raft.Message) -> None:
         """Send a message if there is a link with room for it, else drop it."""
         if link := self._link_to(message.dst):
-            link.send(wire.pack_peer_message(message))
+            link.send(pack_peer_message(message))
 
     def connect(self, members: Iterable[str]) -> None:
         """Open a link to each member before it is needed: a candidate's first request must not wait for one.
@@ -164,9 +175,9 @@ class Peers:
         self._accepted.add(stream)
         _enable_keepalive(stream.get_extra_info("socket"))
         try:
-            theirs = wire.unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
+            theirs = unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
             taken_by = await self._duplicate_of(theirs)
-            await stream.send_bytes(wire.pack_hello(replace(ours, clock_ms=clock.machine_ms(), taken_by=taken_by)))
+            await stream.send_bytes(pack_hello(replace(ours, clock_ms=clock.machine_ms(), taken_by=taken_by)))
             _refuse_foreign_master(ours, theirs)
             if taken_by:
                 raise duplicate_id_error(taken_by)
@@ -176,10 +187,10 @@ class Peers:
                 if frame.type is not WSMsgType.BINARY:
                     break
                 now_ms = clock.machine_ms()
-                if (answer := wire.pack_clock_answer(frame.data, now_ms, now_ms)) is not None:
+                if (answer := pack_clock_answer(frame.data, now_ms, now_ms)) is not None:
                     await stream.send_bytes(answer)
                     continue
-                message = wire.unpack_peer_message(frame.data)
+                message = unpack_peer_message(frame.data)
                 if message.src != theirs.node_id or message.dst != ours.node_id:
                     raise PistageError(Code.INVALID, f"a message from {message.src} to {message.dst}")
                 self._receive(message)
@@ -191,7 +202,7 @@ class Peers:
             await stream.close()
         return stream
 
-    async def _duplicate_of(self, theirs: wire.PeerHello) -> str:
+    async def _duplicate_of(self, theirs: PeerHello) -> str:
         """The URL of another living process with the same id; "" if that master only restarted or moved."""
         known = self.hellos.get(theirs.node_id)
         is_other = known is not None and known.incarnation != theirs.incarnation
@@ -279,7 +290,7 @@ class _Link:
             self._queued_bytes += len(raw)
             self._has_queued.set()
 
-    async def run(self, http: aiohttp.ClientSession, hello: Callable[[], wire.PeerHello]) -> None:
+    async def run(self, http: aiohttp.ClientSession, hello: Callable[[], PeerHello]) -> None:
         """Keep the link open until it is unwanted."""
         wait_s = _BACKOFF_FIRST_S
         while not self.is_unwanted.is_set():
@@ -302,11 +313,11 @@ class _Link:
             await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))
             wait_s = min(wait_s * 2, _BACKOFF_MAX_S)
 
-    async def _handshake(self, stream: aiohttp.ClientWebSocketResponse, ours: wire.PeerHello) -> bool:
+    async def _handshake(self, stream: aiohttp.ClientWebSocketResponse, ours: PeerHello) -> bool:
         """Exchange hellos. Returns whether the other master answers questions about its clock."""
         sent_ms = clock.boottime_ms()
-        await stream.send_bytes(wire.pack_hello(ours))
-        theirs = wire.unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
+        await stream.send_bytes(pack_hello(ours))
+        theirs = unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
         _refuse_foreign_master(ours, theirs)
         if theirs.taken_by:
             self._on_duplicate(theirs.taken_by)
@@ -353,13 +364,13 @@ class _Link:
     async def _receive_clock_answers(self, stream: aiohttp.ClientWebSocketResponse) -> None:
         while (frame := await stream.receive()).type is WSMsgType.BINARY:
             with suppress(PistageError):
-                if (answer := wire.unpack_clock_answer(frame.data)) is not None:
+                if (answer := unpack_clock_answer(frame.data)) is not None:
                     self._on_clock(self.node_id, measure(*answer, clock.boottime_ms()))
 
     async def _poll_clock(self) -> None:
         while True:
             await asyncio.sleep(_CLOCK_EVERY_S)
-            self._queue.append(question := wire.pack_clock_question(clock.boottime_ms()))
+            self._queue.append(question := pack_clock_question(clock.boottime_ms()))
             self._queued_bytes += len(question)
             self._has_queued.set()
 
@@ -379,8 +390,8 @@ def _enable_keepalive(connection: Any) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
 
 
-def _refuse_foreign_master(ours: wire.PeerHello, theirs: wire.PeerHello) -> None:
-    if theirs.protocol != wire.PEER_PROTOCOL:
-        raise PistageError(Code.CONFLICT, f"it speaks protocol {theirs.protocol}, this master {wire.PEER_PROTOCOL}")
+def _refuse_foreign_master(ours: PeerHello, theirs: PeerHello) -> None:
+    if theirs.protocol != PEER_PROTOCOL:
+        raise PistageError(Code.CONFLICT, f"it speaks protocol {theirs.protocol}, this master {PEER_PROTOCOL}")
     if theirs.group_id != ours.group_id:
         raise PistageError(Code.CONFLICT, f"master {theirs.node_id} belongs to another group of masters")

@@ -18,7 +18,8 @@ from pistage.errors import Code, PistageError
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import Appended
 from pistage.value import Frozen, Mutable, field
-from pistage.wire import Copied, Copy, CopyAnswer, CopyQuestion, Fit, OutputFrame, OutputGap, RecordBatch
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.copies import Copied, Copy, CopyAnswer, CopyQuestion, Fit, RecordBatch
 
 log = logging.getLogger(__name__)
 

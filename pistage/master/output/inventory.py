@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pistage.wire import Extent
+from pistage.wire.copies import Extent
 
 
 def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: int) -> tuple[dict[str, int], str]:

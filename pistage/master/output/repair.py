@@ -14,7 +14,7 @@ from pistage.master.output import run_index
 from pistage.master.output.follower_feed import ReplicationTransport
 from pistage.master.output.run_index import RECORD_BYTES
 from pistage.master.output.sealed_file import unseal
-from pistage.wire import Fetch, Fetched
+from pistage.wire.copies import Fetch, Fetched
 
 _FETCH_S = 15.0
 

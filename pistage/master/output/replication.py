@@ -14,7 +14,6 @@ from typing import Final, assert_never
 
 import aiohttp
 
-from pistage import wire
 from pistage.background import running
 from pistage.errors import Code, PistageError
 from pistage.master.group.hello import UNREACHABLE
@@ -31,7 +30,8 @@ from pistage.master.output.replication_leader import (
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import Appended
 from pistage.master.web import http
-from pistage.wire import (
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.copies import (
     Copied,
     Copy,
     CopyAnswer,
@@ -39,9 +39,9 @@ from pistage.wire import (
     Extents,
     Fetch,
     Inventory,
-    OutputFrame,
-    OutputGap,
     Survey,
+    pack_copy_question,
+    unpack_copy_answer,
 )
 
 log = logging.getLogger(__name__)
@@ -173,7 +173,7 @@ class HttpReplicationTransport:
         url = self._peers.url_of(node_id)
         if url is None:
             raise PistageError(Code.UNAVAILABLE, f"the address of master {node_id} is not known")
-        raw = wire.pack_copy_question(self._group_id, question)
+        raw = pack_copy_question(self._group_id, question)
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_S)
         headers = {"Content-Length": str(len(raw)), "Content-Type": "application/octet-stream"}
         try:
@@ -185,7 +185,7 @@ class HttpReplicationTransport:
                     raise http.error_in(body)
         except UNREACHABLE as error:
             raise PistageError(Code.UNAVAILABLE, f"{url}: {error or type(error).__name__}") from None
-        return wire.unpack_copy_answer(question, body)
+        return unpack_copy_answer(question, body)
 
 
 async def _nothing_dropped(run_ids: Sequence[str]) -> Sequence[str]:

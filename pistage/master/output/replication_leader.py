@@ -35,7 +35,8 @@ from pistage.master.output.follower_feed import (
 from pistage.master.output.inventory import differing_runs
 from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import Appended
-from pistage.wire import (
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.copies import (
     CopyAnswer,
     CopyQuestion,
     Extent,
@@ -43,8 +44,6 @@ from pistage.wire import (
     Fetch,
     Fetched,
     Inventory,
-    OutputFrame,
-    OutputGap,
     RecordBatch,
     Survey,
 )

@@ -18,7 +18,8 @@ from pistage.master.output.run_index import RECORD_BYTES, FrameRecord, RecordKin
 from pistage.master.output.sealed_file import SealedFile, unseal
 from pistage.master.state.directories import sync_directory
 from pistage.value import Mutable, field
-from pistage.wire import Extent, OutputFrame, OutputGap
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.copies import Extent
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,8 @@ from pistage.master.output.run_state import FilesSeen, Stream
 from pistage.master.output.writer import Appended, FullDiskError, IncomingFrame, OutputLimits, OutputWriter
 from pistage.master.state.signals import Signals
 from pistage.value import Frozen
-from pistage.wire import Extent, Fetched, Fit, OutputFrame, OutputGap, RecordBatch
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.copies import Extent, Fetched, Fit, RecordBatch
 
 log = logging.getLogger(__name__)
 

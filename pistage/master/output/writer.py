@@ -33,7 +33,8 @@ from pistage.master.output.run_state import (
 from pistage.master.output.sealed_file import unseal
 from pistage.master.state.directories import sync_directory
 from pistage.value import Frozen, replace
-from pistage.wire import Extent, Fit, OutputFrame, OutputGap, RecordBatch
+from pistage.wire import OutputFrame, OutputGap
+from pistage.wire.copies import Extent, Fit, RecordBatch
 
 log = logging.getLogger(__name__)
 

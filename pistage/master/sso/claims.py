@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from pistage.config import SingleSignOn
+from pistage.config.services import SingleSignOn
 from pistage.value import Frozen
 
 _EMAIL, _VERIFIED = "email", "email_verified"

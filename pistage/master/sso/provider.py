@@ -14,7 +14,8 @@ import aiohttp
 from yarl import URL
 
 from pistage.client.aio import through_proxy
-from pistage.config import MasterConfig, SingleSignOn, is_loopback
+from pistage.config.addresses import is_loopback
+from pistage.config.services import MasterConfig, SingleSignOn
 from pistage.core import limits
 from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError

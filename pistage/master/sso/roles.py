@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Container
 from typing import Final
 
-from pistage.config import SingleSignOn
+from pistage.config.services import SingleSignOn
 from pistage.core import limits
 from pistage.core.access import Role, is_user_name
 from pistage.core.commands import SyncSsoUser

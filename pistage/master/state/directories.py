@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.master.state.layout import MasterPath
 

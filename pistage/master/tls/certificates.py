@@ -9,17 +9,18 @@ import os
 import ssl
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Final
 from urllib.parse import urlsplit
 
 from pistage.client.trust import MASTERS_NAME, trusting
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.cluster_key import read_cluster_keys
+from pistage.master.secrets.cluster_key import read_cluster_keys, wrong_key
+from pistage.master.state.layout import MasterPath
 from pistage.master.tls.authority import VALID, ClusterAuthority
-from pistage.master.tls.last_keys import LastKeys
 
 log = logging.getLogger(__name__)
 
@@ -152,3 +153,29 @@ def _changes_of(files: tuple[Path, Path]) -> Sequence[int]:
         return [file.stat().st_mtime_ns for file in files]
     except OSError:
         return ()
+
+
+class LastKeys:
+    """Compares the `fingerprints` of a master's keys with those in its directory, which the caller has locked."""
+
+    def __init__(self, settings: MasterConfig, fingerprints: Sequence[str]) -> None:
+        self._file = MasterPath.KEY_FINGERPRINTS.within(settings.data_dir)
+        self._present, self._lost = list(fingerprints), settings.lost_cluster_keys
+
+    def refuse_others(self) -> None:
+        """PistageError `usage` if none of the last keys is present, and none is said to be lost."""
+        last = self._load()
+        if last and set(last).isdisjoint([*self._present, *self._lost]):
+            raise wrong_key("the certificates of this cluster are made of", last[0], self._present)
+
+    def remember(self) -> None:
+        """Write down the present keys, once the master has accepted them."""
+        if self._load() != self._present:
+            with suppress(OSError):  # a master starts on a full disk, too
+                self._file.write_text(" ".join(self._present) + "\n", encoding="ascii")
+
+    def _load(self) -> list[str]:
+        try:
+            return self._file.read_text(encoding="ascii").split()
+        except (OSError, ValueError):
+            return []

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
-from pistage import wire
 from pistage.background import run_in_thread
 from pistage.core import ids, limits
 from pistage.core.shares import share_of
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.state.directories import sync_directory
+from pistage.wire.deliveries import AcceptedDelivery, pack_accepted, unpack_accepted
 
 log = logging.getLogger(__name__)
 
@@ -47,9 +47,9 @@ class Inbox:
         """How many deliveries wait here."""
         return len(self._waiting)
 
-    async def keep(self, accepted: wire.AcceptedDelivery, project: str = "") -> None:
+    async def keep(self, accepted: AcceptedDelivery, project: str = "") -> None:
         """Store a delivery durably. PistageError `storage` if the disk or the project's share of the inbox is full."""
-        raw, own = wire.pack_accepted(accepted), self._size_of[project]
+        raw, own = pack_accepted(accepted), self._size_of[project]
         if own + len(raw) > share_of(limits.DELIVERIES_KEPT_BYTES_MAX, of_others=self._size - own):
             raise PistageError(Code.STORAGE, f"{self.count} deliveries wait here, and no more are kept")
         try:
@@ -70,7 +70,7 @@ class Inbox:
         self._has_new.set()
         self._is_empty.clear()
 
-    async def serve(self, forward: Callable[[wire.AcceptedDelivery], Awaitable[object]]) -> None:
+    async def serve(self, forward: Callable[[AcceptedDelivery], Awaitable[object]]) -> None:
         """Forward deliveries until cancelled. `forward` makes the run, or records why there is none.
 
         After a refusal the delivery is removed. Only if a bug in Pistage is the reason, its file stays.
@@ -81,7 +81,7 @@ class Inbox:
             self._has_new.clear()
             for name in tuple(self._waiting):
                 try:
-                    accepted = wire.unpack_accepted(await run_in_thread((self._directory / name).read_bytes))
+                    accepted = unpack_accepted(await run_in_thread((self._directory / name).read_bytes))
                     await forward(accepted)
                     log.info("delivery=%s was forwarded", name)
                 except PistageError as refusal:

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler, Middleware
 
-from pistage.config import is_loopback
+from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen

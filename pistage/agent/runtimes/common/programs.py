@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
 from pistage.agent.runtimes.common.output_tail import OutputTail
-from pistage.config import AgentConfig, Interpreter
+from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.plan import FailureClass, Program

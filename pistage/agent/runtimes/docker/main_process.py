@@ -6,23 +6,24 @@ import asyncio
 import contextlib
 import logging
 import time
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common.cgroups import UsageMeter
+from pistage.agent.runtimes.common.cgroups import Cgroup, UsageMeter, resident_bytes
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
 from pistage.agent.runtimes.docker.container_log import ContainerLog, Heard
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import FORGIVEN_S, Attached, close
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.container_usage import ContainerUsage
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.agent.runtimes.docker.engine.process_end import process_end
 from pistage.agent.runtimes.docker.inits import complaint_in, is_init
 from pistage.background import running
 from pistage.core.plans.plan import FailureClass
+from pistage.core.usage import StepUsage
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
@@ -212,3 +213,34 @@ async def wait_for_engine(engine: Engine, gone: EngineGoneError) -> None:
             return
     reason = f"the engine went away and did not come back within {ENGINE_RETURN_S:g} s: {gone}"
     raise ExecutionError(FailureClass.LOST, reason)
+
+
+class ContainerUsage:
+    """The counters of one container. The engine's are up to a second old."""
+
+    def __init__(self, engine: Engine, container: str) -> None:
+        self._engine, self._container = engine, container
+        self._is_sought = False
+        self._cgroup: Cgroup | None = None
+
+    async def read(self) -> StepUsage | None:
+        """Its processor time so far and its memory now; None if that is not known."""
+        with suppress(OSError, KeyError, TypeError, ValueError, EngineError, EngineGoneError):
+            if not self._is_sought:
+                self._is_sought = True
+                self._cgroup = await self._visible_cgroup()
+            return self._cgroup.usage() if self._cgroup is not None else await self._fetch()
+        return None
+
+    async def _visible_cgroup(self) -> Cgroup | None:
+        if self._engine.socket_path is None:
+            return None
+        known = await self._engine.inspect(self._container) or {}
+        cgroup = Cgroup(int(known["State"]["Pid"]))
+        return cgroup if self._container in cgroup.paths and cgroup.usage() is not None else None
+
+    async def _fetch(self) -> StepUsage:
+        query = {"stream": "false", "one-shot": "true"}
+        told = await self._engine.json("GET", f"containers/{self._container}/stats", query=query)
+        cpu_ns = int(told["cpu_stats"]["cpu_usage"]["total_usage"])
+        return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=resident_bytes(told["memory_stats"]["stats"]))

@@ -4,25 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from pistage.agent.journal.entries import JournalError
-from pistage.agent.runtimes.common.contract import Notebook
+from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
+from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.docker.binds import BindPolicy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-from pistage.agent.runtimes.docker.images import EngineImages
+from pistage.agent.runtimes.docker.engine.shortages import is_shortage
 from pistage.agent.runtimes.docker.objects import Objects
 from pistage.agent.runtimes.docker.scripts import DockerPackages
 from pistage.background import begin_in, finish_even_if_cancelled
-from pistage.config import AgentConfig
 from pistage.config.opened import opened_paths
-from pistage.core.plans.plan import Resources
+from pistage.config.services import AgentConfig
+from pistage.core.plans.plan import FailureClass, RegistryAuth, Resources
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+_KNOWN_FOR_S = 30.0  # saves a request for the next task; a removed image is noticed when a container is created
 
 
 class DockerResources:
@@ -89,3 +92,47 @@ async def _outcome(call: Coroutine[Any, Any, T]) -> T | Exception:
         return await call
     except Exception as error:
         return error
+
+
+class EngineImages:
+    """Images that the engine is known to have."""
+
+    def __init__(self, engine: Engine, *, timeout_s: float) -> None:
+        self._engine = engine
+        self._timeout_s = timeout_s
+        self._known: dict[str, tuple[float, dict[str, Any]]] = {}
+        self._locks: dict[str, asyncio.Lock] = {}
+
+    async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> dict[str, Any]:
+        """The engine's description of an image, pulled if missing; ExecutionError `pull` if that fails.
+
+        Without `auth` the credentials are those of `find_login`, which is asked only if the image is pulled.
+        """
+        require_image(name)
+        async with self._locks.setdefault(name, asyncio.Lock()):
+            at, image = self._known.get(name, (0.0, {}))
+            if not image or time.monotonic() - at > _KNOWN_FOR_S:
+                image = await self._engine.image(name) or await self._pull(
+                    name, auth if find_login is None else auth or await find_login()
+                )
+                self._known[name] = (time.monotonic(), image)
+            return image
+
+    def forget(self, name: str) -> None:
+        """Forget an image that has been removed."""
+        self._known.pop(name, None)
+
+    async def _pull(self, name: str, auth: RegistryAuth | None) -> dict[str, Any]:
+        log.info("image=%s pull", name)
+        try:
+            await self._engine.pull(name, auth, timeout_s=self._timeout_s)
+            image = await self._engine.image(name)
+        except EngineError as error:
+            raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
+        except EngineGoneError as gone:
+            raise ExecutionError(
+                FailureClass.LOST, f"the engine went away while image {name} was pulled: {gone}"
+            ) from None
+        if image is None:
+            raise ExecutionError(FailureClass.PULL, f"image {name} was pulled, but the engine does not have it")
+        return image

@@ -14,7 +14,7 @@ from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
 from pistage.value import replace
 from pistage.wire import Assign

@@ -13,7 +13,7 @@ from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.template import PodTemplate, load_template, merged
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import Context, SequenceBlock, Step, Task
 from pistage.errors import PistageError
 from pistage.value import replace

@@ -10,6 +10,7 @@ from typing import Final
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.containers import WORKSPACE, owner_of, secret_paths, words_of
 from pistage.agent.runtimes.common.contract import (
+    STDOUT,
     ExecutionError,
     FetchLogin,
     Notebook,
@@ -29,11 +30,11 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.images import PodImages
+from pistage.agent.runtimes.kubernetes.link import ContainerLink
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
-from pistage.agent.runtimes.kubernetes.shell_link import ShellLink
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_orders, secret_removals
@@ -239,3 +240,42 @@ class KubernetesExecutor:
             await pod.wait_stopped()
             if pod.is_unreachable:  # no kubelet is going to confirm its end
                 await api.delete("pods", self._name, grace_s=0)
+
+
+class ShellLink:
+    """See `ShellPipes`."""
+
+    def __init__(self, pod: AttemptPod, link: ContainerLink) -> None:
+        self._pod, self._link = pod, link
+        self._has_ended = False
+
+    @classmethod
+    async def start(cls, pod: AttemptPod, container: str, before: bytes) -> ShellLink:
+        """Start it after the orders `before`, with one try."""
+        await pod.refuse_if_ending()
+        try:
+            link = await pod.open(container)
+            try:
+                await link.turn_into("shell", before=before)
+            except BaseException:
+                pod.drop(link)
+                raise
+        except KubernetesGoneError as gone:
+            raise ExecutionError(FailureClass.LOST, f"its pod cannot be reached: {gone}") from None
+        return cls(pod, link)
+
+    async def write(self, data: bytes) -> None:
+        with suppress(KubernetesGoneError):
+            await self._link.write_in(data)
+
+    async def read(self) -> bytes:
+        """See `ShellPipes`. What comes on the second stream is a last word."""
+        if not self._has_ended:
+            with suppress(KubernetesGoneError):
+                stream, data = await self._link.read_out()
+                self._has_ended = stream != STDOUT
+                return data
+        return b""
+
+    async def close(self) -> None:
+        self._pod.drop(self._link)

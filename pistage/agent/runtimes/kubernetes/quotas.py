@@ -9,7 +9,7 @@ from fractions import Fraction
 from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.model import Capacity
 
 SLOTS_DEFAULT: Final = 100

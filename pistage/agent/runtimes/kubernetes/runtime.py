@@ -23,7 +23,7 @@ from pistage.agent.runtimes.kubernetes.executor import KubernetesExecutor
 from pistage.agent.runtimes.kubernetes.quotas import capacity_in
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.kubernetes.template import load_template
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.wire import Assign
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.supervisor.orders import program_orders
-from pistage.config import AgentConfig, Interpreter
+from pistage.config.services import AgentConfig, Interpreter
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, Program
 from pistage.wire.bundles import BundleEntry

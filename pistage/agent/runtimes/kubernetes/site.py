@@ -15,7 +15,7 @@ from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, Kubern
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.api.watch import PodWatch
 from pistage.background import begin_in
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 
 _EXECS_BEGUN_MAX: Final = 16  # at one time on one node, so that a node that hangs holds up no other

@@ -22,7 +22,7 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.quotas import amount_of
 from pistage.agent.runtimes.kubernetes.template import merged
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.demand import REFUSALS, traits_of
 from pistage.core.model import Trait

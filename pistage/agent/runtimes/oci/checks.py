@@ -16,7 +16,7 @@ from pistage.agent.runtimes.oci.images.store import ImageStore
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.runtime import OciRuntime
 from pistage.background import running
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.wire import new_id
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
@@ -17,21 +18,21 @@ from pistage.agent.runtimes.common.contract import (
     StepCommand,
     TellWaiting,
 )
-from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.file_trees import FileTree, Piece
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.volumes import OURS, declared, own_volumes
 from pistage.agent.runtimes.oci.best_effort import possible_resources, with_possible_user
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import Joined, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
-from pistage.agent.runtimes.oci.files import OciTree
 from pistage.agent.runtimes.oci.images.store import StoredImage
-from pistage.agent.runtimes.oci.link import SocketLink
+from pistage.agent.runtimes.oci.link import LinkBrokenError, SocketLink
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
-from pistage.agent.runtimes.oci.specification import ContainerWish
+from pistage.agent.runtimes.oci.specification import HOME, ContainerWish
+from pistage.agent.runtimes.supervisor.attended_files import AttendedTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, program_orders, secret_orders, secret_removals
 from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
@@ -40,6 +41,7 @@ from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.value import replace
 from pistage.wire import Assign
+from pistage.wire.bundles import BundleEntry
 
 _STARTED: Final = "exec:"  # note, before the key of a command
 _FILES: Final = "files"  # the container that has the workspace and no step
@@ -204,3 +206,23 @@ class OciExecutor:
             self._commands.pop().let_go()
         await self._containers.remove()
         self._packages.shelf.let_go(self._assign.attempt_id)
+
+
+class OciTree(AttendedTree):
+    """See `AttendedTree`: in the container that `opened` gives, running."""
+
+    def __init__(self, opened: Callable[[], Awaitable[OciContainer]], *, top: str, become: bytes = b"") -> None:
+        super().__init__(top, spools=HOME, become=become)
+        self._opened = opened
+
+    @asynccontextmanager
+    async def linked(self) -> AsyncIterator[SocketLink]:
+        async with (await self._opened()).linked() as link:
+            yield link
+
+    def broken(self, what: str) -> Exception:
+        return LinkBrokenError(what)
+
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+        async with self.linked() as link:
+            await self.write_by(link, entries, contents)

@@ -16,7 +16,7 @@ from pistage.agent.runtimes.oci.specification import ContainerHost
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.background import run_in_thread
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen

@@ -36,7 +36,7 @@ from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWis
 from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.background import run_in_thread
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.model import Trait
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError

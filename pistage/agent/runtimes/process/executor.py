@@ -29,8 +29,8 @@ from pistage.agent.runtimes.process.open_directories import Place
 from pistage.agent.runtimes.process.scripts import ProcessPrograms
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.runtimes.process.trees import remove_tree
-from pistage.config import AgentConfig
 from pistage.config.opened import opened_paths
+from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step

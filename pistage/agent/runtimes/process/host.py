@@ -18,7 +18,7 @@ from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessRunt
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.agent.runtimes.process.shell_child import ShellChild
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, Step
 from pistage.value import replace

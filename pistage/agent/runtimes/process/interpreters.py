@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.languages import DEFAULTS
 from pistage.core.plans.plan import FailureClass
 

@@ -30,7 +30,7 @@ from pistage.agent.runtimes.process.namespaces import SYSTEM, SandboxMounts, Wra
 from pistage.agent.runtimes.process.open_directories import Place
 from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.agent.runtimes.process.trees import remove_tree
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, Step

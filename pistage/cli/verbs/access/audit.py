@@ -12,7 +12,8 @@ from pistage.cli.arguments.moments import moment_option, second_of
 from pistage.cli.connection import ask
 from pistage.cli.screen import stdio
 from pistage.client import Client
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core import limits
 
 _ROWS_DEFAULT: Final = 50

@@ -16,8 +16,10 @@ from pistage.cli.connection import client_of
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.verbs.open import has_display
-from pistage.config import ClientConfig, Config, is_loopback, read_authority
+from pistage.config.addresses import is_loopback
+from pistage.config.client import ClientConfig
 from pistage.config.kept_logins import KeptLogin, login_for, origin_of_login, read_logins, write_logins
+from pistage.config.layers import Config, read_authority
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.files import read_text

@@ -10,7 +10,8 @@ from pistage.cli.screen import stdio
 from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 
 member_verb = click.Group("member", help="Give, list and take away roles in a project.")
 

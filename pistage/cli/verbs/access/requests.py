@@ -9,7 +9,8 @@ import click
 
 from pistage.cli import connection
 from pistage.client import Client
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core.access import Role
 from pistage.errors import Code, PistageError
 

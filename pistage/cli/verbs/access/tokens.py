@@ -13,7 +13,8 @@ from pistage.cli.arguments import moments, options
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 

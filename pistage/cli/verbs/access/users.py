@@ -12,7 +12,8 @@ from pistage.cli.screen import stdio, terminal
 from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
 from pistage.cli.verbs.access.requests import ask
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core.access import refuse_bad_user_name
 from pistage.errors import Code, PistageError
 from pistage.files import read_text

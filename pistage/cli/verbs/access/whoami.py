@@ -10,7 +10,8 @@ import click
 from pistage.cli.arguments import moments, options
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.verbs.access.requests import ask
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 
 if TYPE_CHECKING:
     from pistage.api_types.cluster import BrowserSession

@@ -22,7 +22,9 @@ from pistage.cli.process.background import beside
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.sockets import SocketNetwork
-from pistage.config import DEFAULT_PORT, ClientConfig, Config, read_token
+from pistage.config.addresses import DEFAULT_PORT
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config, read_token
 from pistage.core.runtimes import RUNTIMES
 from pistage.errors import Code, PistageError
 
@@ -138,7 +140,7 @@ def _greet(home: Home, cluster: embedded.Cluster, choice: embedded.RuntimeChoice
         stdio.say(f"note: {choice.note}", fg="yellow", bold=True)
     stdio.say(f"the token is in {home.token_file}")
     if not is_demo:
-        from pistage.config import ClientConfig
+        from pistage.config.client import ClientConfig
 
         if home.path != ClientConfig().data_dir:
             stdio.say(f"for the other verbs to find it: export PISTAGE_DATA_DIR={shlex.quote(str(home.path))}")

@@ -18,7 +18,9 @@ from pistage.cli.connection import ask, connected
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
-from pistage.config import ClientConfig, Config, MasterConfig, load, read_token
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config, load, read_token
+from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from pistage.cli import group_status
 from pistage.cli.screen import stdio, terminal
-from pistage.config import MasterConfig, read_token
+from pistage.config.layers import read_token
+from pistage.config.services import MasterConfig
 from pistage.core.machine import meta
 from pistage.errors import Code, PistageError
 from pistage.master import recovery

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -17,11 +19,14 @@ from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.process import signals
 from pistage.cli.process.diagnostics import start_logging
 from pistage.cli.process.memory import keep_freed_memory, long_lived
-from pistage.cli.process.open_files import allow_many_open_files
-from pistage.config import AgentConfig, MasterConfig, is_loopback, load, read_token, split_address
+from pistage.config.addresses import is_loopback, split_address
+from pistage.config.layers import load, read_token
+from pistage.config.services import AgentConfig, MasterConfig
 from pistage.errors import Code, PistageError
 
 log = logging.getLogger("pistage")
+#: For output files, connections of agents and readers (`limits.READERS_MAX`), and the files these read.
+MASTER_FILES: Final = 16_384
 
 
 @click.command(
@@ -131,3 +136,22 @@ def stop_event() -> asyncio.Event:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
     return stopped
+
+
+def allow_many_open_files(wanted: int = MASTER_FILES) -> int:
+    """Raise this process's soft limit, 1,024 by default; returns the new limit.
+
+    A master that runs out of them stops: its next write may need a file that it cannot open.
+    """
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    unlimited = resource.RLIM_INFINITY
+    if soft == unlimited or soft >= wanted:
+        return wanted
+    allowed = wanted if hard == unlimited else min(wanted, hard)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+    except (ValueError, OSError):  # the system has another limit of its own
+        allowed = soft
+    if allowed < wanted:
+        log.warning("this process may open only %d files, and a busy master needs more: see ulimit -n", allowed)
+    return allowed

@@ -14,7 +14,8 @@ from pistage.cli.open_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.verbs.repositories.forges import FILE
 from pistage.client import Client
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_token_file
 

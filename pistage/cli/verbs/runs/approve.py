@@ -15,7 +15,8 @@ from pistage.cli.connection import ask, connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.client import all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:

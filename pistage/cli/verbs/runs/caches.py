@@ -12,7 +12,8 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import ask
 from pistage.cli.screen import stdio
 from pistage.client import all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.ref_rules import ref_text
 

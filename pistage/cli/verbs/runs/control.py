@@ -17,7 +17,8 @@ from pistage.cli.screen import commits, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
 from pistage.client import Client
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import NoticeOfRun, ShownUsage

@@ -20,7 +20,8 @@ from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.client import Client, Run
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
 
 _NAMED_MAX: Final = 10
 _AGENT_WAIT_S: Final = 60.0

@@ -16,7 +16,8 @@ from pistage.client.output import found_of
 if TYPE_CHECKING:
     from pistage.cli.verbs.runs.log_selection import LogOptions
     from pistage.client import Client
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
 
 
 async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:

@@ -21,7 +21,8 @@ from pistage.cli.verbs.runs import log_search
 from pistage.cli.verbs.runs.log_selection import LogOptions
 from pistage.client import Client, Selection
 from pistage.client.workers import Workers
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 
 if TYPE_CHECKING:
     from pistage.client import Run

@@ -18,7 +18,8 @@ from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.client import Run
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
 
 
 @click.command(

@@ -16,7 +16,8 @@ from pistage.cli.screen import stdio
 if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
     from pistage.client import Run
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
 
 _NAMED_MAX = 5
 _WHY_AGAIN = (

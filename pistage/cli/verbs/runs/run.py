@@ -20,7 +20,8 @@ from pistage.cli.local.tree_paths import tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Triggers
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.config.opened import open_tree
 from pistage.errors import Code, PistageError
 

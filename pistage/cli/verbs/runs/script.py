@@ -30,7 +30,8 @@ from pistage.files import decoded, display_name, read_bytes
 if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
     from pistage.client import Run
-    from pistage.config import ClientConfig, Config
+    from pistage.config.client import ClientConfig
+    from pistage.config.layers import Config
 
 TIMED_OUT = 124  # the exit code of timeout(1) for a command that it stopped
 _SLOW_S = 2.0  # after this, say what the verb waits for

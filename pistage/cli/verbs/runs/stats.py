@@ -12,7 +12,8 @@ from pistage.cli.arguments import moments, options
 from pistage.cli.connection import ask
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 
 if TYPE_CHECKING:
     from pistage.api_types.statistics import PipelineDetails

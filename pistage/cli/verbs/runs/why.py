@@ -15,7 +15,8 @@ from pistage.cli.screen.approvals import approval_lines
 from pistage.cli.screen.holds import UNLESS_BACK, absent_agent, command_lines, held_text
 from pistage.cli.screen.progress import RETRIES, awaited, ended, is_retried_unasked, shortened
 from pistage.client import Client
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 
 if TYPE_CHECKING:
     from pistage.client import Why

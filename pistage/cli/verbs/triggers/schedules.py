@@ -18,7 +18,8 @@ from pistage.cli.connection import ask, connected
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.trigger_changes import print_changes
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core.values.json_writer import to_request
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError

@@ -16,7 +16,8 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
-from pistage.config import ClientConfig, Config
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret

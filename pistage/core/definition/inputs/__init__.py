@@ -18,18 +18,3 @@ from pistage.core.definition.inputs.checking import FAULT_CODES, Checked, InputF
 from pistage.core.definition.inputs.declaration import Domain, Input, Inputs, InputType
 from pistage.core.definition.inputs.parsing import inputs_field
 from pistage.core.definition.inputs.schema import schema_of
-
-__all__ = [
-    "FAULT_CODES",
-    "Checked",
-    "Domain",
-    "Input",
-    "InputFault",
-    "InputType",
-    "Inputs",
-    "chars_in",
-    "check_inputs",
-    "inputs_field",
-    "schema_of",
-    "value_in",
-]

@@ -17,7 +17,7 @@ SELECT user FROM linked_account
 WHERE (:id != '' AND account_id = :id AND provider IN ('https://' || :place, 'http://' || :place))
   OR (:login != '' AND (login = :login OR instr(login, :login || '@') = 1))
 UNION SELECT name FROM user
-WHERE :id != '' AND lower(replace(subject, '/ ', ' ')) IN ('https://' || :subject, 'http://' || :subject)
+WHERE :id != '' AND replace(subject, '/ ', ' ') COLLATE NOCASE IN ('https://' || :subject, 'http://' || :subject)
 UNION SELECT user FROM (
   SELECT name AS user, name, kind FROM user
   UNION ALL SELECT user.name, former.name, kind FROM former_user AS former JOIN user ON user.name = former.user

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Final
 
 from pistage.core import commands as c
@@ -13,12 +14,14 @@ from pistage.core.machine.runs import cancellation, kept_files, late_tasks, star
 from pistage.core.machine.runs.submissions import Origin, draft_of, make_runs
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
-from pistage.core.plans.forks import awaiting_approval
+from pistage.core.plans.approvals import Approval
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, GitFacts
+from pistage.core.plans.plan import Plan, SequenceBlock, Task
 from pistage.core.repositories.pushes import Causes
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.repositories.settings import ForkRule
 from pistage.errors import PistageError
+from pistage.value import replace
 
 # The + keeps SQLite to the few runs that have not ended, rather than all that a ref ever had.
 _OPEN_RUNS: Final = """
@@ -102,3 +105,15 @@ def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
         needs_approval=fork is not None and repository.settings.forks is not ForkRule.RUN,
         stranger=stranger,
     )
+
+
+def awaiting_approval(plan: Plan, message: str) -> Plan:
+    """The plan with a first task that stands for the approval, and that all others need. A refused one has no tasks."""
+    if plan.refusal:
+        return plan
+    taken = {task.name for task in plan.tasks}
+    names = (f"approval-{number}" if number > 1 else "approval" for number in count(1))
+    name = next(name for name in names if name not in taken)
+    approval = Approval(message=message, is_of_fork=True)
+    first = Task(name=name, body=SequenceBlock(children=()), contexts=(), approval=approval)
+    return replace(plan, tasks=(first, *(replace(task, needs=(*task.needs, name)) for task in plan.tasks)))

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from pistage.api_types.projects import ListedProject, PurgedRuns, Strictness
 from pistage.api_types.requests.projects import ProjectBody
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT, refuse_bad_project_name
 from pistage.core.commands import PutProject, RemoveProject

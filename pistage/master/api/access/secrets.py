@@ -14,7 +14,7 @@ from aiohttp import web
 
 from pistage.api_types.requests.secrets import SecretBody
 from pistage.api_types.secrets import SealedAnew, ShownSecret
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import codec, limits
 from pistage.core.approvals import APPROVERS, is_approver
 from pistage.core.commands import AuditEntry

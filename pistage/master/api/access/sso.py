@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import hdrs, web
 from yarl import URL
 
-from pistage.config import MasterConfig, SingleSignOn
+from pistage.config.services import MasterConfig, SingleSignOn
 from pistage.core import limits
 from pistage.core.commands import SyncSsoUser, versions
 from pistage.core.values.text import beginning_of

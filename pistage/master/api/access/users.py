@@ -13,7 +13,7 @@ from pistage.api_types.access import LinkedAccount, User, UserDependents
 from pistage.api_types.cluster import LoginLink
 from pistage.api_types.requests.access import LinkBody, RenameBody, UserBody
 from pistage.api_types.requests.common import Body
-from pistage.config import SingleSignOn
+from pistage.config.services import SingleSignOn
 from pistage.core import limits
 from pistage.core.access import Role, UserKind, refuse_bad_user_name
 from pistage.core.commands import (

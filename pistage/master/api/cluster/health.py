@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from aiohttp import web
 
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions

@@ -6,7 +6,6 @@ import asyncio
 
 from aiohttp import web
 
-from pistage import wire
 from pistage.core import codec, limits, machine
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, Route, summary
@@ -22,6 +21,8 @@ from pistage.master.state.snapshots import Snapshots
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, field, replace
+from pistage.wire.copies import pack_copy_answer, unpack_copy_question
+from pistage.wire.peers import pack_hello, unpack_hello
 
 _FIRST_SCHEMA = 7  # of the first release, whose masters do not send their schema
 
@@ -43,7 +44,7 @@ class PeerHandlers(Mutable, kw_only=False):
         replica = self.replica
         members = replica.membership.members if replica.leader is not None else ()
         hello = replace(self.peers.hello(), members=members)
-        return web.Response(body=wire.pack_hello(hello), content_type="application/octet-stream")
+        return web.Response(body=pack_hello(hello), content_type="application/octet-stream")
 
     @Route("GET", STREAM_PATH, Permission.PEER, By.THIS_MASTER)
     @summary("Accept the link of another master, a WebSocket: its hello, then Raft messages in msgpack.")
@@ -53,16 +54,16 @@ class PeerHandlers(Mutable, kw_only=False):
     @Route("POST", OUTPUT_PATH, Permission.PEER, By.THIS_MASTER)
     @summary("Answer the leader about output: list what is here, store a copy, or return what the leader lacks.")
     async def output(self, request: web.Request) -> web.Response:
-        group_id, question = wire.unpack_copy_question(await http.read_body(request, bytes_max=BODY_BYTES_MAX))
+        group_id, question = unpack_copy_question(await http.read_body(request, bytes_max=BODY_BYTES_MAX))
         if group_id != self.replica.identity.group_id:
             raise PistageError(Code.CONFLICT, "this master belongs to another group")
-        answer = wire.pack_copy_answer(await self.replication.answer(question))
+        answer = pack_copy_answer(await self.replication.answer(question))
         return web.Response(body=answer, content_type="application/octet-stream")
 
     @Route("POST", JOIN_PATH, Permission.PEER, By.LEADER)
     @summary("Add the master of this hello to the group, as a learner that votes once it has caught up.")
     async def join(self, request: web.Request) -> web.Response:
-        hello = wire.unpack_hello(await http.read_body(request, bytes_max=limits.MIB))
+        hello = unpack_hello(await http.read_body(request, bytes_max=limits.MIB))
         await self.members.join(hello)
         return http.answer({})
 

@@ -15,7 +15,8 @@ from pistage import __version__
 from pistage.api_types.cluster import ClusterAnswer, Leader, RemovedMaster
 from pistage.api_types.requests.cluster import MasterBody
 from pistage.background import finish_even_if_cancelled, run_in_thread
-from pistage.config import MasterConfig, is_loopback, split_address
+from pistage.config.addresses import is_loopback, split_address
+from pistage.config.services import MasterConfig
 from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers

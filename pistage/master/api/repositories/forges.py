@@ -12,7 +12,7 @@ from aiohttp import web
 
 from pistage.api_types.forges import AddedForge, ListedForge
 from pistage.api_types.requests.forges import ForgeBody
-from pistage.config import is_loopback
+from pistage.config.addresses import is_loopback
 from pistage.core import codec
 from pistage.core.commands import DeleteForge, PutForge, versions
 from pistage.core.plans.secrets import SECRET_OF_FORGE

@@ -17,7 +17,7 @@ from aiohttp import web
 from pistage import wire
 from pistage.api_types.forges import AddedHook, AddedRepository, RemovedRepository
 from pistage.api_types.requests.forges import RepositoryBody
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import codec
 from pistage.core.commands import DeleteRepository, PutRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository

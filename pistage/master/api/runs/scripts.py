@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pistage.api_types.requests.runs import ScriptBody
-from pistage.config import MasterConfig
+from pistage.config.services import MasterConfig
 from pistage.core import limits
 from pistage.core.definition import Finding, script_document
 from pistage.core.plans.languages import DEFAULTS, Language, merged

@@ -42,6 +42,7 @@ from pistage.master.web import http
 from pistage.master.web.client_address import address_of
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, asdict, replace
+from pistage.wire.deliveries import AcceptedDelivery, unpack_accepted
 
 _DUMMY_SECRET: Final = "\0" * 32  # checked for unknown webhooks, so that the time tells nothing about their existence
 _FRESH_WAIT_S: Final = 1.5  # to catch up with a majority; an election takes about one second
@@ -89,7 +90,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
     @Route("POST", DELIVERY_PATH, Permission.PEER, By.THIS_MASTER)
     @summary('Make the run of a delivery that another master has accepted; {"status", "said"} is for its sender.')
     async def accept_forwarded(self, request: web.Request) -> web.Response:
-        accepted = wire.unpack_accepted(await http.read_body(request))
+        accepted = unpack_accepted(await http.read_body(request))
         if not self.replica.is_leading:
             raise no_leader("the leader is changing")
         try:
@@ -98,7 +99,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
             answer = DeliveryAnswer(refusal.http_status, refusal.to_problem())
         return http.answer(asdict(answer))
 
-    async def _accept(self, request: web.Request) -> tuple[wire.AcceptedDelivery, OriginalDelivery | None, float]:
+    async def _accept(self, request: web.Request) -> tuple[AcceptedDelivery, OriginalDelivery | None, float]:
         """Read and check a delivery. Also returns how long its sender may wait for the run."""
         proof = proof_in(request.headers)
         async with self._slots.of(request):
@@ -129,9 +130,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         contact_s = replica.leader_contact_s
         return replica.leader is None and (contact_s is None or contact_s > _FRESH_WAIT_S + _LEADER_WAIT_S)
 
-    async def _check_signature(
-        self, request: web.Request, delivery: Delivery, *, is_fresh: bool
-    ) -> wire.AcceptedDelivery:
+    async def _check_signature(self, request: web.Request, delivery: Delivery, *, is_fresh: bool) -> AcceptedDelivery:
         """The accepted delivery, if the webhook's secret signed it. The refusal is the same for an unknown webhook."""
         project = _project_in(request)
         async with self.replica.reader.snapshot() as snapshot:
@@ -146,7 +145,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         webhook = codec.from_json(Webhook, row["spec"])
         delivery.refuse_unless_recent(self.replica.now_ms(), webhook.window_ms)
         payload = await asyncio.to_thread(_used_payload, webhook, delivery)
-        accepted = wire.AcceptedDelivery(
+        accepted = AcceptedDelivery(
             id=wire.new_id(),
             at=wire.now_ms(),
             webhook_id=row["id"],
@@ -160,7 +159,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         return accepted.proven(secret)
 
     async def _make_run(
-        self, project: str, accepted: wire.AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
+        self, project: str, accepted: AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
     ) -> DeliveryAnswer:
         """The leader's answer. If there is none in time, the delivery goes to the inbox."""
         inbox = self.inbox

@@ -31,6 +31,7 @@ from pistage.master.planning.planner import Planner, Submission
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.queries import webhook_queries
 from pistage.value import Frozen
+from pistage.wire.deliveries import AcceptedDelivery, pack_accepted
 
 #: Where other masters forward accepted deliveries to the leader.
 DELIVERY_PATH: Final = "/raft/v1/delivery"
@@ -75,7 +76,7 @@ class DeliveryRuns(Frozen, kw_only=False):
     refuse_unless_space: Callable[[], None]
     audit: AuditTrail
 
-    async def make_run(self, accepted: wire.AcceptedDelivery) -> DeliveryAnswer:
+    async def make_run(self, accepted: AcceptedDelivery) -> DeliveryAnswer:
         """Make the run of a delivery; call it on the leader. A repeat is answered with the first run.
 
         PistageError says why there is no run. A permanent error is also recorded as a failed run, which sends
@@ -106,7 +107,7 @@ class DeliveryRuns(Frozen, kw_only=False):
             raise
 
     async def make_run_on_leader(
-        self, accepted: wire.AcceptedDelivery, original: OriginalDelivery | None = None
+        self, accepted: AcceptedDelivery, original: OriginalDelivery | None = None
     ) -> DeliveryAnswer:
         """Make the run of a delivery on the leader, which may be this master. PistageError says why there is none."""
         url = await leader_url(self.masters)
@@ -117,7 +118,7 @@ class DeliveryRuns(Frozen, kw_only=False):
                 *await post_to_leader(self.masters, url, original.path, original.body, original.headers)
             )
         else:
-            status, said = await post_to_leader(self.masters, url, DELIVERY_PATH, wire.pack_accepted(accepted))
+            status, said = await post_to_leader(self.masters, url, DELIVERY_PATH, pack_accepted(accepted))
             if status != 200:
                 raise no_leader(f"the master at {url} accepts no forwarded deliveries: it no longer leads, or is older")
             answer = DeliveryAnswer(said["status"], said["said"])
@@ -125,7 +126,7 @@ class DeliveryRuns(Frozen, kw_only=False):
             raise PistageError.from_problem(answer.said)
         return answer
 
-    async def _propose_run(self, known: _StoredWebhook, accepted: wire.AcceptedDelivery) -> DeliveryAnswer:
+    async def _propose_run(self, known: _StoredWebhook, accepted: AcceptedDelivery) -> DeliveryAnswer:
         if accepted.refusal is not None:
             raise PistageError.from_problem(accepted.refusal)
         if accepted.event == PING:
@@ -159,9 +160,7 @@ class DeliveryRuns(Frozen, kw_only=False):
         made = await self._propose(command, known, accepted, AuditOutcome.DONE)
         return _run_answer(str(made["run_id"]), int(str(made["number"])), plan.name, is_new=bool(made["is_new"]))
 
-    async def _record_refusal(
-        self, refusal: PistageError, known: _StoredWebhook, accepted: wire.AcceptedDelivery
-    ) -> None:
+    async def _record_refusal(self, refusal: PistageError, known: _StoredWebhook, accepted: AcceptedDelivery) -> None:
         """Record a refusal as a failed run, once, since senders do not read answers. A repeat may still succeed."""
         plan = await refused_run.plan_for(
             refusal,
@@ -185,7 +184,7 @@ class DeliveryRuns(Frozen, kw_only=False):
             await self._propose(command, known, accepted, AuditOutcome.FAILED)
 
     async def _propose(
-        self, command: DeliverWebhook, known: _StoredWebhook, accepted: wire.AcceptedDelivery, outcome: AuditOutcome
+        self, command: DeliverWebhook, known: _StoredWebhook, accepted: AcceptedDelivery, outcome: AuditOutcome
     ) -> Mapping[str, object]:
         """Propose with the row of the audit trail. The request of the sender may be another master's, or long over."""
         entry = AuditEntry(

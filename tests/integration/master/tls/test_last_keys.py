@@ -9,7 +9,7 @@ from pistage.errors import PistageError
 from pistage.master import recovery
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
 from pistage.master.service import Master
-from pistage.master.tls.last_keys import LastKeys
+from pistage.master.tls.certificates import LastKeys
 
 
 async def test_a_key_may_be_replaced_in_turn_but_not_swapped(tmp_path: Path) -> None:

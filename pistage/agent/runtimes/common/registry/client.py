@@ -29,7 +29,7 @@ from pistage.agent.runtimes.common.registry.logins import mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.repository import ImageRepository
 from pistage.client.aio import through_proxy
-from pistage.config import is_loopback
+from pistage.config.addresses import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.values.text import beginning_of

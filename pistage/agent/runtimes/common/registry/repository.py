@@ -20,7 +20,7 @@ from pistage.agent.runtimes.common.registry.documents import (
     read_document,
     verified,
 )
-from pistage.config import is_loopback
+from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.values.text import beginning_of

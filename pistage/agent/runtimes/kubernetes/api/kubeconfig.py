@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import yaml
 from msgspec import Meta
 
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
 from pistage.validation import BeforeValidator, InvalidValueError, Model
 from pistage.value import Frozen, Hidden, field

@@ -38,7 +38,7 @@ from pistage.agent.runtimes.oci.images.unpacking import LayerSource, unpack_laye
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool
 from pistage.background import run_in_thread, together
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import Code, PistageError

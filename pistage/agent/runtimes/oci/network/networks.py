@@ -23,7 +23,7 @@ from pistage.agent.runtimes.oci.network.router import FIRST_NUMBER, RESOLVER, Ro
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.background import fail_future
-from pistage.config import AgentConfig
+from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen

@@ -9,7 +9,7 @@ import pytest
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.images import EngineImages
+from pistage.agent.runtimes.docker.resources import EngineImages
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError

@@ -66,10 +66,13 @@ class KeywordOnly(StructMeta):
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> KeywordOnly:
         options.setdefault("kw_only", True)
-        if ignored := options.pop("not_compared", "").split():
-            key = operator.attrgetter(*(one for one in namespace["__annotations__"] if one not in ignored))
-            namespace |= _comparisons(key, is_ordered=options.get("order", False))
-        return super().__new__(mcs, name, bases, namespace, **options)
+        ignored = options.pop("not_compared", "").split()
+        made = super().__new__(mcs, name, bases, namespace, **options)
+        if ignored:
+            key = operator.attrgetter(*(one for one in made.__struct_fields__ if one not in ignored))
+            for called, method in _comparisons(key, is_ordered=options.get("order", False)).items():
+                setattr(made, called, method)
+        return made
 
 
 class _OfKind(KeywordOnly):

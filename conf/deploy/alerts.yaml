@@ -1,4 +1,4 @@
-# Rules for Prometheus: rule_files: [/etc/prometheus/pistage-alerts.yaml]. They expect the job `pistage` of docs/operation.md.
+# Rules for Prometheus: rule_files: [/etc/prometheus/pistage-alerts.yaml]. They expect the job `pistage` of docs/operations/monitoring.md.
 groups:
   - name: pistage
     rules:

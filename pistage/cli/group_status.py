@@ -18,7 +18,7 @@ from pistage.errors import Code, PistageError
 
 #: What it means that masters have no TLS, and what to do.
 IN_CLEAR: Final = "the token, parameters, secrets and output cross the network in clear"
-SET_TLS: Final = "set `tls` of the masters (docs/deployment.md)"
+SET_TLS: Final = "set `tls` of the masters (docs/operations/tls.md)"
 _PATIENCE_S: Final = 3.0  # per master: one that does not answer is shown as such
 _ID_CHARS: Final = 8
 _NO_NEWS: Final = ("right", "-")  # what `clock` says if there is nothing to report

@@ -13,7 +13,7 @@ _ROWS: Final = {
     Permission.USER: ("every user", "see who they are; manage their own login and tokens"),
     Permission.VISITOR: ("`viewer`; anybody, if the project is public", "read runs and their output"),
     Permission.VIEWER: ("`viewer`", "read all else that the project has, but no value of a secret"),
-    Permission.RUNNER: ("`runner`", "cancel, retry and [approve](approvals.md) runs, and run a schedule now"),
+    Permission.RUNNER: ("`runner`", "cancel, retry and [approve](../guides/approvals.md) runs, and run a schedule now"),
     Permission.SUBMITTER: (
         "`runner` or `editor`",
         "start runs: a runner those of registered actions, with their declared inputs; an editor any definition",

@@ -20,7 +20,7 @@ from tests.support.manual import PAGES, TABLES, TEXT
 from tests.support.master.fakes import a_master
 from tests.support.paths import ROOT
 
-DECISIONS = sorted((ROOT / "docs/decisions").glob("*.md"))
+DECISIONS = sorted((ROOT / "docs/internals/decisions").glob("*.md"))
 
 
 def commands() -> Iterator[str]:
@@ -44,7 +44,7 @@ def test_every_configuration_key_is_documented_where_it_belongs(section: type[Mo
     assert [key for key, *_ in TABLES[f"{owner} key"]] == list(section.model_fields)
 
 
-@pytest.mark.parametrize("page", sorted((ROOT / "docs").glob("*.md")), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_what_is_made_from_the_program_is_as_the_program_is(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     assert text == with_reference(text), "run scripts/manual"
@@ -58,7 +58,7 @@ def test_every_route_is_documented_and_no_other() -> None:
 
 async def test_the_bodies_that_it_shows_are_taken(tmp_path: Path) -> None:
     shown = re.findall(
-        r"^(PUT) (/api/v1/\S+) +({.*})$", (ROOT / "docs/api.md").read_text(encoding="utf-8"), re.MULTILINE
+        r"^(PUT) (/api/v1/\S+) +({.*})$", (ROOT / "docs/reference/api.md").read_text(encoding="utf-8"), re.MULTILINE
     )
     assert len(shown) > 4
     build = {"name": "Build", "image": "alpine:3", "inputs": {"tag": {"type": "string"}}, "run": "echo {{ .tag | q }}"}
@@ -74,7 +74,7 @@ def test_every_exit_code_is_documented() -> None:
 
 
 def test_every_message_that_it_explains_is_one_of_the_program() -> None:
-    page = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text(encoding="utf-8")
     source = "\n".join(file.read_text(encoding="utf-8") for file in (ROOT / "pistage").rglob("*.py"))
     source = re.sub(r'"\s*\n\s*f?"', "", source)  # a text that goes on in the next line
     explained = re.findall(r"^\| (`.*?) \| ", page, re.MULTILINE)
@@ -95,7 +95,7 @@ def test_the_classes_and_functions_it_names_are_in_their_files() -> None:
 
 
 def test_the_tests_that_it_names_are_there() -> None:
-    named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs" / "security.md").read_text(encoding="utf-8")))
+    named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/concepts/security.md").read_text(encoding="utf-8")))
     texts = (file.read_text(encoding="utf-8") for file in (ROOT / "tests").rglob("test_*.py"))
     assert len(named) > 20
     assert named - {name for text in texts for name in re.findall(r"def (test_\w+)\(", text)} == set()
@@ -143,6 +143,6 @@ def test_every_link_leads_somewhere(page: Path) -> None:
 
 
 def test_every_decision_is_in_their_list() -> None:
-    contents = (ROOT / "docs/decisions/README.md").read_text(encoding="utf-8")
+    contents = (ROOT / "docs/internals/decisions/README.md").read_text(encoding="utf-8")
     pages = [page.name for page in DECISIONS if page.name != "README.md"]
     assert re.findall(r"^\| \[.*?\]\((.*?)\)", contents, re.MULTILINE) == pages

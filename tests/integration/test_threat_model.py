@@ -19,8 +19,10 @@ def test_every_route_is_classified_once() -> None:
     """`test_roles.py` calls each of them with every role."""
     declared = [f"{one.method} {path}" for one in declared_routes() for path in (one.path, *one.aliases)]
     templates = sorted(re.sub(r":[^}]+}", "}", route) for route in declared)
-    assert sorted(route for route, _ in table.LOWEST_CALLERS) == templates, "see docs/threat-model.md#routes"
+    assert sorted(route for route, _ in table.LOWEST_CALLERS) == templates, "see docs/concepts/threat-model.md#routes"
 
 
 def test_every_key_of_a_definition_is_classified_once() -> None:
-    assert sorted(table.KEYS) == sorted({key.name for key in KEYS}), "see docs/threat-model.md#keys-of-definitions"
+    assert sorted(table.KEYS) == sorted({key.name for key in KEYS}), (
+        "see docs/concepts/threat-model.md#keys-of-definitions"
+    )

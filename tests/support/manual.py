@@ -4,8 +4,8 @@ import re
 
 from tests.support.paths import ROOT
 
-#: What users and those who work on it read. `docs/decisions` says why; nothing is looked up there.
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+#: What users and those who work on it read. `docs/internals/decisions` says why; nothing is looked up there.
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "docs/index.md", *sorted(ROOT.glob("docs/*/*.md"))]
 TEXT = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
 
 

@@ -89,7 +89,7 @@ def test_the_proxy_lets_through_what_a_master_takes() -> None:
 
 
 def configurations() -> Iterator[str]:
-    text = (ROOT / "docs/deployment.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/operations/deployment.md").read_text(encoding="utf-8")
     yield from re.findall(r"^```yaml\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 
 
@@ -119,7 +119,7 @@ async def test_what_is_watched_is_what_a_master_serves(tmp_path: Path) -> None:
     asked = " ".join([*expressions(rules), *expressions(board)])
     assert names_in(asked) <= names
     assert {state for found in re.findall(r'state=~?"([\w|]+)"', asked) for state in found.split("|")} <= states
-    page = (ROOT / "docs/operation.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/operations/monitoring.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^\| `(pistage_\w+)` \|", page, re.MULTILINE)) == names
 
 

@@ -34,17 +34,13 @@ from tests.support.ports import no_registry
 
 PAGES = [
     "README",
-    "tutorial",
-    "definitions",
-    "actions",
-    "artifacts",
-    "triggers",
-    "porting",
-    "notices",
-    "scripts",
-    "scheduling",
-    "projects",
-    "retention",
+    "start/tutorial",
+    *(f"guides/{page.stem}" for page in sorted(ROOT.glob("docs/guides/*.md"))),
+    "concepts/scheduling",
+    "operations/projects",
+    "operations/retention",
+    "reference/actions",
+    "reference/pipeline-syntax",
 ]
 _BLOCK = re.compile(
     r"(?:<!-- (?P<said>[^\n]*) -->\n)?```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
@@ -171,7 +167,7 @@ def rows_of(page: str, *heading: str) -> list[list[str]]:
 
 
 def test_every_filter_is_documented_with_its_result() -> None:
-    rows = rows_of("definitions", "filter", "example", "gives")
+    rows = rows_of("reference/pipeline-syntax", "filter", "example", "gives")
     assert {name for cell, _, _ in rows for name in re.findall(r"`(\w+)`", cell)} == {*FILTERS, "default", "d"}
     names = {"name": "Ada L", "hosts": ["a", "b"], "n": "3"}
     for _, example, gives in rows:
@@ -179,7 +175,7 @@ def test_every_filter_is_documented_with_its_result() -> None:
 
 
 def test_every_test_of_conditions_is_documented() -> None:
-    written = " ".join(cell for cell, _ in rows_of("definitions", "write", "for"))
+    written = " ".join(cell for cell, _ in rows_of("reference/pipeline-syntax", "write", "for"))
     assert set(re.findall(r"`is (\w+)`", written)) == set(TESTS)
 
 
@@ -305,10 +301,10 @@ def is_open(port: int) -> bool:
     ("page", "section"),
     [
         ("README", "Run a pipeline"),
-        ("tutorial", None),
-        ("scripts", ""),
-        ("triggers", "Webhooks"),
-        ("notices", "Receive and check them"),
+        ("start/tutorial", None),
+        ("guides/scripts", ""),
+        ("guides/webhooks", "Webhooks"),
+        ("guides/notifications", "Receive and check them"),
     ],
 )
 async def test_following_the_manual_prints_what_it_shows(page: str, section: str | None, tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ PACKAGE = ROOT / "pistage"
 FILES = sorted(PACKAGE.rglob("*.py"))
 TEST_FILES = sorted(TESTS.rglob("*.py"))
 
-#: The table of docs/architecture.md. `predefined` holds shipped files; `__main__` is the door to the command line.
+#: The table of architecture.md. `predefined` holds shipped files; `__main__` is the door to the command line.
 MAY_IMPORT: dict[str, set[str]] = {
     "errors": set(),
     "value": set(),

@@ -1,4 +1,4 @@
-# docs/helm.md says how to use these.
+# docs/operations/helm.md says how to use these.
 
 # The image of a release, loaded and pushed to your registry, or one that you build:
 #   scripts/binary && docker build -t registry.example.org/pistage:0.4.0 -f conf/deploy/Dockerfile .

@@ -1,4 +1,4 @@
-"""Whether a project is strict: it has opted out of the permissive defaults that docs/projects.md lists."""
+"""Whether a project is strict: it has opted out of the permissive defaults that docs/operations/projects.md lists."""
 
 from __future__ import annotations
 

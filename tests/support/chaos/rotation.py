@@ -1,6 +1,6 @@
 """`python -m tests.support.chaos.rotation`: a cluster at work changes to TLS, and to another cluster key.
 
-It follows docs/deployment.md and docs/security.md step by step, while runs are submitted twice a second. Exit status 1
+It follows the manual step by step, while runs are submitted twice a second. Exit status 1
 unless every submission was answered and every run succeeded; data and logs are kept then.
 """
 

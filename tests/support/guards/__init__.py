@@ -1,4 +1,4 @@
-"""A seeded explorer of the guards: random calls by every role, checked against `docs/threat-model.md` after each.
+"""A seeded explorer of the guards: random calls by every role, checked against the threat model after each.
 
 Real: a master in this process with its API, and Git. Stand-ins: GitHub (`forge`) and the agent (`cluster`). Each script
 has a number and each value of a secret is unique, so the `oracle` knows from the `truth` whose code got what, without

@@ -1,4 +1,4 @@
-"""The tables of `docs/threat-model.md`, as values."""
+"""The tables of `docs/concepts/threat-model.md`, as values."""
 
 import re
 

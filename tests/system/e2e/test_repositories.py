@@ -1,4 +1,4 @@
-"""A team's day with a real Gitea, three masters and an agent, by the commands of docs/repositories.md."""
+"""A team's day with a real Gitea, three masters and an agent, by the commands of docs/guides/repositories.md."""
 
 from __future__ import annotations
 

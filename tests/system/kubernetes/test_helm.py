@@ -50,7 +50,7 @@ async def test_the_chart_gives_the_agent_its_rights_away_from_the_cluster_key(ku
 async def test_the_example_of_the_manual_makes_settings_that_the_program_takes(
     kubernetes: Cluster, tmp_path: Path
 ) -> None:
-    example = (ROOT / "docs/helm.md").read_text().partition("```yaml\n")[2].partition("```")[0]
+    example = (ROOT / "docs/operations/helm.md").read_text().partition("```yaml\n")[2].partition("```")[0]
     made = await rendered(kubernetes, **yaml.safe_load(example))
     for role in ("master", "agent"):
         (tmp_path / role).write_text(made[f"ConfigMap/pistage-{role}"]["data"][f"{role}.yaml"])

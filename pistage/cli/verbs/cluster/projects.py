@@ -82,7 +82,7 @@ def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "--strict/--no-strict",
             "is_strict",
             default=None,
-            help="Whether the permissive defaults are closed; see docs/projects.md.",
+            help="Whether the permissive defaults are closed; see docs/operations/projects.md.",
         ),
         *(
             click.option(f"--{one.option}", key, type=_or_none(one.parse), metavar=f"{one.metavar}|none", help=one.help)

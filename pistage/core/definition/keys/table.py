@@ -1,4 +1,4 @@
-"""Every key of a definition, a task and a step, in both dialects. docs/architecture.md has the recipe for a new one.
+"""Every key of a definition, a task and a step, in both dialects. See docs/internals/architecture.md to add one.
 
 The keys that a level takes, the hints for misspelt and misplaced keys, the JSON Schema and the tables of the manual are
 made from `KEYS`. Keys with a reader are read in this order. The keys inside a key are declared beside its reader.
@@ -127,7 +127,7 @@ _OF_STRUCTURE: Final = (
         "Starts a new container. Without an image the step runs in the container of the step before it.",
         _IMAGE,
         Where.STEP,
-        more="See [images](#choose-an-image).",
+        more="See [images](../guides/pipelines.md).",
     ),
 )
 
@@ -137,14 +137,14 @@ _OF_TASKS: Final = (
         "Values that steps write to files in $PISTAGE_OUTPUTS: names, or declarations as of inputs.",
         any_of(list_of(text()), map_of(refer("input"))),
         TASKS,
-        more="See [values for later tasks](#hand-on-values).",
+        more="See [values for later tasks](../guides/parameters.md).",
     ),
     KeySpec(
         "matrix",
         "Lists of values by name: the group runs once for each combination, less `exclude`, plus `include`.",
         matrix_schema(),
         TASKS,
-        more="See [legs](#run-it-for-each-of-many-values).",
+        more="See [legs](../guides/matrix.md).",
     ),
     KeySpec(
         "max_parallel",
@@ -159,7 +159,7 @@ _OF_TASKS: Final = (
         "Files to keep, by name: paths below /workspace, or a mapping.",
         map_of(artifact_schema()),
         TASKS,
-        more="See [files that are kept](artifacts.md).",
+        more="See [files that are kept](../guides/artifacts.md).",
     ),
     KeySpec(
         "files",
@@ -173,7 +173,7 @@ _OF_TASKS: Final = (
         "Wait for a person before it runs: true, or {by, self, message, timeout, inputs}.",
         approve_schema(),
         TASKS,
-        more="See [approvals](approvals.md).",
+        more="See [approvals](../guides/approvals.md).",
         home="a group or a task",
     ),
 )
@@ -195,7 +195,7 @@ _OF_STEPS: Final = (
         "Code for the interpreter of its language. Templates are not rendered.",
         text(),
         Where.STEP,
-        more="See [scripts](scripts.md).",
+        more="See [scripts](../guides/scripts.md).",
         home=_SCRIPT_STEP,
     ),
     KeySpec("language", "The language of the script.", text(), Where.STEP),
@@ -220,7 +220,7 @@ _OF_STEPS: Final = (
         "An action, by name, or a file of the same commit: ./build.yaml.",
         text(),
         Where.STEP,
-        more="See [actions](#build-on-actions).",
+        more="See [actions](../guides/reuse.md).",
     ),
     KeySpec(
         "from",
@@ -234,21 +234,21 @@ _OF_STEPS: Final = (
         "Retries in the same container, and scripts around them.",
         mapping(ON),
         Where.STEP,
-        more="See [retries](#what-happens-twice).",
+        more="See [retries](../guides/control-flow.md).",
     ),
     KeySpec(
         "cache",
         "Files that later runs begin with.",
         mapping(CACHE, "paths", "key"),
         STEPS,
-        more="See [caches](artifacts.md#caches).",
+        more="See [caches](../guides/caching.md#caches).",
     ),
     KeySpec(
         "settings",
         "What an image reads from PLUGIN_ variables, by name.",
         {"type": "object"},
         STEPS,
-        more="See [plugins](#use-plugins-of-other-tools).",
+        more="See [plugins](../guides/reuse.md).",
     ),
 )
 
@@ -276,7 +276,7 @@ _SETTINGS: Final = (
         secrets_schema(),
         EVERYWHERE,
         read=lambda report, node, _: secrets_field(report, node),
-        more="See [secrets](#keep-secrets-out).",
+        more="See [secrets](../guides/secrets.md).",
     ),
     KeySpec(
         "id_tokens",
@@ -284,7 +284,7 @@ _SETTINGS: Final = (
         id_tokens_schema(),
         EVERYWHERE,
         read=lambda report, node, _: id_tokens_field(report, node),
-        more="See [identity tokens](#identity-tokens).",
+        more="See [identity tokens](../guides/identity-tokens.md).",
     ),
     KeySpec(
         "workdir",
@@ -330,7 +330,7 @@ _SETTINGS: Final = (
         ROOTS | TASKS,
         read=duration_field,
         sets=(Task, "cleanup_s"),
-        more="See [clean-up](#clean-up).",
+        more="See [clean-up](../guides/control-flow.md).",
         spellings=("cleanupTimeout",),
         reaches_in=False,
     ),
@@ -351,7 +351,7 @@ _SETTINGS: Final = (
         choice(Workspace, may_render=True),
         ROOTS | TASKS,
         read=partial(choice_field, choices=Workspace),
-        more="Unless set, `own`: [each has its own](#use-several-images).",
+        more="Unless set, `own`: [each has its own](../guides/pipelines.md).",
         is_minor=True,
     ),
     _RETRY,
@@ -367,7 +367,7 @@ _SETTINGS: Final = (
         refer("agent"),
         EVERYWHERE,
         read=lambda report, node, _: constraints_field(report, node),
-        more="See [labels](scheduling.md#choose-the-agent).",
+        more="See [labels](../concepts/scheduling.md#choose-the-agent).",
     ),
     KeySpec(
         "volumes",
@@ -405,7 +405,7 @@ _SETTINGS: Final = (
         refer("services"),
         EVERYWHERE,
         read=lambda report, node, _: services_field(report, node),
-        more="See [services](#start-a-service).",
+        more="See [services](../guides/pipelines.md).",
     ),
 )
 
@@ -416,21 +416,21 @@ _OF_REPOSITORIES: Final = (
         "The events of its repository that start it.",
         events_schema(),
         Where.DEFINITION,
-        more="See [events](triggers.md#events-of-a-repository).",
+        more="See [events](../guides/triggers.md#events-of-a-repository).",
     ),
     KeySpec(
         "paths",
         "Files that the task reads; it is skipped if it last passed with the same. `!` excludes.",
         patterns_schema(),
         Where.TASK,
-        more="See [Checks](checks.md#skip-unchanged-tasks-with-paths).",
+        more="See [Checks](../concepts/checks.md#skip-unchanged-tasks-with-paths).",
     ),
     KeySpec(
         "checkout",
         "What /workspace has of the commit when a task begins; false for nothing.",
         checkout_schema(),
         Where.DEFINITION | Where.TASK,
-        more="See [files of a repository](#keep-it-in-a-repository).",
+        more="See [files of a repository](../guides/pipelines.md).",
         home="a definition or a group",
         is_minor=True,
     ),
@@ -445,7 +445,7 @@ _OF_RUNS: Final = (
         ROOTS,
         read=partial(count_field, most=limits.PRIORITY_MAX),
         sets=(Plan, "priority"),
-        more="See [scheduling](scheduling.md).",
+        more="See [scheduling](../concepts/scheduling.md).",
         is_minor=True,
     ),
     KeySpec(
@@ -463,7 +463,7 @@ _OF_RUNS: Final = (
         "When it is run automatically: a crontab, a mapping, or a list of them.",
         schedules_schema(),
         Where.DEFINITION,
-        more="See [schedules](triggers.md#schedules).",
+        more="See [schedules](../guides/schedules.md#schedules).",
         home=WHOLE_DEFINITION,
     ),
     KeySpec(
@@ -471,7 +471,7 @@ _OF_RUNS: Final = (
         "Pipelines after whose runs this one is run.",
         afters_schema(),
         ROOTS,
-        more="See [triggers](triggers.md#after-other-runs).",
+        more="See [triggers](../guides/triggers.md#after-other-runs).",
         home=WHOLE_DEFINITION,
     ),
     KeySpec(
@@ -481,7 +481,7 @@ _OF_RUNS: Final = (
         ROOTS,
         read=lambda report, node, _: notify_field(report, node),
         sets=(Plan, "notify"),
-        more="See [notices](notices.md).",
+        more="See [notices](../guides/notifications.md).",
     ),
 )
 
@@ -563,7 +563,7 @@ _OF_JSON: Final = (
         "Credentials to pull the image: username, password and serveraddress.",
         map_of(absent_or(word())),
         Where.JSON_STEP,
-        more="In place of the login that [`pistage registry login`](security.md#logins-of-registries) keeps.",
+        more="In place of the login that [`pistage registry login`](../guides/secrets.md#logins-of-registries) keeps.",
         spellings=("auth_config",),
     ),
 )

@@ -180,7 +180,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.CONFLICT,
                 f"agent {name} has the cluster's token, not an invitation",
-                hint="give the cluster another token: see docs/security.md",
+                hint="give the cluster another token: see docs/concepts/security.md",
             )
         self.sessions.drop(agent_id)
         return http.answer({"id": agent_id, "name": name})

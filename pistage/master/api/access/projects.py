@@ -102,7 +102,7 @@ class ProjectHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.CONFLICT,
                 f"the setting `projects` of the masters names project {name}",
-                hint="see docs/projects.md for how to remove such a project",
+                hint="see docs/operations/projects.md for how to remove such a project",
             )
         removed = 0
         for _ in range(_PURGES_MAX):

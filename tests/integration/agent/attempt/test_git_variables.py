@@ -54,5 +54,5 @@ def test_the_settings_that_a_step_has_for_git_stay() -> None:
 
 
 def test_the_manual_has_every_variable() -> None:
-    text = (ROOT / "docs" / "checkout.md").read_text()
+    text = (ROOT / "docs/guides/checkout.md").read_text()
     assert set(re.findall(r"`(PISTAGE_GIT_\w+|CI)`", text)) == set(git_variables(a_push()))

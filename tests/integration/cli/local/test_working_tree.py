@@ -183,7 +183,7 @@ def test_the_content_of_a_file_chooses_the_commands(files: dict[str, str], comma
 @pytest.mark.parametrize("starter", [*STARTERS, *LAST_STARTERS], ids=lambda one: one.marker)
 def test_every_first_file_has_no_finding_and_stands_in_the_manual(starter: FirstTask) -> None:
     assert lint(definition_of([starter]), actions=None).findings == ()
-    assert f"`{starter.marker}`" in (ROOT / "docs/working-tree.md").read_text(encoding="utf-8")
+    assert f"`{starter.marker}`" in (ROOT / "docs/guides/local-runs.md").read_text(encoding="utf-8")
 
 
 def test_the_pipeline_of_this_repository_runs_its_checks(tree: WorkingTree, capsys: Captured) -> None:

@@ -177,7 +177,7 @@ def test_a_wrong_setting_is_named(flags: dict[str, str], words: str) -> None:
 
 
 def test_the_settings_of_the_manual_are_taken(tmp_path: Path) -> None:
-    shown = (ROOT / "docs/sso.md").read_text(encoding="utf-8").partition("```yaml\n")[2].partition("```")[0]
+    shown = (ROOT / "docs/operations/sso.md").read_text(encoding="utf-8").partition("```yaml\n")[2].partition("```")[0]
     (tmp_path / "master.yaml").write_text(textwrap.dedent(shown) + "  scopes: openid email\n")
     sso = load(MasterConfig, environ={}, file=tmp_path / "master.yaml").settings.sso
     assert sso.groups["shop:developers"] == {"default": "editor"}

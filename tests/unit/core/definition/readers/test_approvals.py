@@ -88,7 +88,7 @@ def test_a_run_does_not_start_behind_an_approval() -> None:
 
 
 def test_the_message_may_name_outputs_but_no_leg_and_no_secret() -> None:
-    text = (ROOT / "docs/approvals.md").read_text(encoding="utf-8").split("```yaml\n")[1].split("```")[0]
+    text = (ROOT / "docs/guides/approvals.md").read_text(encoding="utf-8").split("```yaml\n")[1].split("```")[0]
     made = planned(text)
     assert made.findings == ()
     assert [one.kind for one in made.plan.task_of("deploy").late] == [LateKind.MESSAGE]

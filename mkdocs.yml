@@ -1,0 +1,115 @@
+# The documentation site: `scripts/site` builds it, `scripts/site serve` shows it.
+site_name: Pistage
+site_description: Self-hosted CI/CD and workflow scheduling in one program
+site_dir: build/site
+use_directory_urls: false # so that it also works from a disk
+hooks: [scripts/reference/site.py]
+
+theme:
+  name: material
+  font: false # nothing is loaded from another host
+  features: [content.code.copy, navigation.sections, navigation.tabs, navigation.footer, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+# Addresses that released versions print.
+not_in_nav: |
+  /deployment.md
+  /helm.md
+  /oci.md
+  /operation.md
+  /projects.md
+  /security.md
+  /internals/decisions/0*.md
+  /project/
+
+nav:
+  - Getting started:
+      - index.md
+      - start/installation.md
+      - start/tutorial.md
+      - start/team-cluster.md
+      - guides/migration.md
+  - Guides:
+      - Write pipelines:
+          - guides/pipelines.md
+          - guides/parameters.md
+          - guides/control-flow.md
+          - guides/matrix.md
+          - guides/reuse.md
+          - guides/scripts.md
+          - guides/artifacts.md
+          - guides/caching.md
+          - guides/test-reports.md
+          - guides/secrets.md
+          - guides/identity-tokens.md
+      - Start runs:
+          - guides/repositories.md
+          - guides/git-providers.md
+          - guides/checkout.md
+          - guides/local-runs.md
+          - guides/triggers.md
+          - guides/schedules.md
+          - guides/webhooks.md
+      - Follow runs:
+          - guides/console.md
+          - guides/notifications.md
+          - guides/approvals.md
+          - guides/debugging.md
+          - guides/statistics.md
+  - Operations:
+      - Deploy:
+          - operations/deployment.md
+          - operations/high-availability.md
+          - operations/tls.md
+          - operations/agents.md
+          - operations/kubernetes.md
+          - operations/helm.md
+          - operations/rootless.md
+      - Access:
+          - operations/users.md
+          - operations/sso.md
+          - operations/projects.md
+          - operations/audit-log.md
+      - Maintain:
+          - operations/monitoring.md
+          - operations/backup.md
+          - operations/retention.md
+          - operations/upgrading.md
+          - operations/troubleshooting.md
+  - Concepts:
+      - concepts/checks.md
+      - concepts/scheduling.md
+      - concepts/security.md
+      - concepts/untrusted-runs.md
+      - concepts/threat-model.md
+  - Reference:
+      - reference/pipeline-syntax.md
+      - reference/actions.md
+      - reference/cli.md
+      - reference/exit-codes.md
+      - reference/api.md
+      - reference/configuration.md
+      - reference/roles.md
+      - reference/limits.md
+      - reference/metrics.md
+      - reference/support.md
+      - reference/benchmarks.md
+      - reference/glossary.md
+      - Changelog: project/CHANGELOG.md
+  - Internals:
+      - internals/architecture.md
+      - internals/decisions/README.md
+      - Contributing: project/CONTRIBUTING.md

@@ -24,6 +24,7 @@ from pistage.validation import Model
 from pistage.value import default_of
 from scripts.reference.actions import actions
 from scripts.reference.definition_keys import keys_of_definitions, keys_of_pipeline_json
+from scripts.reference.limits import limits_by_subject
 from scripts.reference.markdown import cell, code, prose, sentence, table
 from scripts.reference.roles import roles
 
@@ -141,9 +142,7 @@ def keys_of(kind: Any, owner: str) -> Callable[[], str]:
     def made() -> str:
         rows = []
         for key, field in kind.model_fields.items():
-            default = (
-                "~/.local/share/pistage" if (kind, key) == (ClientConfig, "data_dir") else _default(kind, key)
-            )
+            default = "~/.local/share/pistage" if (kind, key) == (ClientConfig, "data_dir") else _default(kind, key)
             rows.append((code(key), code(default) if default else "", cell(sentence(field.description))))
         return table((f"{owner} key", "default", "is"), *rows)
 
@@ -209,6 +208,7 @@ PARTS: Final[dict[str, Callable[[], str]]] = {
     "keys of commands": keys_of(ClientConfig, "client"),
     "routes": routes,
     "roles": roles,
+    "limits": limits_by_subject,
     "keys of definitions": keys_of_definitions,
     "keys of pipeline JSON": keys_of_pipeline_json,
 }

@@ -14,7 +14,14 @@ from mkdocs.structure.pages import Page
 ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
 _PROJECT: Final = "project"
-_SHIPPED: Final = ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "conf/*.yaml", "conf/deploy/**/*", "conf/examples/*")
+_SHIPPED: Final = (
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "conf/*.yaml",
+    "conf/deploy/**/*",
+    "conf/examples/*",
+)
 _LINK: Final = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+")
 #: A task is looked for more often than a key or a route that has the same word.
 _BOOSTS: Final = {"start": 2, "guides": 3, "operations": 3, "concepts": 1, "reference": 0.5}
@@ -35,7 +42,9 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     source, place = Path(str(page.file.abs_src_path)), Path(page.file.src_uri)
     boost = _BOOSTS.get(place.parts[0])
     page.meta["search"] = {"exclude": True} if boost is None else {"boost": boost}
-    return _LINK.sub(lambda link: os.path.relpath(_place_of((source.parent / link[0]).resolve()), place.parent), markdown)
+    return _LINK.sub(
+        lambda link: os.path.relpath(_place_of((source.parent / link[0]).resolve()), place.parent), markdown
+    )
 
 
 def _place_of(path: Path) -> str:

@@ -1,7 +1,8 @@
 """The examples of the manual work as they are written: definitions can be planned and run, and commands exist.
 
 A fenced block of `yaml` or `json` is a definition, and a block of `sh` contains commands. A block of `text` after
-either of them is their output. The comment `<!-- planned only: … -->` before a definition says why no test runs it.
+either of them is their output. The comment `<!-- planned only: … -->` before a definition says why no test runs it,
+and so does `<!-- needs … -->` before commands.
 """
 
 import asyncio
@@ -231,7 +232,7 @@ class Reader:
     """Follows a section of the manual: saves its files and types its commands, in a home directory of its own."""
 
     def __init__(self, home: Path) -> None:
-        self.home = home
+        self.home = self.directory = home
         (home / "bin").mkdir()
         (home / "bin/pistage").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m pistage "$@"\n')
         (home / "bin/pistage").chmod(0o755)
@@ -248,8 +249,8 @@ class Reader:
         for there, here in self.here.items():
             text = text.replace(there, here)
         if example.file:
-            (self.home / example.file).write_text(text, encoding="utf-8")
-        elif example.language == "sh":
+            (self.directory / example.file).write_text(text, encoding="utf-8")
+        elif example.language == "sh" and not example.said.startswith("needs "):
             printed = ""
             for typed in re.split(r"^(.*pistage dev.*|.* &)\n", text, flags=re.MULTILINE):
                 if re.search(r"pistage dev| &$", typed):
@@ -259,8 +260,9 @@ class Reader:
             assert_printed(example, printed)
 
     def _type(self, text: str) -> str:
-        command = ["sh", "-c", text]
-        done = subprocess.run(command, env=self.env, cwd=self.home, capture_output=True, text=True, check=False)
+        command = ["sh", "-c", f'{text}\npwd >"$HOME/.directory"']
+        done = subprocess.run(command, env=self.env, cwd=self.directory, capture_output=True, text=True, check=False)
+        self.directory = Path((self.home / ".directory").read_text(encoding="utf-8").strip())
         return done.stdout + done.stderr
 
     def _start(self, line: str) -> None:
@@ -316,3 +318,26 @@ async def test_following_the_manual_prints_what_it_shows(page: str, section: str
                 await asyncio.to_thread(reader.follow, example)
     finally:
         reader.leave()
+
+
+async def test_the_step_that_the_readme_debugs_fails_and_is_fixed(tmp_path: Path) -> None:
+    await require_sandbox()
+    reader = Reader(tmp_path)
+    pipeline, commands = (one for one in examples_of("README") if one.section == "Debug a failed step")
+    reader.follow(pipeline)
+    words = ["env", "pistage", "run", "--runtime", "sandbox", "--hold", "30m", str(pipeline.file)]
+    run = await asyncio.create_subprocess_exec(
+        *words, env=reader.env, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    )
+    try:
+        assert run.stderr is not None
+        async for line in run.stderr:
+            if b"pistage resume" in line:
+                break
+        await asyncio.to_thread(reader.follow, commands)
+        printed, said = await run.communicate()
+    finally:
+        if run.returncode is None:
+            run.kill()
+            await run.wait()
+    assert (run.returncode, b"fixed" in printed) == (0, True), said

@@ -66,8 +66,8 @@ class Cancellation(TypedDict, total=False):
     of: str
 
 
-class ExplainedAttempt(TypedDict, total=False):
-    """An attempt, and what followed it."""
+class AttemptHead(TypedDict, total=False):
+    """Where an attempt ran, when, and how it ended."""
 
     number: int
     agent_id: str
@@ -78,6 +78,11 @@ class ExplainedAttempt(TypedDict, total=False):
     reason: str
     started_at: str | None
     finished_at: str | None
+
+
+class ExplainedAttempt(AttemptHead, total=False):
+    """An attempt, and what followed it."""
+
     retried_at: str | None
     memory_bytes_then: int | None  # what the next one was given, where that was more
 

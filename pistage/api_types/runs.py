@@ -6,7 +6,7 @@ from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval
 from pistage.api_types.common import Finding
-from pistage.api_types.explanations import ExplainedTask
+from pistage.api_types.explanations import AttemptHead, ExplainedTask
 from pistage.api_types.holds import Hold
 from pistage.api_types.shells import Debugged
 
@@ -122,22 +122,13 @@ class Step(PlannedStep, total=False):
     usage: ShownUsage | None  # once it has ended; steps of less than 0.2 s are not measured
 
 
-class Attempt(TypedDict, total=False):
+class Attempt(AttemptHead, total=False):
     """One execution of a task on one agent."""
 
     id: str
-    number: int
-    agent_id: str
-    agent_name: str | None
     runtime: str
-    state: str
-    failure: str | None
-    exit_code: int | None
-    reason: str
     fence: int
     assigned_at: str | None
-    started_at: str | None
-    finished_at: str | None
     steps: list[Step]
     holds: list[Hold]  # also those that have ended
 

@@ -386,6 +386,18 @@ def test_paths_in_the_directory_of_a_master_come_from_its_layout() -> None:
     )
 
 
+def test_a_view_returns_a_declared_type() -> None:
+    """Then mypy checks the answer against the type that the OpenAPI document and the client promise."""
+    assert_none(
+        f"{name_of(file)}:{node.lineno} {node.name}"
+        for file in FILES
+        if file.is_relative_to(PACKAGE / "master/api/views")
+        for node in nodes_of(file)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and re.search(r"\[str, (Any|object)]", ast.unparse(node.returns or ast.Pass()))
+    )
+
+
 def test_a_file_says_what_it_owns() -> None:
     assert_none(name_of(file) for file in FILES if not ast.get_docstring(nodes_of(file)[0]))
 

@@ -6,10 +6,11 @@ import asyncio
 import re
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
+from pistage.api_types.common import Dependent, Removed
 from pistage.core.definition import lint, name_and_notify
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
@@ -19,8 +20,6 @@ from pistage.master.web import http
 
 _SHOWN_MAX: Final = 100
 _NAMED_MAX: Final = 5  # in a sentence
-
-Dependent = dict[str, Any]
 
 
 async def load_for_action(replica: Replica, project: str, name: str, *, is_removal: bool = True) -> list[Dependent]:
@@ -74,4 +73,4 @@ def refuse_if_used(request: web.Request, what: str, dependents: list[Dependent])
 
 def answer_removal(dependents: list[Dependent]) -> web.Response:
     """The answer to a removal: 204, or {"used_by"} if there are dependents."""
-    return http.answer({"used_by": dependents}) if dependents else web.Response(status=204)
+    return http.answer(Removed(used_by=dependents)) if dependents else web.Response(status=204)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from sqlite3 import Row
-from typing import Any
 
 from aiohttp import web
 
@@ -20,7 +19,7 @@ async def answer_page(
     callers: Callers,
     request: web.Request,
     load: Callable[[Snapshot, str, str, int], Awaitable[list[Row]]],
-    view: Callable[[Snapshot, Row], Awaitable[dict[str, Any]]],
+    view: Callable[[Snapshot, Row], Awaitable[Mapping[str, object]]],
 ) -> web.Response:
     """Answer with ?limit= rows after the name ?cursor=.
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any
 
+from pistage.api_types.common import Finding as FindingAnswer
 from pistage.core import codec
 from pistage.core.approvals import demand_text
 from pistage.core.definition import Finding, Planned
@@ -28,7 +28,7 @@ async def without_missing_secrets(replica: Replica, planned: Planned, project: s
     return within_secrets(planned, rules.keys() - reserved, reserved)
 
 
-async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[dict[str, Any]]:
+async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[FindingAnswer]:
     """A warning for each secret that steps of the plans name and would not get, if they started now."""
     asking = {
         (use.name, use.shared, task.approval is not None): (plan.name, task.name, plan.git and plan.git.repository)
@@ -64,7 +64,7 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     ]
 
 
-async def missing_receivers(replica: Replica, notify: Sequence[Notify], project: str) -> Sequence[dict[str, Any]]:
+async def missing_receivers(replica: Replica, notify: Sequence[Notify], project: str) -> Sequence[FindingAnswer]:
     """A warning for each receiver that `notify` names and that does not exist. It may exist once the run ends."""
     named = {one.to for one in notify if one.to}
     if not named:
@@ -85,7 +85,7 @@ async def missing_receivers(replica: Replica, notify: Sequence[Notify], project:
     ]
 
 
-async def unknown_pipelines(replica: Replica, names: Collection[str], project: str, path: str) -> list[dict[str, Any]]:
+async def unknown_pipelines(replica: Replica, names: Collection[str], project: str, path: str) -> list[FindingAnswer]:
     """A warning for each of these names under which nothing has run, and nothing is registered."""
     if not names:
         return []

@@ -15,6 +15,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.runs import SubmissionBody, WorkingTreeBody
 from pistage.core import limits
 from pistage.core.definition import (
@@ -51,7 +52,7 @@ from pistage.master.state.queries import action_queries
 from pistage.master.web.bodies import problem_of, unreadable
 from pistage.predefined import predefined_actions
 from pistage.validation import InvalidValueError
-from pistage.value import Frozen, asdict, field, replace
+from pistage.value import Frozen, field, replace
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -473,6 +474,15 @@ def _text_for_runner(
     return action.text
 
 
-def finding_view(finding: Finding) -> dict[str, Any]:
+def finding_view(finding: Finding) -> FindingAnswer:
     """A finding in JSON."""
-    return asdict(finding)
+    return {
+        "severity": finding.severity,
+        "code": finding.code,
+        "message": finding.message,
+        "hint": finding.hint,
+        "path": finding.path,
+        "line": finding.line,
+        "column": finding.column,
+        "action": finding.action,
+    }

@@ -7,8 +7,8 @@ import hashlib
 import json
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import Final
 from urllib.parse import quote
 
 from aiohttp import web
@@ -102,7 +102,7 @@ def answer(value: object, *, status: int = 200, headers: dict[str, str] | None =
     return web.Response(text=text, status=status, content_type="application/json", headers=headers)
 
 
-def answer_cached(request: web.Request, value: dict[str, Any]) -> web.Response:
+def answer_cached(request: web.Request, value: Mapping[str, object]) -> web.Response:
     """A JSON answer with an ETag, which ignores `applied_index`; 304 if the client has it already."""
     text = json.dumps(value, ensure_ascii=False)
     said = json.dumps({key: item for key, item in value.items() if key != "applied_index"}, ensure_ascii=False)

@@ -6,7 +6,7 @@ import asyncio
 import json
 import secrets
 from sqlite3 import Row
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from aiohttp import web
 
@@ -33,9 +33,6 @@ from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of
-
-if TYPE_CHECKING:
-    pass
 
 _SECRET_BYTES: Final = 32
 
@@ -89,8 +86,10 @@ class AdmissionHandlers(Mutable, kw_only=False):
         masters = tuple(url for member in members if (url := self.masters.url_of(member)))
         invitation = Invitation(masters=masters, authority=self.authority, secret=secret)
         ends_at = rfc3339(int(str(made["ends_at"])))
-        about = {"id": command.digest[:ID_CHARS], "agents": sent.agents, "expires_at": ends_at}
-        return http.answer({"line": invitation.line()} | about, status=201)
+        short_id = command.digest[:ID_CHARS]
+        return http.answer(
+            AgentToken(line=invitation.line(), id=short_id, agents=sent.agents, expires_at=ends_at), status=201
+        )
 
     def _maker_of(self, request: web.Request) -> str:
         """The digest of the credential of a request; "" for the cluster's token."""
@@ -139,7 +138,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
         revoked: Any = (await self.replica.propose(command)).value["revoked"]
         for agent_id in revoked:
             self.sessions.drop(agent_id)
-        return http.answer({"id": wanted, "revoked": revoked})
+        return http.answer(RevokedInvitation(id=wanted, revoked=revoked))
 
     @Route("POST", JOIN_PATH, Permission.INVITATION, By.LEADER, body_bytes_max=limits.LOGIN_BODY_BYTES_MAX)
     @summary("Admit an agent that presents the secret of a join token.")
@@ -183,10 +182,10 @@ class AdmissionHandlers(Mutable, kw_only=False):
                 hint="give the cluster another token: see docs/security.md",
             )
         self.sessions.drop(agent_id)
-        return http.answer({"id": agent_id, "name": name})
+        return http.answer(RevokedAgent(id=agent_id, name=name))
 
 
-def _invitation(row: Row) -> dict[str, Any]:
+def _invitation(row: Row) -> ListedInvitation:
     return {
         "id": row["digest"][:ID_CHARS],
         "is_open": bool(row["is_open"]),

@@ -6,13 +6,13 @@ import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
 from pistage.api_types.approvals import WaitingApproval
 from pistage.api_types.requests.runs import ApprovalBody
-from pistage.api_types.runs import Run
+from pistage.api_types.runs import Run, RunHead
 from pistage.core import codec, limits
 from pistage.core.access import Role
 from pistage.core.approvals import ApprovalTerms, Approver, approver_of, refusal_of
@@ -75,9 +75,8 @@ class ApprovalHandlers(Mutable, kw_only=False):
         is_strict = project in self.directory.projects and self.directory.projects[project].is_strict
         account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
         who = approver_of(name, account, project, self._role_of(request, project))
-        items = await asyncio.to_thread(_listed, rows, who, demands, has_people=has_people)  # patterns are compiled
-        for item in items:
-            item.update(_people_at_forge(heads[item["run_id"]]))
+        # On a thread, since patterns are compiled.
+        items = await asyncio.to_thread(_listed, rows, heads, who, demands, has_people=has_people)
         cursor = f"{rows[-1]['run_id']}-{rows[-1]['position']}" if len(found) > limit else None
         return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
 
@@ -134,30 +133,46 @@ def _terms_of(row: Row) -> ApprovalTerms:
 
 
 def _listed(
-    rows: Iterable[Row], who: Approver, demands: Mapping[str, Sequence[str]], *, has_people: bool
-) -> list[dict[str, Any]]:
-    items = []
+    rows: Iterable[Row],
+    heads: Mapping[str, RunHead],
+    who: Approver,
+    demands: Mapping[str, Sequence[str]],
+    *,
+    has_people: bool,
+) -> list[WaitingApproval]:
+    items: list[WaitingApproval] = []
     for row in rows:
         terms = _terms_of(row)
         own = {name: demands[name] for name in terms.secrets if name in demands}
         refusal = refusal_of(who, terms, own, has_people=has_people)
         schema = None if refusal else schema_of(row["task"], "", declared_inputs(row["declared"] or "{}"))
+        opened_by, pushed_by = _people_at_forge(heads[row["run_id"]])
         items.append(
-            approval_queries.approval_view(row)
-            | {key: row[key] for key in ("run_id", "name", "number", "owner", "reason")}
-            | {"demands": {name: list(by) for name, by in own.items()}}
-            | {"debugged": run_queries.debugged_view(row["debugged"])}
-            | {"may_approve": refusal is None, "refusal": "" if refusal is None else refusal.message, "schema": schema}
+            {
+                **approval_queries.approval_view(row),
+                "run_id": row["run_id"],
+                "name": row["name"],
+                "number": row["number"],
+                "owner": row["owner"],
+                "reason": row["reason"],
+                "demands": {name: list(by) for name, by in own.items()},
+                "debugged": run_queries.debugged_view(row["debugged"]),
+                "may_approve": refusal is None,
+                "refusal": "" if refusal is None else refusal.message,
+                "schema": schema,
+                "opened_by": opened_by,
+                "pushed_by": pushed_by,
+            }
         )
     return items
 
 
-def _people_at_forge(run: Mapping[str, Any]) -> dict[str, str | None]:
-    """Who brought the commit of a run. Its `owner` is only who added the repository."""
+def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
+    """Who opened the pull request of a run, and who pushed its commit. Its `owner` is only who added the repository."""
     git = run["git"]
-    pull = git and git["pull_request"]
-    is_pushed = git and not pull and run["started_by"]["kind"] == Starter.REPOSITORY
-    return {"opened_by": pull["author"] if pull else None, "pushed_by": git["sender"] if is_pushed else None}
+    pull = git["pull_request"] if git else None
+    is_pushed = not pull and run["started_by"]["kind"] == Starter.REPOSITORY
+    return pull["author"] if pull else None, git["sender"] if git and is_pushed else None
 
 
 def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:

@@ -106,12 +106,16 @@ def _filter_in(request: web.Request, project: str | None) -> AuditFilter:
     )
 
 
-def _view(row: Row) -> dict[str, object]:
-    texts = ("user", "credential", "address", "project", "action", "target")
+def _view(row: Row) -> AuditRow:
     return {
         "id": row["id"],
         "at": rfc3339(row["at"]),
-        **{key: row[key] for key in texts},
+        "user": row["user"],
+        "credential": row["credential"],
+        "address": row["address"],
+        "project": row["project"],
+        "action": row["action"],
+        "target": row["target"],
         "details": json.loads(row["details"]),
         "outcome": row["outcome"],
         "count": row["count"],

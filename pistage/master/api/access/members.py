@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from sqlite3 import Row
-from typing import Any
 
 from aiohttp import web
 
@@ -113,7 +112,7 @@ class MemberHandlers(Mutable, kw_only=False):
             return web.Response(status=204) if left is None else http.answer(await _view(snapshot, left))
 
 
-async def _view(_: Snapshot, row: Row) -> dict[str, Any]:
+async def _view(_: Snapshot, row: Row) -> ProjectMember:
     by_hand, by_group = row["role_by_hand"], row["role_by_group"]
     is_by_group = by_group is not None and (by_hand is None or Role(by_group).includes(Role(by_hand)))
     return {

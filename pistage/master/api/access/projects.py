@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -13,6 +13,7 @@ from pistage.config.services import MasterConfig
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT, refuse_bad_project_name
 from pistage.core.commands import PutProject, RemoveProject
+from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.open_defaults import load_open_defaults
@@ -110,7 +111,7 @@ class ProjectHandlers(Mutable, kw_only=False):
             if outcome.value["is_removed"]:
                 return web.Response(status=204)
             removed += len(outcome.dropped)
-        return http.answer({"runs_removed": removed}, status=202)
+        return http.answer(PurgedRuns(runs_removed=removed), status=202)
 
     @Route("GET", "/api/v1/strictness", Permission.ADMIN, By.READ, answers={200: Strictness})
     @summary("List what the permissive defaults leave open in the project, and what strictness does to each item.")
@@ -121,14 +122,19 @@ class ProjectHandlers(Mutable, kw_only=False):
             items = await load_open_defaults(snapshot, name)
         return http.answer(Strictness(is_strict=settings.is_strict, items=items))
 
-    async def _views(self, snapshot: Snapshot, names: Sequence[str], caller: Caller) -> Sequence[dict[str, Any]]:
-        settings, used = (
-            await project_queries.settings_of(snapshot, names),
-            await project_queries.use_of(snapshot, names),
-        )
+    async def _views(self, snapshot: Snapshot, names: Sequence[str], caller: Caller) -> Sequence[ListedProject]:
+        settings = await project_queries.settings_of(snapshot, names)
+        used = await project_queries.use_of(snapshot, names)
         return [
-            {"name": name, "role": caller.role_in(name), "is_configured": name in self.settings.projects}
-            | codec.to_plain(type(settings[name]), settings[name])
-            | {"used": used[name]}
+            {
+                "name": name,
+                "role": caller.role_in(name) or "",
+                "is_configured": name in self.settings.projects,
+                "is_public": settings[name].is_public,
+                "is_strict": settings[name].is_strict,
+                "uses_shared_agents": settings[name].uses_shared_agents,
+                "quota": codec.to_plain(Quota, settings[name].quota),
+                "used": used[name],
+            }
             for name in names
         ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -101,7 +101,7 @@ class RegistryHandlers(Mutable, kw_only=False):
         await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REGISTRY + asked.registry]))
         return web.Response(body=pack_fields(login), content_type="application/msgpack")
 
-    async def _view(self, snapshot: Snapshot, row: Row) -> dict[str, Any]:
+    async def _view(self, snapshot: Snapshot, row: Row) -> KeptLogin:
         try:
             login = await known_login(self.secrets, snapshot, row["project"], row["name"])
         except PistageError:  # without the cluster key it can still be removed

@@ -236,9 +236,9 @@ class SecretHandlers(Mutable, kw_only=False, dict=True):
     )
     @summary("Re-encrypt all secrets with a new data key, which the first key of cluster_key_file encrypts.")
     async def rotate_key(self, request: web.Request) -> web.Response:
-        return http.answer({"sealed": await self.secrets.rotate_key()})
+        return http.answer(SealedAnew(sealed=await self.secrets.rotate_key()))
 
-    async def _shown(self, project: str, name: str) -> dict[str, Any]:
+    async def _shown(self, project: str, name: str) -> ShownSecret:
         async with self.replica.reader.single() as snapshot:
             row = await secret_queries.listed_secret(snapshot, project, name)
             if row is None:
@@ -294,11 +294,11 @@ def _approver(text: str) -> str:
     return text
 
 
-async def _listed(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+async def _listed(snapshot: Snapshot, row: Row) -> ShownSecret:
     return _view(row) | {"suspended": await suspension_queries.suspended(snapshot, row["project"], secret=row["name"])}
 
 
-def _view(row: Row) -> dict[str, Any]:
+def _view(row: Row) -> ShownSecret:
     rule: SecretRule = codec.from_json(SecretRule, row["rule"])
     return {
         "name": row["name"],

@@ -275,7 +275,7 @@ def _shown(row: Row) -> User:
         "former_names": sorted(json.loads(row["former_names"])),
         "accounts": _accounts_in(row),
         "owner": row["owner"],
-        "at": rfc3339(row["at"]) or "",
+        "at": rfc3339(row["at"]),
     }
 
 

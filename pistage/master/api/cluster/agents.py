@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from sqlite3 import Row
-from typing import Any
 
 from aiohttp import web
 
 from pistage import wire
-from pistage.api_types.cluster import Agent, RemovedAgent
+from pistage.api_types.cluster import Agent, RemovedAgent, TaskOnAgent
 from pistage.api_types.requests.cluster import AgentProjectsBody, DrainBody
+from pistage.api_types.runs import RunReference
 from pistage.core.commands import AssignAgent, RemoveAgent, SetAgentDrain
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
@@ -121,7 +121,7 @@ class AgentHandlers(Mutable, kw_only=False):
             items = await list_agents(snapshot, self._presence_of)
         return http.answer(next(item for item in items if item["id"] == agent_id))
 
-    def _presence_of(self, agent_id: str) -> dict[str, Any]:
+    def _presence_of(self, agent_id: str) -> Agent:
         sessions = self.sessions
         is_connected = sessions.is_connected(agent_id)
         return {
@@ -132,12 +132,12 @@ class AgentHandlers(Mutable, kw_only=False):
         }
 
 
-async def list_agents(snapshot: Snapshot, presence_of: Callable[[str], dict[str, Any]]) -> list[dict[str, Any]]:
+async def list_agents(snapshot: Snapshot, presence_of: Callable[[str], Agent]) -> list[Agent]:
     """Every agent in JSON, with what `presence_of` knows of its session."""
     return [_agent(row) | presence_of(row["id"]) for row in await agent_queries.agents(snapshot)]
 
 
-def _agent(row: Row) -> dict[str, Any]:
+def _agent(row: Row) -> Agent:
     info = json.loads(row["info"])
     return {
         "id": row["id"],
@@ -160,11 +160,11 @@ def _agent(row: Row) -> dict[str, Any]:
     }
 
 
-async def _tasks_by_agent(snapshot: Snapshot) -> dict[str, list[dict[str, Any]]]:
+async def _tasks_by_agent(snapshot: Snapshot) -> dict[str, list[TaskOnAgent]]:
     """The tasks that hold the slots of each agent, of all projects, the oldest first."""
-    found: dict[str, list[dict[str, Any]]] = {}
+    found: dict[str, list[TaskOnAgent]] = {}
     for row in await agent_queries.held_tasks(snapshot):
-        run = {key: row[key] for key in ("id", "name", "number")}
-        task = {"project": row["project"], "run": run, "name": row["task"], "started_at": rfc3339(row["started_at"])}
+        run = RunReference(id=row["id"], name=row["name"], number=row["number"])
+        task = TaskOnAgent(project=row["project"], run=run, name=row["task"], started_at=rfc3339(row["started_at"]))
         found.setdefault(row["agent_id"], []).append(task)
     return found

@@ -8,7 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.api_types.cluster import ConfirmedRestore
+from pistage.api_types.cluster import ConfirmedRestore, UnconfirmedRestore
 from pistage.background import run_in_thread
 from pistage.core import ids
 from pistage.core.commands import ConfirmRestore
@@ -111,9 +111,9 @@ class BackupHandlers(Mutable, kw_only=False):
             self.retention.wake()
             self.cleanup.wake()
             self.archiver.wake()
-        return http.answer({"is_new": is_new})
+        return http.answer(ConfirmedRestore(is_new=is_new))
 
 
-def restore_view(mark: RestoreMark) -> dict[str, object]:
+def restore_view(mark: RestoreMark) -> UnconfirmedRestore:
     """A restore that is not confirmed, as the API shows it."""
     return {"at": rfc3339(mark.at), "state_at": rfc3339(mark.state_at), "is_trial": mark.is_trial}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -88,7 +88,7 @@ def _name_in(request: web.Request) -> str:
     return name
 
 
-def _view(queue: QueueSettings, is_set: bool, running: int, waiting: int, closed: set[str]) -> dict[str, Any]:
+def _view(queue: QueueSettings, is_set: bool, running: int, waiting: int, closed: set[str]) -> Queue:
     return {
         "name": queue.name,
         "priority": queue.priority,

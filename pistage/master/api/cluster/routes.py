@@ -7,12 +7,12 @@ import hashlib
 import json
 import shutil
 from collections.abc import Callable
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 from aiohttp import web
 
 from pistage import __version__
-from pistage.api_types.cluster import ClusterAnswer, Leader, RemovedMaster
+from pistage.api_types.cluster import ClusterAnswer, Leader, MasterOfGroup, Member, OwnState, RemovedMaster
 from pistage.api_types.requests.cluster import MasterBody
 from pistage.background import finish_even_if_cancelled, run_in_thread
 from pistage.config.addresses import is_loopback, split_address
@@ -63,7 +63,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             cluster_id = await cluster_queries.cluster_id(snapshot)
             cluster_keys = await secret_queries.cluster_keys(snapshot)
         restore = await unconfirmed_restore(replica.reader)
-        body: dict[str, Any] = {
+        body: ClusterAnswer = {
             "cluster_id": cluster_id,
             "group_id": replica.identity.group_id,
             "node": replica.node_id,
@@ -82,7 +82,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             "is_open_without_tls": _is_open_without_tls(self.settings),
             "is_disk_full": replica.node.writes.is_disk_full,
             "disk_free_bytes": shutil.disk_usage(self.settings.data_dir).free,
-            "restore": restore and restore_view(restore),
+            "restore": restore_view(restore) if restore else None,
             "projects": self.callers.projects_of(request),
             "masters": [self._master(node_id) for node_id in replica.membership.members],
         }
@@ -92,17 +92,16 @@ class ClusterHandlers(Mutable, kw_only=False):
             body["masters"] = [one.result() for one in asked]
         return http.answer(body, headers=freshness(self.masters))
 
-    async def _with_own_state(
-        self, request: web.Request, master: dict[str, Any], here: dict[str, Any]
-    ) -> dict[str, Any]:
+    async def _with_own_state(self, request: web.Request, master: MasterOfGroup, here: ClusterAnswer) -> MasterOfGroup:
         """`master` with what it says of itself, as `own`: None if it does not answer. This one says `here`."""
         is_here = master["id"] == here["node"]
         said = here if is_here else master["url"] and await fetch_from_master(self.masters, request, master["url"])
         if not isinstance(said, dict) or said.get("node") != master["id"]:  # another one may have its address
             return master | {"own": None}
-        return master | {"own": {key: said.get(key) for key in ("applied_index", "disk_free_bytes", "is_disk_full")}}
+        own: Any = {key: said.get(key) for key in OwnState.__annotations__}  # passed on as it came, of any version
+        return master | {"own": own}
 
-    def _master(self, node_id: str) -> dict[str, object]:
+    def _master(self, node_id: str) -> MasterOfGroup:
         replica, registered = self.replica, self.members.registered.get(node_id)
         leadership = replica.node.leadership
         progress = leadership and leadership.followers.get(node_id)
@@ -112,7 +111,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             "url": self.masters.url_of(node_id),
             "role": replica.role_of(node_id),
             "is_voter": node_id in replica.membership.voters,
-            "version": registered and registered.version,
+            "version": registered.version if registered else None,
             "match_index": progress.match if progress else here,
             "last_heard_ms": replica.elapsed_ms(progress.heard_tick) if progress else None,
             "clock_offset_ms": self.clock.offset_of(node_id),
@@ -167,7 +166,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             )
         if target != replica.node_id:
             await replica.transfer(target)
-        return http.answer({"leader": target, "leader_url": self.masters.url_of(target)})
+        return http.answer(Leader(leader=target, leader_url=self.masters.url_of(target)))
 
     @Route(
         "POST",
@@ -187,7 +186,7 @@ class ClusterHandlers(Mutable, kw_only=False):
         replica = self.replica
         is_out = ids.is_id(reference) and reference not in replica.membership.members  # removed before: a repeat
         node_id = reference if is_out else self.members.resolve(reference)
-        removed = {"id": node_id, "url": self.masters.url_of(node_id)}
+        removed = Member(id=node_id, url=self.masters.url_of(node_id))
         await self.members.until_news()  # the others must be able to decide without it
         if node_id == replica.node_id:
             successor = self._successor(is_leader_removed=True)
@@ -195,7 +194,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             return await forward(self.masters, request, self.masters.url_of(successor) or "", body)
         if not is_out:
             await self.members.remove(node_id)
-        return http.answer({"removed": removed, "masters": [self._master(one) for one in replica.membership.members]})
+        return http.answer(RemovedMaster(removed=removed, masters=list(map(self._master, replica.membership.members))))
 
     def _successor(self, *, is_leader_removed: bool = False) -> str:
         """The most advanced follower that votes. PistageError `conflict` without one, or if too few would be left."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
-from typing import Any, Final, Literal
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal
 
 from pistage.master.api import visitors
 from pistage.master.api.feed.recent_changes import RecentChange, RecentChanges
@@ -44,7 +44,7 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
                 ring.set_event(change, _changed(kind, change.thing.id), change.project)
 
 
-def event_text(kind: str, data: dict[str, Any]) -> bytes:
+def event_text(kind: str, data: Mapping[str, object]) -> bytes:
     """An event without its id, which its last change gives it."""
     return f"event: {kind}\ndata: {json.dumps(data, ensure_ascii=False)}\n\n".encode("utf-8", "replace")
 

@@ -6,12 +6,12 @@ import asyncio
 import hashlib
 import json
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
 
-from pistage.api_types.artifacts import Artifact, ArtifactEntries, TestReport
+from pistage.api_types.artifacts import Artifact, ArtifactEntries, ArtifactEntry, TestReport
 from pistage.core import limits
 from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
 from pistage.errors import Code, PistageError
@@ -93,7 +93,7 @@ class ArtifactHandlers(Mutable, kw_only=False):
         page = entries[first : first + ENTRIES_MAX]
         cursor = f"{number}.{first + ENTRIES_MAX}" if first + ENTRIES_MAX < len(entries) else f"{number + 1}.0"
         is_last = cursor.endswith(".0") and number + 1 >= len(root.entries)
-        text = await asyncio.to_thread(_listed, _view(artifact) | {"next": None if is_last else cursor}, page)
+        text = await asyncio.to_thread(_listed, artifact, None if is_last else cursor, page)
         return web.Response(text=text, content_type="application/json")
 
     @Route(
@@ -161,24 +161,24 @@ class ArtifactHandlers(Mutable, kw_only=False):
         return found
 
 
-def _view(artifact: StoredArtifact) -> dict[str, Any]:
+def _view(artifact: StoredArtifact) -> Artifact:
     return {
         "task": artifact.task,
         "name": artifact.name,
         "files": artifact.files,
         "size": artifact.size,
         "stored_at": rfc3339(artifact.at),
-        "kept_until": None if artifact.kept_until is None else rfc3339(artifact.kept_until),
+        "kept_until": rfc3339(artifact.kept_until),
         "sha256": artifact.bundle,
     }
 
 
-def _listed(said: dict[str, Any], entries: Sequence[BundleEntry]) -> str:
+def _listed(artifact: StoredArtifact, cursor: str | None, entries: Sequence[BundleEntry]) -> str:
     """The JSON of a page. Names are escaped: they may have bytes that are no text, which UTF-8 cannot hold."""
-    return json.dumps(said | {"items": list(map(_entry, entries))})
+    return json.dumps(ArtifactEntries(**_view(artifact), next=cursor, items=list(map(_entry, entries))))
 
 
-def _entry(entry: BundleEntry) -> dict[str, Any]:
+def _entry(entry: BundleEntry) -> ArtifactEntry:
     return {
         "path": entry.path,
         "kind": _KINDS[entry.kind],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -83,7 +83,7 @@ class CacheHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.NOT_FOUND, f"{pipeline[:100]!r} has no cache{which}", hint="pistage cache ls lists them"
             )
-        return http.answer({"removed": removed})
+        return http.answer(RemovedCaches(removed=removed))
 
 
 def _after(cursor: str | None) -> tuple[object, ...]:
@@ -93,7 +93,7 @@ def _after(cursor: str | None) -> tuple[object, ...]:
     return key
 
 
-def _view(row: Row) -> dict[str, Any]:
+def _view(row: Row) -> StoredCache:
     return {
         "pipeline": row["pipeline"],
         "key": row["key"],

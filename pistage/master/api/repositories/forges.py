@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -133,7 +133,7 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
     return forge, ForgeCredentials(token=sent.token, app_key=sent.app_key, clone_token=sent.clone_token)
 
 
-async def _listed(_: Snapshot, row: Row) -> dict[str, Any]:
+async def _listed(_: Snapshot, row: Row) -> ListedForge:
     forge: Forge = codec.from_json(Forge, row["spec"])
     return {
         "name": row["name"],

@@ -9,13 +9,13 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final
 from weakref import WeakValueDictionary
 
 from aiohttp import web
 
 from pistage import wire
-from pistage.api_types.forges import AddedHook, AddedRepository, RemovedRepository
+from pistage.api_types.forges import AddedHook, AddedRepository, LintedFile, RemovedRepository
 from pistage.api_types.requests.forges import RepositoryBody
 from pistage.config.services import MasterConfig
 from pistage.core import codec
@@ -169,7 +169,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         async with self.replica.reader.single() as snapshot:
             return await repository_queries.named(snapshot, project, name)
 
-    async def _add_by_url(self, addition: _Addition) -> dict[str, Any]:
+    async def _add_by_url(self, addition: _Addition) -> AddedRepository:
         sent, known = addition.sent, addition.known
         trusting(sent.authority)
         settings = Repository(
@@ -182,7 +182,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         warnings = warnings_about(settings.url) if sent.password else []
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
-    async def _add_at_forge(self, addition: _Addition) -> dict[str, Any]:
+    async def _add_at_forge(self, addition: _Addition) -> AddedRepository:
         sent, known = addition.sent, addition.known
         forge = await self.remotes.load_forge(addition.project, sent.forge)
         path = checked_path(sent.path, forge.settings.kind)
@@ -280,7 +280,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             return [f"checkouts will fail: {refusal.message}"]
         return []
 
-    async def _read(self, repository: StoredRepository, until: float) -> dict[str, Any]:
+    async def _read(self, repository: StoredRepository, until: float) -> AddedRepository:
         """Look at a repository, and lint the files of its default branch."""
         try:
             async with asyncio.timeout_at(until):
@@ -291,7 +291,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             return {"problem": str(error), "branch": None, "files": []}
         if commit is None:
             return {"problem": "", "branch": None, "files": []}
-        files = []
+        files: list[LintedFile] = []
         for path in commit.pipelines:
             found = await lint_file(
                 self.planner, replace(commit, git=replace(commit.git, file=path)), repository.project

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -42,7 +42,7 @@ class RepositoryStateHandlers(Mutable, kw_only=False):
     )
     @summary("List repositories by name, each with the `head` of its default branch; ?limit= &cursor=.")
     async def every(self, request: web.Request) -> web.Response:
-        async def view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+        async def view(snapshot: Snapshot, row: Row) -> RepositoryState:
             return await self._view(request, snapshot, row).repository()
 
         return await answer_page(self.replica, self.callers, request, head_queries.repositories, view)

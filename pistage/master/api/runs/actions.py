@@ -131,9 +131,15 @@ class ActionHandlers(Mutable, kw_only=False):
             rows = await action_queries.newest_versions(snapshot, project)
             applied_index = await snapshot.applied_index()
             await self._describe(snapshot, project, rows)
-        items: dict[str, dict[str, Any]] = {
-            name: {"name": name, "version": 0, "is_predefined": True, "sha256": _sha256(text), "updated_at": None}
-            | {"is_accepted": True}
+        items: dict[str, ListedAction] = {
+            name: {
+                "name": name,
+                "version": 0,
+                "is_predefined": True,
+                "sha256": _sha256(text),
+                "updated_at": None,
+                "is_accepted": True,
+            }
             for name, text in predefined_actions().items()
         }
         for row in rows:
@@ -176,14 +182,14 @@ class ActionHandlers(Mutable, kw_only=False):
             found = await self.planner.find_action(name, project)
         return http.answer_cached(
             request,
-            {
-                "name": found.name,
-                "version": found.version,
-                "is_predefined": found.is_predefined,
-                "sha256": found.sha256,
-                "is_accepted": found.is_predefined or await self._is_accepted(project, name, found.version),
-                "text": found.text,
-            },
+            ShownAction(
+                name=found.name,
+                version=found.version,
+                is_predefined=found.is_predefined,
+                sha256=found.sha256,
+                is_accepted=found.is_predefined or await self._is_accepted(project, name, found.version),
+                text=found.text,
+            ),
         )
 
     async def _version(self, project: str, name: str, version: int) -> ActionText:
@@ -207,9 +213,14 @@ class ActionHandlers(Mutable, kw_only=False):
         await self.planner.find_action(name, project)
         async with self.replica.reader.snapshot() as snapshot:
             rows = await action_queries.versions(snapshot, project, name)
-        items = [
-            {"version": row["version"], "sha256": row["sha256"], "owner": row["owner"], "at": rfc3339(row["at"])}
-            | {"is_accepted": bool(row["is_accepted"])}
+        items: list[ActionVersion] = [
+            {
+                "version": row["version"],
+                "sha256": row["sha256"],
+                "owner": row["owner"],
+                "at": rfc3339(row["at"]),
+                "is_accepted": bool(row["is_accepted"]),
+            }
             for row in rows
         ]
         return http.answer({"items": items, "next": None})
@@ -261,21 +272,17 @@ class ActionHandlers(Mutable, kw_only=False):
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
         found = await self.planner.lint(submission, project)
-        return http.answer(
-            {
-                "name": found.name,
-                "dialect": found.dialect,
-                "findings": [finding_view(finding) for finding in found.findings],
-                "normalised": found.normalised,
-                "parameters_needed": list(found.parameters_needed),
-                "images_missing": list(found.images_missing),
-                "inputs": await self.planner.form_schema(submission, project) if found.is_ok else None,
-                "triggers": {
-                    "schedules": list(found.schedules),
-                    "after": [one.pipeline for one in found.afters],
-                },
-            }
-        )
+        linted: Linted = {
+            "name": found.name,
+            "dialect": found.dialect,
+            "findings": [finding_view(finding) for finding in found.findings],
+            "normalised": found.normalised,
+            "parameters_needed": list(found.parameters_needed),
+            "images_missing": list(found.images_missing),
+            "inputs": await self.planner.form_schema(submission, project) if found.is_ok else None,
+            "triggers": {"schedules": list(found.schedules), "after": [one.pipeline for one in found.afters]},
+        }
+        return http.answer(linted)
 
     @Route(
         "POST",

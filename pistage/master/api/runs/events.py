@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from aiohttp import web
 
@@ -71,8 +70,8 @@ class EventHandlers(Mutable, kw_only=False):
         return await sender.end()
 
 
-async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[dict[str, Any]]:
+async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[RunEvent]:
     rows = await run_queries.events_after(snapshot, run_id, after, count)
     return [
-        {"id": row["id"], "kind": row["kind"], "at": rfc3339(row["at"])} | json.loads(row["fields"]) for row in rows
+        {"id": row["id"], "kind": row["kind"], "at": rfc3339(row["at"]), **json.loads(row["fields"])} for row in rows
     ]

@@ -8,6 +8,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from pistage.api_types.common import Page
+from pistage.api_types.runs import PipelineRuns, TimedRun
 from pistage.core.model import Starter, State
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.errors import Code, PistageError
@@ -65,7 +67,7 @@ def _some_of(request: web.Request, key: str, known: Sequence[str]) -> tuple[str,
     return tuple(dict.fromkeys(given))
 
 
-async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor: str | None) -> dict[str, Any]:
+async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor: str | None) -> Page:
     """A page of runs, the newest first."""
     rows = await run_list_queries.newest_runs(snapshot, wanted, limit + 1, cursor)
     return {
@@ -75,15 +77,21 @@ async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor
     }
 
 
-async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> list[dict[str, Any]]:
+async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> list[PipelineRuns]:
     """The last runs of each of these pipelines, the newest first, with what a bar of their duration needs."""
     by_name = await run_list_queries.last_runs(snapshot, project, names, count)
     return [{"name": name, "runs": _timed(runs)} for name, runs in by_name.items()]
 
 
-def _timed(runs: Sequence[Any]) -> list[dict[str, Any]]:
+def _timed(runs: Sequence[Any]) -> list[TimedRun]:
     return [
-        {"id": run_id, "number": number, "state": state}
-        | {"created_at": rfc3339(created), "started_at": rfc3339(started), "finished_at": rfc3339(finished)}
+        {
+            "id": run_id,
+            "number": number,
+            "state": state,
+            "created_at": rfc3339(created),
+            "started_at": rfc3339(started),
+            "finished_at": rfc3339(finished),
+        }
         for run_id, number, state, created, started, finished in runs
     ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import cast
 
 from aiohttp import web
 
@@ -75,7 +75,7 @@ class RetentionHandlers(Mutable, kw_only=False):
             kept = await retention_queries.usage(snapshot, (project, name))
             shown = _view(await retention_queries.retention_settings(snapshot), (project, name), kept)
         warnings = await unknown_pipelines(self.replica, {name} - {ALL_PIPELINES}, project, "name")
-        return http.answer(shown | ({"warnings": warnings} if warnings else {}))
+        return http.answer(shown | {"warnings": warnings} if warnings else shown)
 
     @Route("DELETE", "/api/v1/retention/{name}", Permission.ADMIN, By.LEADER, answers={204: None})
     @summary('Reset the retention of a pipeline to that of "*", or of "*" to 90 days.')
@@ -132,9 +132,7 @@ def _name_in(request: web.Request) -> str:
     return name
 
 
-def _view(
-    settings: retention_queries.RetentionSettings, pipeline: retention_queries.Pipeline, kept: Kept
-) -> dict[str, Any]:
+def _view(settings: retention_queries.RetentionSettings, pipeline: retention_queries.Pipeline, kept: Kept) -> Retention:
     bounds = settings.of(pipeline)
     return {
         "name": pipeline[1],

@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
 from pistage import wire
+from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.definitions import ShownPlan
 from pistage.api_types.requests.runs import BatchBody, PriorityBody, RetryBody, ScriptBody
 from pistage.api_types.runs import MadeRuns, PipelineRuns, Run, RunHead
@@ -139,7 +140,7 @@ class RunHandlers(Mutable, kw_only=False):
         parse: Callable[[bytes], Submission],
         *,
         by: web.Request | None = None,
-        view: Callable[[Finding], dict[str, Any]] = finding_view,
+        view: Callable[[Finding], FindingAnswer] = finding_view,
         schedule: str = "",
     ) -> web.Response:
         """Make a run. `by` is the request if its body is a definition, which may set up triggers instead."""
@@ -277,13 +278,13 @@ class RunHandlers(Mutable, kw_only=False):
         has_secret = bool(secrets) or KEPT_PASSWORD in source
         return self.given_values.name(sent.sha256) if has_secret else sent.sha256
 
-    async def _answer_run(self, run_id: str, warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
+    async def _answer_run(self, run_id: str, warnings: Sequence[FindingAnswer], *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run = await runs.show_run(snapshot, run_id, self.why_waiting)
         headers = {"Location": http.in_project(f"/api/v1/runs/{run['id']}", run["project"])}
         return http.answer(run | {"warnings": list(warnings)}, status=status, headers=headers)
 
-    async def _answer_batch(self, items: object, warnings: Sequence[dict[str, Any]], *, status: int) -> web.Response:
+    async def _answer_batch(self, items: object, warnings: Sequence[FindingAnswer], *, status: int) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             applied_index = await snapshot.applied_index()
         return http.answer({"items": items, "warnings": list(warnings), "applied_index": applied_index}, status=status)
@@ -340,10 +341,11 @@ class RunHandlers(Mutable, kw_only=False):
         if queued and (leaders_view := await fetch_from_leader(self.masters, request)) is not None:
             for task in leaders_view["tasks"]:
                 if task["name"] in queued:
-                    queued[task["name"]] |= {key: task[key] for key in ("waiting", "is_placeable")}
+                    queued[task["name"]] |= {"waiting": task["waiting"], "is_placeable": task["is_placeable"]}
+        shown = dict(run)
         if self.callers.is_visitor(request):
-            runs.hide_from_visitor(run)
-        return http.answer_cached(request, run)
+            runs.hide_from_visitor(shown)
+        return http.answer_cached(request, shown)
 
     @Route("GET", "/api/v1/runs/{id}/plan", Permission.VIEWER, By.READ, query="task", answers={200: ShownPlan})
     @summary("""Show the plan that the run executes, with credentials replaced by stars. With ?task= only that task;

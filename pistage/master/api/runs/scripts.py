@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
+from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.runs import ScriptBody
 from pistage.config.services import MasterConfig
 from pistage.core import limits
@@ -24,7 +24,7 @@ def parse_script(body: bytes) -> Submission:
     return Submission(text=text, bytes_max=limits.SCRIPT_DOCUMENT_BYTES_MAX)
 
 
-def script_finding_view(finding: Finding) -> dict[str, Any]:
+def script_finding_view(finding: Finding) -> FindingAnswer:
     """A finding in JSON without line and column: the client never saw the definition that was made from its script."""
     return finding_view(finding) | {"line": None, "column": None}
 

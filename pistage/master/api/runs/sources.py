@@ -51,7 +51,9 @@ class SourceHandlers(Mutable, kw_only=False):
     )
     @summary("List the definitions that are shipped to start from, with their texts.")
     async def examples(self, request: web.Request) -> web.Response:
-        items = [{"name": one.name, "file": one.file, "about": one.about, "text": one.text} for one in examples()]
+        items: list[ShownExample] = [
+            {"name": one.name, "file": one.file, "about": one.about, "text": one.text} for one in examples()
+        ]
         return http.answer_cached(request, {"items": items, "next": None})
 
     @Route("GET", "/api/v1/runs/{id}/source", Permission.VIEWER, By.READ, answers={200: Source})
@@ -74,9 +76,8 @@ class SourceHandlers(Mutable, kw_only=False):
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
-        source = _source_view(text, action, plan.start_node, _given_to(plan))
-        git = {} if plan.git is None else {"git": facts_view(plan.git)}
-        return http.answer(source | {"untrusted": is_untrusted} | git)
+        source = _source_view(text, action, plan.start_node, _given_to(plan)) | {"untrusted": is_untrusted}
+        return http.answer(source if plan.git is None else source | {"git": facts_view(plan.git)})
 
     @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, answers={200: Source})
     @summary("Show what a schedule runs: its action or its definition, with the parameters that it gives.")
@@ -112,9 +113,7 @@ async def _schedule(replica: Replica, project: str, name: str) -> tuple[Row, Sch
     return row, codec.from_json(Schedule, row["spec"])
 
 
-def _source_view(
-    definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]
-) -> dict[str, Any]:
+def _source_view(definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]) -> Source:
     return {"definition": definition, "action": action, "start_node": start_node, "with": given, "untrusted": False}
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from sqlite3 import Row
-from typing import Any
 
 from aiohttp import web
 
@@ -55,7 +54,7 @@ class StatisticsHandlers(Mutable, kw_only=False):
                 found.append((name, branch, await queries.last_runs(snapshot, project, name, branch, last)))
             applied_index = await snapshot.applied_index()
 
-        def items() -> Sequence[dict[str, Any]]:
+        def items() -> Sequence[PipelineStatistics]:
             next_of = views.next_by_pipeline(schedules, wire.now_ms())
             return [views.pipeline_view(name, branch, runs, next_of.get(name)) for name, branch, runs in found]
 
@@ -88,7 +87,7 @@ class StatisticsHandlers(Mutable, kw_only=False):
             reports = await queries.reports_of(snapshot, run_ids)
             applied_index = await snapshot.applied_index()
 
-        def details() -> dict[str, Any]:
+        def details() -> PipelineDetails:
             next_at = views.next_by_pipeline(schedules, wire.now_ms()).get(name)
             return {
                 **views.pipeline_view(name, branch, runs, next_at),

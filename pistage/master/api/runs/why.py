@@ -10,6 +10,9 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from pistage.api_types.approvals import Approval
+from pistage.api_types.explanations import Cancellation, ExplainedAttempt, ExplainedTask, Running, Waiting
+from pistage.api_types.holds import Hold
 from pistage.api_types.runs import Why
 from pistage.core.model import State
 from pistage.core.scheduler import Explanation
@@ -55,10 +58,10 @@ class WhyHandlers(Mutable, kw_only=False):
                 tasks.append(self._task(task, facts, in_background.get(task["position"], [])))
                 await asyncio.sleep(0)  # each task looks at every agent: let other requests run in between
             await _name_runs(snapshot, tasks, head["project"])
-        more = len(chosen) - len(tasks)
-        return http.answer(runs.run_head(head) | {"tasks": tasks, "more": more, "applied_index": head["applied_index"]})
+        shown = Why(tasks=tasks, more=len(chosen) - len(tasks), applied_index=head["applied_index"])
+        return http.answer({**runs.run_head(head), **shown})
 
-    def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> dict[str, Any]:
+    def _task(self, row: Row, facts: _RunFacts, in_background: list[str]) -> ExplainedTask:
         attempts = facts.attempts.get(row["position"], [])
         approval = facts.approvals.get(row["position"])
         state = facts.states[row["name"]]
@@ -78,7 +81,7 @@ class WhyHandlers(Mutable, kw_only=False):
             "attempts": [_attempt(attempt, facts.retries.get(attempt["id"], {})) for attempt in attempts],
         }
 
-    def _running(self, attempt: Row, in_background: list[str]) -> dict[str, Any]:
+    def _running(self, attempt: Row, in_background: list[str]) -> Running:
         return {
             "agent_id": attempt["agent_id"],
             "agent_name": attempt["agent_name"],
@@ -105,13 +108,13 @@ def _is_chosen(task: Row, name: str | None) -> bool:
     return bool(task["state"] != State.SUCCEEDED if name is None else task["name"] == name)
 
 
-def _waiting(row: Row, explanation: Explanation) -> dict[str, Any]:
+def _waiting(row: Row, explanation: Explanation) -> Waiting:
     timeout_ms, turn = row["queue_timeout_ms"], explanation.turn
     return {
         "since": rfc3339(row["ready_at"]),
         "until": None if timeout_ms is None else rfc3339(row["ready_at"] + timeout_ms),
         "holds": list(explanation.holds),
-        "turn": turn and {"place": turn.place, "count": turn.count, "behind": turn.behind},
+        "turn": None if turn is None else {"place": turn.place, "count": turn.count, "behind": turn.behind},
         "is_placeable": explanation.is_placeable,
         "agents": [
             {"id": one.agent_id, "name": one.agent, "reasons": list(one.reasons), "is_own": one.is_own}
@@ -122,7 +125,7 @@ def _waiting(row: Row, explanation: Explanation) -> dict[str, Any]:
     }
 
 
-def _attempt(row: Row, retry: Mapping[str, Any]) -> dict[str, Any]:
+def _attempt(row: Row, retry: Mapping[str, Any]) -> ExplainedAttempt:
     return {
         **runs.attempt_head(row),
         "retried_at": rfc3339(retry.get("ready_at")),
@@ -136,11 +139,11 @@ class _RunFacts(Frozen):
     tasks: list[Row]
     states: dict[str, State]
     attempts: dict[int, list[Row]]
-    approvals: dict[int, dict[str, Any]]
-    holds: dict[str, list[dict[str, Any]]]  # by attempt
+    approvals: dict[int, Approval]
+    holds: dict[str, list[Hold]]  # by attempt
     retries: dict[str, dict[str, Any]]  # by attempt
-    cancelled_tasks: dict[str, dict[str, Any]]
-    cancelled_run: dict[str, Any] | None
+    cancelled_tasks: dict[str, Cancellation]
+    cancelled_run: Cancellation | None
 
 
 async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
@@ -148,11 +151,11 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
     attempts = await task_queries.attempts_by_position(snapshot, head["id"])
     approvals = await runs.approvals_of(snapshot, head["id"])
     retries: dict[str, dict[str, Any]] = {}
-    cancelled_tasks: dict[str, dict[str, Any]] = {}
+    cancelled_tasks: dict[str, Cancellation] = {}
     cancelled_run = None
     for event in await run_queries.retries_and_cancellations(snapshot, head["id"]):
         fields = json.loads(event["fields"])
-        by = {"at": rfc3339(event["at"]), "by": fields.get("owner"), "reason": fields.get("reason", "")}
+        by: Cancellation = {"at": rfc3339(event["at"]), "by": fields.get("owner"), "reason": fields.get("reason", "")}
         match event["kind"]:
             case "task_retried":
                 retries[fields["attempt"]] = fields
@@ -172,19 +175,19 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
     )
 
 
-def _state_of(row: Row, approval: dict[str, Any] | None) -> State:
+def _state_of(row: Row, approval: Approval | None) -> State:
     """The state that is shown: a matrix runs while it has open legs."""
     is_split = row["legs_open"] and row["state"] == State.PENDING and not runs.is_waiting(approval)
     return State.RUNNING if is_split else State(row["state"])
 
 
-def _cancelled_with_run(row: Row, facts: _RunFacts) -> dict[str, Any] | None:
+def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:
     """The cancellation of the whole run, if it explains the state of this task."""
     state = State(row["state"])
     return facts.cancelled_run if state is State.CANCELLED or not state.is_terminal else None
 
 
-async def _name_runs(snapshot: Snapshot, tasks: list[dict[str, Any]], project: str) -> None:
+async def _name_runs(snapshot: Snapshot, tasks: list[ExplainedTask], project: str) -> None:
     """Replace ids of the project's runs in the explanations by their name and number."""
     waiting = [task["waiting"] for task in tasks if task["waiting"] is not None]
     with_titles = await run_queries.run_titles(

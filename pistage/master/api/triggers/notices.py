@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -130,10 +130,10 @@ class NoticeHandlers(Mutable, kw_only=False):
             if stopped := await _stop_reason(snapshot, row):
                 raise PistageError(Code.CONFLICT, f"the receiver has stopped: {stopped}")
         receiver: Receiver = codec.from_json(Receiver, row["spec"])
-        notice = sample_notice(name, project, rfc3339(wire.now_ms()) or "")
+        notice = sample_notice(name, project, rfc3339(wire.now_ms()))
         result = await self.notifier.test(receiver, notice, wire.new_id())
         is_delivered = result.verdict is NoticeState.DELIVERED
-        return http.answer({"is_delivered": is_delivered, "status": result.status, "reason": result.reason})
+        return http.answer(NoticeTried(is_delivered=is_delivered, status=result.status, reason=result.reason))
 
     @Route("GET", "/api/v1/runs/{id}/notices", Permission.VIEWER, By.READ, answers={200: PageOf(NoticeOfRun)})
     @summary("List the notices of a run: receiver, number of tries, and state.")
@@ -151,13 +151,13 @@ async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
     )
 
 
-async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+async def _view(snapshot: Snapshot, row: Row) -> ReceiverAnswer:
     receiver: Receiver = codec.from_json(Receiver, row["spec"])
     return {
         "name": row["name"],
         "url": redacted_url(receiver.url),
-        "on": occasions_of(receiver),
-        "pipelines": receiver.pipelines,
+        "on": list(occasions_of(receiver)),
+        "pipelines": None if receiver.pipelines is None else list(receiver.pipelines),
         "body": receiver.body,
         "headers": sorted(receiver.headers),
         "has_secret": bool(receiver.secret),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
 from pistage import wire
+from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.triggers import ScheduleBody
 from pistage.api_types.triggers import CrontabTimes, Fire
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
@@ -99,7 +100,7 @@ class ScheduleHandlers(Mutable, kw_only=False):
         count = http.number_in(request, "next", 10, least=1, most=_NEXT_MAX)
         schedule = parse_schedule({key: request.query.get(key, "") for key in ("cron", "timezone")})
         found = await asyncio.to_thread(next_times, schedule, wire.now_ms() - 1, count)
-        return http.answer({"next": found, "warnings": _odd_steps(schedule)})
+        return http.answer(CrontabTimes(next=found, warnings=_odd_steps(schedule)))
 
     @Route(
         "PUT",
@@ -179,13 +180,13 @@ class ScheduleHandlers(Mutable, kw_only=False):
         return http.answer(await show_schedule(self.replica, project, name))
 
 
-def _odd_steps(schedule: Schedule) -> list[dict[str, Any]]:
+def _odd_steps(schedule: Schedule) -> list[FindingAnswer]:
     """Warnings about uneven steps in a crontab, as for the crontab of a document."""
     remarks = remarks_on(parse_cron(schedule.cron))
     return [_warning(ODD_STEP, one.message, one.hint, path="schedule.cron") for one in remarks]
 
 
-def _warning(code: str, message: str, hint: str | None, *, path: str) -> dict[str, Any]:
+def _warning(code: str, message: str, hint: str | None, *, path: str) -> FindingAnswer:
     return finding_view(Finding(severity="warning", code=code, message=message, hint=hint, path=path))
 
 

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from pistage import wire
+from pistage.api_types.common import Finding as FindingAnswer
+from pistage.api_types.triggers import TriggersSet
 from pistage.core.commands import DeleteAfter, NewSchedule, PutAfter, PutSchedules, versions
 from pistage.core.cron import Schedule
 from pistage.core.definition import Finding, Lint
@@ -28,8 +30,8 @@ def may_have_triggers(submission: Submission) -> bool:
 
 async def set_up_triggers(
     replica: Replica, planner: Planner, submission: Submission, project: str, owner: str, *, may_replace: bool = True
-) -> dict[str, Any] | None:
-    """Replace the triggers of a definition. Returns a `TriggersSet`; None if it has none.
+) -> TriggersSet | None:
+    """Replace the triggers of a definition. None if it has none.
 
     Unless it `may_replace`, PistageError `conflict` with the `changes` if there would be any.
     """
@@ -80,7 +82,7 @@ def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping
 
 async def _check(
     replica: Replica, planner: Planner, submission: Submission, found: Lint, project: str
-) -> list[dict[str, Any]]:
+) -> list[FindingAnswer]:
     """Refuse now what could not run when it is triggered. Returns the warnings."""
     if submission.mounts:
         raise PistageError(
@@ -102,7 +104,7 @@ async def _check(
     return warnings + _overridden(submission.parameters, found.schedules)
 
 
-def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> list[dict[str, Any]]:
+def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> list[FindingAnswer]:
     """Warnings about given parameters for which a schedule has values of its own."""
     return [
         finding_view(

@@ -13,9 +13,10 @@ from urllib.parse import quote
 from aiohttp import web
 
 from pistage import wire
+from pistage.api_types.common import Finding
 from pistage.api_types.requests.triggers import WebhookBody
+from pistage.api_types.triggers import Delivery, WebhookSource
 from pistage.api_types.triggers import Webhook as WebhookAnswer
-from pistage.api_types.triggers import WebhookSource
 from pistage.core import codec
 from pistage.core.commands import DeleteWebhook, PutWebhook, versions
 from pistage.core.definition import check_inputs, declared_inputs, name_and_notify
@@ -33,6 +34,7 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.pagination import answer_page
 from pistage.master.api.run_warnings import missing_receivers
+from pistage.master.api.views.triggers import run_reference
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.credentials import Credentials
@@ -132,7 +134,7 @@ class WebhookHandlers(Mutable, kw_only=False):
             action=sent.action,
         )
         is_new = bool((await self.credentials.put_webhook(command)).value["is_new"])
-        made = {"secret": secret_if_new} if is_renewed or (is_new and sent.secret is None) else {}
+        made: WebhookAnswer = {"secret": secret_if_new} if is_renewed or (is_new and sent.secret is None) else {}
         shown = await self._shown(project, name)
         return http.answer(shown | {"is_new": is_new, "warnings": warnings} | made, status=201 if is_new else 200)
 
@@ -155,9 +157,7 @@ class WebhookHandlers(Mutable, kw_only=False):
             raise PistageError(Code.CONFLICT, message, hint="give another, or none to have one made")
         return sent is None
 
-    async def _refuse_unless_runnable(
-        self, sent: WebhookBody, webhook: Webhook, project: str
-    ) -> Sequence[dict[str, Any]]:
+    async def _refuse_unless_runnable(self, sent: WebhookBody, webhook: Webhook, project: str) -> Sequence[Finding]:
         """Check now what would fail for every delivery: unknown inputs, wrong constants, missing parameters."""
         planner = self.planner
         given = dict(webhook.inputs) | dict(webhook.parameters)
@@ -173,7 +173,7 @@ class WebhookHandlers(Mutable, kw_only=False):
             _refuse_secret(declared, webhook.parameters)
             faults = check_inputs(declared, webhook.parameters, pending=tuple(webhook.inputs)).faults
             if faults:
-                findings = [
+                findings: list[Finding] = [
                     {
                         "severity": "error",
                         "code": one.code,
@@ -191,11 +191,12 @@ class WebhookHandlers(Mutable, kw_only=False):
         _, notify = await asyncio.to_thread(name_and_notify, text or "")
         return [*map(finding_view, found.findings), *await missing_receivers(self.replica, notify, project)]
 
-    async def _shown(self, project: str, name: str) -> dict[str, Any]:
+    async def _shown(self, project: str, name: str) -> WebhookAnswer:
         async with self.replica.reader.snapshot() as snapshot:
             row = await _load(snapshot, project, name)
-            deliveries = await webhook_queries.deliveries(snapshot, row["id"], _DELIVERIES_SHOWN)
-            return await _view(snapshot, row) | {"deliveries": [_delivery(one) for one in deliveries]}
+            rows = await webhook_queries.deliveries(snapshot, row["id"], _DELIVERIES_SHOWN)
+            deliveries = [Delivery(at=rfc3339(one["at"]), run=run_reference(one)) for one in rows]
+            return await _view(snapshot, row) | {"deliveries": deliveries}
 
 
 async def _load(snapshot: Snapshot, project: str, name: str) -> Row:
@@ -220,7 +221,7 @@ def _refuse_secret(declared: Inputs, parameters: Mapping[str, Any]) -> None:
             raise _refusal(message, "give the input a stored secret as its default: {from_secret: NAME}", [])
 
 
-def _refusal(message: str, hint: str | None, findings: Iterable[dict[str, Any]]) -> PistageError:
+def _refusal(message: str, hint: str | None, findings: Iterable[Finding]) -> PistageError:
     return PistageError(Code.INVALID, message, hint=hint, details={"findings": list(findings)})
 
 
@@ -229,7 +230,7 @@ async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
     return await dependent_queries.stop_reason(snapshot, DependentKind.WEBHOOK, *about)
 
 
-async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+async def _view(snapshot: Snapshot, row: Row) -> WebhookAnswer:
     webhook: Webhook = codec.from_json(Webhook, row["spec"])
     definition = (await asyncio.to_thread(name_and_notify, row["source"]))[0] if row["action"] is None else None
     return {
@@ -255,8 +256,3 @@ async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
 
 def _conditions(paths: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
     return {path: list(wanted) for path, wanted in paths.items()}
-
-
-def _delivery(row: Row) -> dict[str, Any]:
-    run = {"id": row["run_id"], "name": row["name"], "number": row["number"], "state": row["state"]}
-    return {"at": rfc3339(row["at"]), "run": run}

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
+from pistage.api_types.runs import RunGit, ShownPullRequest
 from pistage.core import codec
 from pistage.core.plans.git import GitFacts, PullRequest
 
 _SUBJECT_CHARS_MAX: Final = 200
 
 
-def git_view(stored: str | None, *, with_message: bool = False) -> dict[str, Any] | None:
+def git_view(stored: str | None, *, with_message: bool = False) -> RunGit | None:
     """The facts in the JSON of a `GitFacts`; None if there are none."""
     git: GitFacts | None = codec.from_json_or_none(GitFacts, stored) if stored else None
-    return None if git is None else facts_view(git) | ({"message": git.message} if with_message else {})
+    if git is None:
+        return None
+    return facts_view(git) | {"message": git.message} if with_message else facts_view(git)
 
 
-def facts_view(git: GitFacts) -> dict[str, Any]:
+def facts_view(git: GitFacts) -> RunGit:
     """The `git` of a run in a list, which has no more of the message than its first line."""
     return {
         "repository": git.repository,
@@ -35,7 +38,7 @@ def facts_view(git: GitFacts) -> dict[str, Any]:
     }
 
 
-def pull_request_view(about: PullRequest) -> dict[str, Any]:
+def pull_request_view(about: PullRequest) -> ShownPullRequest:
     """A pull request, of a run or of a repository."""
     return {
         "number": about.number,

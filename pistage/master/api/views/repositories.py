@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import hmac
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote, urlencode
 
+from pistage.api_types.repository_states import (
+    BranchBadge,
+    RepositoryDelivery,
+    RepositoryHead,
+    RepositoryState,
+    UnpostedStatus,
+)
+from pistage.api_types.runs import RunHead
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.machine.access.owners import DependentKind
@@ -38,7 +46,7 @@ class RepositoryView(Frozen, kw_only=False):
     is_public: bool
     public_url: str
 
-    async def repository(self, branch: str | None = None) -> dict[str, Any]:
+    async def repository(self, branch: str | None = None) -> RepositoryState:
         """The repository with the head of a branch, by default of its default branch."""
         row = self.row
         settings: Repository = codec.from_json(Repository, row["spec"])
@@ -51,8 +59,8 @@ class RepositoryView(Frozen, kw_only=False):
             "forge": settings.forge,
             "poll_s": settings.poll_s,
             "forks": settings.forks,
-            "untrusted_branches": settings.untrusted_branches,
-            "untrusted_authors": settings.untrusted_authors,
+            "untrusted_branches": list(settings.untrusted_branches),
+            "untrusted_authors": list(settings.untrusted_authors),
             "owner": row["owner"],
             "stopped": await dependent_queries.stop_reason(
                 self.snapshot, DependentKind.REPOSITORY, row["project"], row["name"], row["owner"]
@@ -67,42 +75,40 @@ class RepositoryView(Frozen, kw_only=False):
             "head": None if head is None else (await self.heads([head]))[0],
         }
 
-    async def heads(self, heads: Sequence[Row]) -> list[dict[str, Any]]:
+    async def heads(self, heads: Sequence[Row]) -> list[RepositoryHead]:
         """Heads, each with the newest run of each file."""
         newest = [await head_queries.runs_of_head(self.snapshot, self.row, head) for head in heads]
         shown = await runs_of(self.snapshot, [run.id for runs in newest for run in runs])
         return [self._head(head, runs, shown) for head, runs in zip(heads, newest, strict=True)]
 
-    async def deliveries(self, rows: Sequence[Row]) -> list[dict[str, Any]]:
+    async def deliveries(self, rows: Sequence[Row]) -> list[RepositoryDelivery]:
         """Deliveries, each with those of its runs that are not removed."""
         runs = await runs_of(self.snapshot, [run_id for row in rows for run_id in json.loads(row["runs"])])
-        return [
-            {"number": row["number"], "at": rfc3339(row["at"]), "cause": row["cause"]}
-            | _named(row["ref"])
-            | {"commit": row["commit_id"], "reason": row["reason"] or _reason_without(row, runs)}
-            | {"runs": [runs[run_id] for run_id in json.loads(row["runs"]) if run_id in runs]}
-            for row in rows
-        ]
+        return [_delivery(row, runs) for row in rows]
 
-    def _head(self, head: Row, runs: list[HeadRun], shown: Mapping[str, Any]) -> dict[str, Any]:
-        named, about = _named(head["ref"]), head["pull_request"]
+    def _head(self, head: Row, runs: list[HeadRun], shown: Mapping[str, RunHead]) -> RepositoryHead:
+        (kind, name), about = _kind_and_name(head["ref"]), head["pull_request"]
         found = head_state_of(runs, head_queries.due_files(head), is_lost=self.row["is_lost"])
-        return named | {
+        assert kind is not None
+        return {
+            "ref": head["ref"],
+            "kind": kind,
+            "name": name,
             "commit": head["commit_id"],
             "moved_at": rfc3339(head["at"]),
             "pull_request": None if about is None else pull_request_view(codec.from_json(PullRequest, about)),
             "state": found.state,
             "summary": found.summary,
             "runs": [shown[run.id] for run in runs],
-            "badge": self._badge(named["name"]) if named["kind"] == "branch" else None,
+            "badge": self._badge(name) if kind == "branch" else None,
         }
 
-    def _badge(self, branch: str) -> dict[str, str]:
+    def _badge(self, branch: str) -> BranchBadge:
         project = self.row["project"]
         query = {"branch": branch} | ({} if project == DEFAULT_PROJECT else {"project": project})
         query |= {} if self.is_public else {"key": badge_key(self.row["id"], branch)}
         path = f"/badges/{quote(self.row['name'])}.svg?{urlencode(query)}"
-        return {"path": path} | ({"url": self.public_url + path} if self.public_url else {})
+        return {"path": path, "url": self.public_url + path} if self.public_url else {"path": path}
 
 
 def badge_key(repository_id: str, branch: str) -> str:
@@ -112,16 +118,32 @@ def badge_key(repository_id: str, branch: str) -> str:
     ]
 
 
-def _unposted(status: Row, scope: str) -> dict[str, Any]:
-    about = {"commit": status["commit_id"], "context": in_scope(status["context"], scope), "run": status["run_id"]}
-    return about | {"problem": status["problem"], "is_given_up": bool(status["is_final"])}
+def _unposted(status: Row, scope: str) -> UnpostedStatus:
+    return {
+        "commit": status["commit_id"],
+        "context": in_scope(status["context"], scope),
+        "run": status["run_id"],
+        "problem": status["problem"],
+        "is_given_up": bool(status["is_final"]),
+    }
 
 
-def _named(ref: str) -> dict[str, Any]:
+def _kind_and_name(ref: str) -> tuple[str | None, str]:
     kind = next((kind for kind, prefix in HEAD_KINDS.items() if ref.startswith(prefix)), None)
-    return {"ref": ref, "kind": kind, "name": ref if kind is None else ref.removeprefix(HEAD_KINDS[kind])}
+    return kind, ref if kind is None else ref.removeprefix(HEAD_KINDS[kind])
 
 
-def _reason_without(delivery: Row, known: Collection[str]) -> str:
-    made = json.loads(delivery["runs"])
-    return "its runs were removed" if made and not any(run_id in known for run_id in made) else ""
+def _delivery(row: Row, known: Mapping[str, RunHead]) -> RepositoryDelivery:
+    (kind, name), made = _kind_and_name(row["ref"]), json.loads(row["runs"])
+    runs = [known[run_id] for run_id in made if run_id in known]
+    return {
+        "number": row["number"],
+        "at": rfc3339(row["at"]),
+        "cause": row["cause"],
+        "ref": row["ref"],
+        "kind": kind,
+        "name": name,
+        "commit": row["commit_id"],
+        "reason": row["reason"] or ("its runs were removed" if made and not runs else ""),
+        "runs": runs,
+    }

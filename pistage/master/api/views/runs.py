@@ -6,8 +6,12 @@ import asyncio
 import json
 from collections.abc import Callable, Mapping, Sequence
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Any
 
+from pistage.api_types.approvals import Approval
+from pistage.api_types.explanations import AttemptHead
+from pistage.api_types.runs import Attempt, ConcurrencyGroup, NoticeOfRun, PlannedStep, Run, RunHead, StartedBy, Step
+from pistage.api_types.runs import Task as TaskAnswer
 from pistage.core import codec
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State, Trigger
@@ -28,7 +32,7 @@ WhyWaiting = Callable[[str, int], tuple[str, bool]]
 _EXPLAINED_MAX = 20  # waiting tasks; the route `why` explains all of them
 
 
-def run_head(row: Row) -> dict[str, Any]:
+def run_head(row: Row) -> RunHead:
     """A run in JSON, without its tasks."""
     return {
         "id": row["id"],
@@ -62,13 +66,13 @@ def run_head(row: Row) -> dict[str, Any]:
     }
 
 
-def _started_by(row: Row) -> dict[str, Any]:
+def _started_by(row: Row) -> StartedBy:
     trigger: Trigger = codec.from_json(Trigger, row["started_by"])
     nominal = rfc3339(trigger.nominal)
     return {"kind": trigger.kind, "name": trigger.name, "nominal": nominal, "run": trigger.run_id or None}
 
 
-def _concurrency(row: Row) -> dict[str, Any] | None:
+def _concurrency(row: Row) -> ConcurrencyGroup | None:
     if row["concurrency"] is None:
         return None
     return {"group": group_title(row["concurrency"]), "limit": row["concurrency_limit"]}
@@ -79,14 +83,12 @@ def group_title(group: str) -> str:
     return group.partition("/")[2]
 
 
-async def runs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
+async def runs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, RunHead]:
     """Those of the runs that exist, as in a list."""
     return {row["id"]: run_head(row) for row in await run_queries.heads(snapshot, run_ids)}
 
 
-async def show_run(
-    snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, task_name: str | None = None
-) -> dict[str, Any]:
+async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, task_name: str | None = None) -> Run:
     """A run with its tasks, or only this one, their attempts and their steps."""
     row = await run_queries.head(snapshot, run_id)
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
@@ -109,11 +111,12 @@ async def show_run(
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
-    head = run_head(row) | {"git": git_view(row["git"], with_message=True)}
-    return head | {"tasks": tasks, "notices": notices, "applied_index": row["applied_index"]}
+    run = Run()
+    run.update(run_head(row) | {"git": git_view(row["git"], with_message=True)})
+    return run | {"tasks": tasks, "notices": notices, "applied_index": row["applied_index"]}
 
 
-async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[dict[str, Any]]) -> None:
+async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:
     may_have_any = any(task["hold_s"] or task["kept_from"] for task in tasks)
     holds = await hold_queries.holds_by_attempt(snapshot, run_id) if may_have_any else {}
     for task in tasks:
@@ -129,28 +132,37 @@ def hide_from_visitor(run: dict[str, Any]) -> None:
     run |= seen
 
 
-async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, dict[str, Any]]:
+async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
     """The approvals that were asked for in a run, by the positions of their tasks."""
     rows = await approval_queries.of_run(snapshot, run_id)
     return {position: approval_queries.approval_view(row) for position, row in rows.items()}
 
 
-def is_waiting(approval: Mapping[str, Any] | None) -> bool:
+def is_waiting(approval: Approval | None) -> bool:
     """Whether there is an approval, and nobody has decided on it."""
     return approval is not None and approval["state"] == ApprovalState.WAITING
 
 
-async def notices_of(snapshot: Snapshot, run_id: str) -> list[dict[str, Any]]:
+async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
     """The notices of a run with their state. Of a URL only the host is shown."""
-    found = []
+    found: list[NoticeOfRun] = []
     for row in await notification_queries.of_run(snapshot, run_id):
         notifies: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
         is_inline = row["receiver"] is None and row["notify"] < len(notifies)
         url = redacted_url(notifies[row["notify"]].url) if is_inline else None
         found.append(
-            {"delivery": f"{run_id}-{row['position']}", "receiver": row["receiver"], "url": url, "state": row["state"]}
-            | {key: row[key] for key in ("tries", "status", "reason")}
-            | {key: rfc3339(row[key]) for key in ("due_at", "created_at", "ended_at")}
+            {
+                "delivery": f"{run_id}-{row['position']}",
+                "receiver": row["receiver"],
+                "url": url,
+                "state": row["state"],
+                "tries": row["tries"],
+                "status": row["status"],
+                "reason": row["reason"],
+                "due_at": rfc3339(row["due_at"]),
+                "created_at": rfc3339(row["created_at"]),
+                "ended_at": rfc3339(row["ended_at"]),
+            }
         )
     return found
 
@@ -167,7 +179,7 @@ async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int
 
 def _task(
     row: Row, attempts: list[Row], steps: dict[str, dict[str, Row]], waits: Mapping[int, tuple[str, bool]]
-) -> dict[str, Any]:
+) -> TaskAnswer:
     spec = with_late_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
     return {
@@ -182,7 +194,7 @@ def _task(
         "cleanup_until": rfc3339(_cleanup_until(row, spec)),
         "queue_timeout_s": None if row["queue_timeout_ms"] is None else row["queue_timeout_ms"] / 1000,
         "on_partition": spec.on_partition,
-        "retry_limits": spec.retry.limits,
+        "retry_limits": {str(failure): count for failure, count in spec.retry.limits.items()},
         "hold_s": spec.hold_s,
         "started_at": rfc3339(row["started_at"]),
         "finished_at": rfc3339(row["finished_at"]),
@@ -202,7 +214,7 @@ def _cleanup_until(row: Row, spec: Task) -> int | None:
     return None if State(row["state"]).is_terminal or not is_cleaning else row["cleanup_until"]
 
 
-def _planned_steps(spec: Task) -> list[dict[str, Any]]:
+def _planned_steps(spec: Task) -> list[PlannedStep]:
     images = {context.id: context.image for context in spec.contexts}
     return [
         {"id": step.id, "name": step.name, "image": images[step.context], "action": step.action}
@@ -210,7 +222,7 @@ def _planned_steps(spec: Task) -> list[dict[str, Any]]:
     ]
 
 
-def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> dict[str, Any]:
+def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
     usage = usage_by_step(spec, steps, row["state"])
     return {
         "id": row["id"],
@@ -219,23 +231,29 @@ def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> dict[str, Any]:
         "fence": row["fence"],
         "assigned_at": rfc3339(row["assigned_at"]),
         "steps": [
-            planned | _step(steps.get(planned["id"]), row["state"]) | {"usage": usage.get(planned["id"])}
+            {**planned, **_step(steps.get(planned["id"]), row["state"]), "usage": usage.get(planned["id"])}
             for planned in _planned_steps(spec)
         ],
+        "holds": [],
     }
 
 
-def attempt_head(row: Row) -> dict[str, Any]:
+def attempt_head(row: Row) -> AttemptHead:
     """Where an attempt ran, when, and how it ended."""
-    keys = ("number", "agent_id", "agent_name", "state", "failure", "exit_code", "reason")
-    return {key: row[key] for key in keys} | _times(row)
+    return {
+        "number": row["number"],
+        "agent_id": row["agent_id"],
+        "agent_name": row["agent_name"],
+        "state": row["state"],
+        "failure": row["failure"],
+        "exit_code": row["exit_code"],
+        "reason": row["reason"],
+        "started_at": rfc3339(row["started_at"]),
+        "finished_at": rfc3339(row["finished_at"]),
+    }
 
 
-def _times(row: Row) -> dict[str, Any]:
-    return {key: rfc3339(row[key]) for key in ("started_at", "finished_at")}
-
-
-def _step(row: Row | None, attempt_state: str) -> dict[str, Any]:
+def _step(row: Row | None, attempt_state: str) -> Step:
     if row is None:
         state = State.SKIPPED if State(attempt_state).is_terminal else State.PENDING
         return {
@@ -254,23 +272,22 @@ def _step(row: Row | None, attempt_state: str) -> dict[str, Any]:
             "stdout_sha256": None,
             "stderr_sha256": None,
         }
-    return {key: row[key] for key in _OF_STEP} | _times(row)
-
-
-_OF_STEP: Final = (
-    "state",
-    "failure",
-    "exit_code",
-    "reason",
-    "container",
-    "note",
-    "stdout_bytes",
-    "stderr_bytes",
-    "stdout_missing",
-    "stderr_missing",
-    "stdout_sha256",
-    "stderr_sha256",
-)
+    return {
+        "state": row["state"],
+        "failure": row["failure"],
+        "exit_code": row["exit_code"],
+        "reason": row["reason"],
+        "container": row["container"],
+        "note": row["note"],
+        "stdout_bytes": row["stdout_bytes"],
+        "stderr_bytes": row["stderr_bytes"],
+        "stdout_missing": row["stdout_missing"],
+        "stderr_missing": row["stderr_missing"],
+        "stdout_sha256": row["stdout_sha256"],
+        "stderr_sha256": row["stderr_sha256"],
+        "started_at": rfc3339(row["started_at"]),
+        "finished_at": rfc3339(row["finished_at"]),
+    }
 
 
 def plan_view(plan: Plan) -> Any:

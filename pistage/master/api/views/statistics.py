@@ -6,8 +6,9 @@ import json
 from collections import defaultdict
 from collections.abc import Sequence
 from sqlite3 import Row
-from typing import Any
 
+from pistage.api_types.runs import TimedRun
+from pistage.api_types.statistics import Figures, FlakyTest, PipelineDetails, PipelineStatistics, SlowStep, TaskTrend
 from pistage.core import codec, trends
 from pistage.core.cron import Schedule
 from pistage.core.plans.plan import Task
@@ -18,22 +19,29 @@ from pistage.master.state.timestamps import rfc3339
 _TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
 
 
-def pipeline_view(name: str, branch: str | None, runs: Sequence[Row], next_at: str | None) -> dict[str, Any]:
+def pipeline_view(name: str, branch: str | None, runs: Sequence[Row], next_at: str | None) -> PipelineStatistics:
     """A pipeline by its last runs, the newest first. One with a shell in it is listed, and says nothing of the code."""
     timings = [_timing(run) for run in runs if not run["is_debugged"]]
     waits = [max(0, run["started_at"] - run["created_at"]) for run in runs if run["started_at"] is not None]
     return {
         "name": name,
         "branch": branch,
-        "runs": [
-            {key: run[key] for key in ("id", "number", "state")}
-            | {key: rfc3339(run[key]) for key in ("created_at", "started_at", "finished_at")}
-            | {"is_debugged": bool(run["is_debugged"])}
-            for run in runs
-        ],
+        "runs": [{**timed_run(run), "is_debugged": bool(run["is_debugged"])} for run in runs],
         **_figures(timings),
         "usual_wait_s": trends.median_s(waits),
         "next_at": next_at,
+    }
+
+
+def timed_run(run: Row) -> TimedRun:
+    """A run with what a bar of its duration needs."""
+    return {
+        "id": run["id"],
+        "number": run["number"],
+        "state": run["state"],
+        "created_at": rfc3339(run["created_at"]),
+        "started_at": rfc3339(run["started_at"]),
+        "finished_at": rfc3339(run["finished_at"]),
     }
 
 
@@ -47,27 +55,28 @@ def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
     return found
 
 
-def task_trends(tasks: Sequence[Row]) -> dict[str, Any]:
+def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
     """`tasks` with their durations in each run, the slowest first, and the number of `more_tasks`."""
     by_name: dict[str, list[Row]] = defaultdict(list)
     for task in tasks:
         by_name[task["name"]].append(task)
     timings = {name: [_timing(row) for row in rows] for name, rows in by_name.items()}
     slowest = sorted(by_name, key=lambda name: -(trends.usual_s(timings[name]) or 0))
-    shown = [
-        {"name": name, **_figures(timings[name])}
-        | {
+    shown: list[TaskTrend] = [
+        {
+            "name": name,
+            **_figures(timings[name]),
             "runs": [
                 {"id": row["run_id"], "state": one.state, "took_s": one.took_ms and one.took_ms / 1000}
                 for row, one in zip(by_name[name], timings[name], strict=True)
-            ]
+            ],
         }
         for name in slowest[:_TASKS_SHOWN]
     ]
     return {"tasks": shown, "more_tasks": len(slowest) - len(shown)}
 
 
-def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[dict[str, Any]]:
+def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
     """The steps that usually take longest. A step is known by its task and its name, since its id may change."""
     names = {spec: _step_names(spec) for spec in {task["spec"] for task in tasks}}
     task_of = {task["attempt_id"]: task for task in tasks}
@@ -76,7 +85,7 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[dict[str, 
         task = task_of[step["attempt_id"]]
         if (name := names[task["spec"]].get(step["id"])) is not None:
             by_name[task["name"], *name].append(step)
-    found: list[dict[str, Any]] = [
+    found: list[SlowStep] = [
         {
             "task": task,
             "name": name,
@@ -90,7 +99,7 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[dict[str, 
     return sorted(found, key=lambda step: -step["usual_s"])[:_STEPS_SHOWN]
 
 
-def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[dict[str, Any]]:
+def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
     """The tests that were flaky in most of the runs, each with the last of these."""
     subject_of: dict[str, str] = {}
     for run in reversed(runs):
@@ -107,7 +116,7 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[dict[str, A
     ]
 
 
-def _figures(timings: Sequence[Timing]) -> dict[str, float | None]:
+def _figures(timings: Sequence[Timing]) -> Figures:
     return {
         "success_rate": trends.success_rate(timings),
         "usual_s": trends.usual_s(timings),

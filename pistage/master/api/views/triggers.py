@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
 from pistage import wire
+from pistage.api_types.runs import RunReference
+from pistage.api_types.triggers import AfterRun, Fire, FollowedRun, FollowingDefinition
+from pistage.api_types.triggers import Schedule as ScheduleAnswer
 from pistage.core import codec
 from pistage.core.cron import CronError, Schedule, Timer, next_after
 from pistage.core.machine.access.owners import DependentKind
@@ -23,13 +26,13 @@ WITHOUT_DOCUMENT: Final = " (by hand) "
 _FOLLOWED_SHOWN: Final = 20
 
 
-async def show_schedule(replica: Replica, project: str, name: str, count: int = 10) -> dict[str, Any]:
+async def show_schedule(replica: Replica, project: str, name: str, count: int = 10) -> ScheduleAnswer:
     """A schedule in JSON, with its next `count` times. PistageError `not_found`."""
     async with replica.reader.snapshot() as snapshot:
         return await schedule_view(snapshot, await schedule_queries.schedule(snapshot, project, name), count=count)
 
 
-async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> dict[str, Any]:
+async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> ScheduleAnswer:
     schedule: Schedule = codec.from_json(Schedule, row["spec"])
     last = await schedule_queries.fires(snapshot, row["id"], 1)
     since = max(row["decided_until"], wire.now_ms() - 1)
@@ -62,13 +65,13 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> dict
     }
 
 
-def next_times(schedule: Schedule, since: int, count: int) -> list[str | None]:
+def next_times(schedule: Schedule, since: int, count: int) -> list[str]:
     """The next nominal times, without jitter."""
     try:
         timer = Timer.of(schedule, 0.0)
     except CronError:  # this machine does not know the time zone
         return []
-    times: list[str | None] = []
+    times: list[str] = []
     at: int | None = since
     while len(times) < count and at is not None:
         at = next_after(timer.cron, timer.zone, at)
@@ -77,22 +80,24 @@ def next_times(schedule: Schedule, since: int, count: int) -> list[str | None]:
     return times
 
 
-def fire_view(row: Row) -> dict[str, Any]:
-    run = None
-    if row["run_id"] is not None:
-        run = {"id": row["run_id"], "name": row["name"], "number": row["number"], "state": row["state"]}
+def fire_view(row: Row) -> Fire:
     return {
         "nominal": rfc3339(row["nominal"]),
         "until": rfc3339(row["until"]),
         "count": row["count"],
         "outcome": row["outcome"],
         "reason": row["reason"],
-        "run": run,
+        "run": None if row["run_id"] is None else run_reference(row),
         "at": rfc3339(row["at"]),
     }
 
 
-async def show_rule(replica: Replica, project: str, name: str) -> dict[str, Any]:
+def run_reference(row: Row) -> RunReference:
+    """The run that a trigger has made."""
+    return {"id": row["run_id"], "name": row["name"], "number": row["number"], "state": row["state"]}
+
+
+async def show_rule(replica: Replica, project: str, name: str) -> FollowingDefinition:
     """The rule of a definition in JSON. PistageError `not_found`."""
     async with replica.reader.snapshot() as snapshot:
         row = await after_queries.rule(snapshot, project, name)
@@ -102,7 +107,7 @@ async def show_rule(replica: Replica, project: str, name: str) -> dict[str, Any]
         return await rule_view(snapshot, row, _FOLLOWED_SHOWN)
 
 
-async def rule_view(snapshot: Snapshot, row: Row, count: int = 1) -> dict[str, Any]:
+async def rule_view(snapshot: Snapshot, row: Row, count: int = 1) -> FollowingDefinition:
     rule: AfterRule = codec.from_json(AfterRule, row["spec"])
     return {
         "id": row["id"],
@@ -120,12 +125,14 @@ async def rule_view(snapshot: Snapshot, row: Row, count: int = 1) -> dict[str, A
     }
 
 
-def _after(after: After) -> dict[str, Any]:
-    refs = {"branches": list(after.branches), "tags": list(after.tags)} if after.branches or after.tags else {}
-    return {"pipeline": after.pipeline, "state": after.state} | refs
+def _after(after: After) -> AfterRun:
+    shown: AfterRun = {"pipeline": after.pipeline, "state": after.state}
+    if after.branches or after.tags:
+        shown |= {"branches": list(after.branches), "tags": list(after.tags)}
+    return shown
 
 
-def _latest(row: Row) -> dict[str, Any]:
+def _latest(row: Row) -> FollowedRun:
     return {
         "at": rfc3339(row["at"]),
         "after": _run(row, "ended"),
@@ -136,5 +143,10 @@ def _latest(row: Row) -> dict[str, Any]:
     }
 
 
-def _run(row: Row, which: str) -> dict[str, Any]:
-    return {key: row[f"{which}_{key}"] for key in ("id", "name", "number", "state")}
+def _run(row: Row, which: str) -> RunReference:
+    return {
+        "id": row[f"{which}_id"],
+        "name": row[f"{which}_name"],
+        "number": row[f"{which}_number"],
+        "state": row[f"{which}_state"],
+    }

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from sqlite3 import Row
-from typing import Any
 
+from pistage.api_types.runs import ShownUsage
 from pistage.core.model import State
 from pistage.core.plans.plan import Resources, Task
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
 
 
-def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> dict[str, dict[str, Any]]:
+def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> dict[str, ShownUsage]:
     """The usage of each step that was measured, by its id."""
     measured = {
         step_id: StepUsage(cpu_ms=row["cpu_ms"], memory_bytes=row["memory_bytes"])

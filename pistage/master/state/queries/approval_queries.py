@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
+from pistage.api_types.approvals import Approval
 from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, approve_command
 from pistage.core.machine.runs import secret_versions
@@ -113,13 +114,20 @@ async def has_people(snapshot: Snapshot) -> bool:
     return bool(await snapshot.value(HAS_PEOPLE))
 
 
-def approval_view(row: Row) -> dict[str, Any]:
+def approval_view(row: Row) -> Approval:
     """An approval in JSON, for answers and for notices."""
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     return {
-        **{key: row[key] for key in ("task", "state", "message", "decided_by", "comment")},
-        **{key: row[key] for key in ("unknown_starter", "first_approver")},
-        **{key: rfc3339(row[key]) for key in ("asked_at", "until", "decided_at")},
+        "task": row["task"],
+        "state": row["state"],
+        "message": row["message"],
+        "decided_by": row["decided_by"],
+        "comment": row["comment"],
+        "unknown_starter": row["unknown_starter"],
+        "first_approver": row["first_approver"],
+        "asked_at": rfc3339(row["asked_at"]),
+        "until": rfc3339(row["until"]),
+        "decided_at": rfc3339(row["decided_at"]),
         "by": list(terms.by),
         "allows_self": terms.allows_self,
         "secrets": list(terms.secrets),

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
+from pistage.api_types.artifacts import TestReport
+from pistage.api_types.runs import TestCounts
 from pistage.core.commands import ArtifactKey
 from pistage.core.reports import passed_on_repeat
 from pistage.master.state.database import Snapshot
@@ -85,12 +87,12 @@ def _artifact(row: Row) -> StoredArtifact:
     return StoredArtifact(**dict(row))
 
 
-async def test_reports(snapshot: Snapshot, run_id: str) -> list[dict[str, Any]]:
+async def test_reports(snapshot: Snapshot, run_id: str) -> list[TestReport]:
     """What the test reports of each attempt of a run say: `task`, `attempt` and `summary`.
 
     Its `flaky` tests are also those that had failed in an earlier attempt of the task.
     """
-    found: list[dict[str, Any]] = []
+    found: list[TestReport] = []
     for row in await snapshot.rows(_REPORTS, (run_id,)):
         earlier = [one["summary"] for one in found if one["task"] == row["task"]]
         summary = json.loads(row["summary"])
@@ -100,7 +102,7 @@ async def test_reports(snapshot: Snapshot, run_id: str) -> list[dict[str, Any]]:
     return found
 
 
-async def counts_of_tests(snapshot: Snapshot, run_id: str) -> dict[str, dict[str, Any]]:
+async def counts_of_tests(snapshot: Snapshot, run_id: str) -> dict[str, TestCounts]:
     """By task, how many tests passed, failed and were skipped in the last attempt with reports of them."""
     rows = await snapshot.rows(_COUNTS, (run_id,))
     return {row["task"]: json.loads(row["counts"]) for row in rows if row["counts"] is not None}

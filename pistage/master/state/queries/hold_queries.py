@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
 from pistage import wire
+from pistage.api_types.holds import Hold
 from pistage.core.model import HoldOutcome
 from pistage.master.state.database import Snapshot
 from pistage.master.state.timestamps import rfc3339
 
 
-async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[dict[str, Any]]]:
+async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[Hold]]:
     """The holds of each attempt that a run shows, in JSON, the oldest first."""
-    found: dict[str, list[dict[str, Any]]] = {}
+    found: dict[str, list[Hold]] = {}
     for row in await snapshot.rows(_OF_RUN, (run_id,)):
         found.setdefault(row["attempt_id"], []).append(_view(row))
     return found
 
 
-def held_now(holds: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def held_now(holds: list[Hold]) -> list[Hold]:
     """Those of the holds whose steps wait."""
     return [hold for hold in holds if hold["outcome"] is None]
 
@@ -32,9 +33,20 @@ async def orders_for(snapshot: Snapshot, agent_id: str) -> list[wire.EndHold]:
     ]
 
 
-def _view(row: Row) -> dict[str, Any]:
-    facts = {key: row[key] for key in ("number", "step", "step_name", "failure", "exit_code", "reason", "outcome")}
-    return facts | {"by": row["decided_by"]} | {key: rfc3339(row[key]) for key in ("held_at", "until", "ended_at")}
+def _view(row: Row) -> Hold:
+    return {
+        "number": row["number"],
+        "step": row["step"],
+        "step_name": row["step_name"],
+        "failure": row["failure"],
+        "exit_code": row["exit_code"],
+        "reason": row["reason"],
+        "outcome": row["outcome"],
+        "by": row["decided_by"],
+        "held_at": rfc3339(row["held_at"]),
+        "until": rfc3339(row["until"]),
+        "ended_at": rfc3339(row["ended_at"]),
+    }
 
 
 _OF_RUN: Final = """

@@ -6,8 +6,9 @@ import json
 import re
 from collections.abc import Callable, Iterable, Sequence
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
+from pistage.api_types.shells import Debugged
 from pistage.core import codec, ids, limits
 from pistage.core.debugged import mark_in
 from pistage.core.machine.runs.legs import MATRIX_NAME
@@ -22,7 +23,7 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.value import Frozen, replace
 
 
-def debugged_view(column: str | None) -> dict[str, Any] | None:
+def debugged_view(column: str | None) -> Debugged | None:
     """The mark of a run in JSON."""
     mark = mark_in(column)
     return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}

@@ -6,6 +6,9 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec import convert
+
+from pistage.api_types.projects import ProjectUse
 from pistage.core.machine.runs.project_rooms import RESERVING
 from pistage.core.quotas import Quota
 from pistage.master.state.database import Snapshot
@@ -47,11 +50,11 @@ async def settings_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, Pro
     return found
 
 
-async def use_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, dict[str, int]]:
+async def use_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, ProjectUse]:
     """What each of these projects uses, by the fields of a quota."""
     found = {name: dict.fromkeys(_QUOTA_KEYS, 0) for name in names}
     for sql in _USES:
         for row in await snapshot.rows(sql, (json.dumps(names),)):
             amounts = dict(row)
             found[amounts.pop("project")].update((key, int(amount)) for key, amount in amounts.items())
-    return found
+    return {name: convert(amounts, ProjectUse) for name, amounts in found.items()}

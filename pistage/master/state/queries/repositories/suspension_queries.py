@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 
+from pistage.api_types.secrets import SuspendedBinding
 from pistage.master.state.database import Snapshot
 
 _SUSPENDED: Final = """
@@ -34,9 +35,12 @@ ORDER BY branch
 
 async def suspended(
     snapshot: Snapshot, project: str, *, secret: str | None = None, repository: str | None = None
-) -> list[dict[str, Any]]:
+) -> list[SuspendedBinding]:
     """The suspended bindings of a secret or to a repository, in JSON."""
-    return [dict(row) for row in await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))]
+    return [
+        {"secret": row["secret"], "repository": row["repository"], "branch": row["branch"], "reason": row["reason"]}
+        for row in await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))
+    ]
 
 
 async def barring(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:

@@ -1,17 +1,28 @@
-"""Pages of lists that are sorted by name."""
+"""Pages of lists."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from sqlite3 import Row
 
 from aiohttp import web
 
+from pistage.api_types.common import Page
 from pistage.core import limits
 from pistage.master.api.callers import Callers
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.web import http
+
+
+def limit_in(request: web.Request) -> int:
+    """How many items a page may have, by ?limit=."""
+    return http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+
+
+async def page(snapshot: Snapshot, items: Sequence[object], cursor: str | None = None) -> web.Response:
+    """Answer with items that were read from `snapshot`, and the `cursor` of the next page if there is one."""
+    return http.answer(Page(items=list(items), next=cursor, applied_index=await snapshot.applied_index()))
 
 
 async def answer_page(
@@ -26,10 +37,9 @@ async def answer_page(
     `load` takes the project, that name and a count. `view` turns a row into JSON with a "name".
     """
     project = callers.project_of(request)
-    limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+    limit = limit_in(request)
     async with replica.reader.snapshot() as snapshot:
         rows = await load(snapshot, project, request.query.get("cursor", ""), limit + 1)
         items = [await view(snapshot, row) for row in rows[:limit]]
-        applied_index = await snapshot.applied_index()
-    cursor = items[-1]["name"] if len(rows) > limit else None
-    return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
+        cursor = str(items[-1]["name"]) if len(rows) > limit else None
+        return await page(snapshot, items, cursor)

@@ -23,6 +23,7 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.known_projects import refuse_unknown_projects
 from pistage.master.api.masters import Masters
+from pistage.master.api.pagination import page
 from pistage.master.group.clock import MasterClock
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
@@ -115,9 +116,10 @@ class AdmissionHandlers(Mutable, kw_only=False):
             for digest, agent_id, name in await admission_queries.joined_agents(snapshot):
                 item = items.setdefault(digest, {"id": digest[:ID_CHARS], "is_open": False, "joined": []})
                 item["joined"].append({"id": agent_id, "name": name})
-            applied_index = await snapshot.applied_index()
-        shown = [item for item in items.values() if item["is_open"] or (item["joined"] and http.is_set(request, "all"))]
-        return http.answer({"items": shown, "next": None, "applied_index": applied_index})
+            shown = [
+                item for item in items.values() if item["is_open"] or (item["joined"] and http.is_set(request, "all"))
+            ]
+            return await page(snapshot, shown)
 
     @Route(
         "DELETE",

@@ -24,26 +24,23 @@ from pistage.core.model import Starter
 from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.pagination import limit_in
 from pistage.master.api.views import runs
-from pistage.master.group.replica import Replica
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.witness import ask_who_pushed
 from pistage.master.state.queries import approval_queries, run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EXPECTED: Final = '{"task": name, "reject": false, "with": {…}, "comment": text}'
 _CURSOR: Final = re.compile(r"([0-9a-z]{26})-([0-9]{1,9})")
 
 
-class ApprovalHandlers(Mutable, kw_only=False):
+class ApprovalHandlers(ClientHandlers, kw_only=False):
     """Handlers of /api/v1/approvals, and of the decision on one."""
 
-    replica: Replica
-    callers: Callers
     directory: Directory
     why_waiting: runs.WhyWaiting
     remotes: Remotes | None = None
@@ -60,7 +57,7 @@ class ApprovalHandlers(Mutable, kw_only=False):
     &cursor=. "may_approve" says whether the caller may decide.""")
     async def list(self, request: web.Request) -> web.Response:
         run = request.query.get("run")
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             run_id = None if run is None else await self.callers.run_of(request, snapshot, run)
             project = self.callers.project_of(request)
@@ -112,8 +109,7 @@ class ApprovalHandlers(Mutable, kw_only=False):
         if change := (await self.replica.propose(command)).value.get("change"):
             hint = "if that change is right, approve the task once more; else reject it"
             raise PistageError(Code.CONFLICT, f"{change}, so the task asks again", hint=hint)
-        async with self.replica.reader.snapshot() as snapshot:
-            return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting))
+        return await answer_run(self.replica, run_id, self.why_waiting)
 
     def _role_of(self, request: web.Request, project: str) -> Role:
         return self.callers.caller_of(request).role_in(project) or Role.VIEWER

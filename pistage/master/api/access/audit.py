@@ -11,34 +11,31 @@ from typing import Final
 from aiohttp import web
 
 from pistage.api_types.audit import AuditRow
-from pistage.core import codec, limits
+from pistage.core import codec
 from pistage.core.commands import AuditEntry, AuditOutcome, RecordAudit
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.output.request import time_in
+from pistage.master.api.pagination import limit_in, page
 from pistage.master.audit.requests import AuditedRoute
 from pistage.master.audit.texts import action_of, printable
 from pistage.master.audit.trail import AUDIT_PATH
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries.access import audit_queries
 from pistage.master.state.queries.access.audit_queries import AuditFilter
 from pistage.master.state.timestamps import FOREVER, rfc3339
 from pistage.master.web import http
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 _CURSOR: Final = re.compile(r"([0-9]{1,15})-([0-9]{1,18})")
 #: The action after which a project's name may be that of another project.
 PROJECT_REMOVED: Final = "projects.remove"
 
 
-class AuditHandlers(Mutable, kw_only=False):
+class AuditHandlers(ClientHandlers, kw_only=False):
     """Handlers of /api/v1/audit, and of the rows that other masters send."""
-
-    replica: Replica
-    callers: Callers
 
     @Route(
         "GET",
@@ -54,16 +51,14 @@ class AuditHandlers(Mutable, kw_only=False):
         is_operator = self.callers.caller_of(request).is_operator
         project = None if is_operator and "project" not in request.query else self.callers.project_of(request)
         wanted = _filter_in(request, project)
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             if project is not None and not is_operator:
                 removed_at = await audit_queries.last_done(snapshot, PROJECT_REMOVED, project)
                 wanted = replace(wanted, since=max(wanted.since, 0 if removed_at is None else removed_at + 1))
             rows = await audit_queries.newest_rows(snapshot, wanted, limit + 1)
-            applied_index = await snapshot.applied_index()
-        cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['id']}" if len(rows) > limit else None
-        items = [_view(row) for row in rows[:limit]]
-        return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
+            cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['id']}" if len(rows) > limit else None
+            return await page(snapshot, [_view(row) for row in rows[:limit]], cursor)
 
     @Route("POST", AUDIT_PATH, Permission.PEER, By.LEADER)
     @summary("Add the rows of another master to the audit trail.")

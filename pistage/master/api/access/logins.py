@@ -19,18 +19,16 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
 from pistage.master.access.passwords import Passwords, refuse_bad_password
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.audit.requests import CLAIMED_USER
 from pistage.master.group.members import Members
-from pistage.master.group.replica import Replica
 from pistage.master.logins import proofs
 from pistage.master.logins.known import Logins
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, browser, http
 from pistage.master.web.caller import TOKEN_PREFIX, Credential, CredentialKind
 from pistage.master.web.permissions import Permission, visible_projects
-from pistage.value import Mutable
 
 if TYPE_CHECKING:
     from pistage.master.sso.provider import IdentityProvider
@@ -40,11 +38,9 @@ _NOT_STORED: Final = {"Cache-Control": "no-store"}
 _SHOWN: Final = '{"user", "password"}, {"token": the cluster\'s} or {"code": of a link}'
 
 
-class LoginHandlers(Mutable, kw_only=False):
+class LoginHandlers(ClientHandlers, kw_only=False):
     """Handlers of /api/v1/session."""
 
-    replica: Replica
-    callers: Callers
     members: Members
     logins: Logins
     directory: Directory

@@ -14,23 +14,20 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.token_rules import refuse_foreign_service
 from pistage.master.api.access.transfers import DependentTransfer, answer_dependents
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
-from pistage.master.group.replica import Replica
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import account_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 
-class MemberHandlers(Mutable, kw_only=False):
+class MemberHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/members."""
 
-    replica: Replica
-    callers: Callers
     # With defaults, for programs that were written against earlier releases.
     credentials: Credentials | None = None
     directory: Directory | None = None

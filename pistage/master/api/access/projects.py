@@ -17,15 +17,15 @@ from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.open_defaults import load_open_defaults
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.group.replica import Replica
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import page
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import project_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.caller import Caller
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 _EXPECTED: Final = (
     '{"is_public": boolean, "is_strict": boolean, "uses_shared_agents": boolean,'
@@ -34,11 +34,9 @@ _EXPECTED: Final = (
 _PURGES_MAX: Final = 10  # commands of one request, which must be answered within seconds
 
 
-class ProjectHandlers(Mutable, kw_only=False):
+class ProjectHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/projects."""
 
-    replica: Replica
-    callers: Callers
     directory: Directory
     settings: MasterConfig
 
@@ -49,9 +47,7 @@ class ProjectHandlers(Mutable, kw_only=False):
         await self.directory.until_current()
         names = sorted(name for name in self.directory.projects if caller.role_in(name) is not None)
         async with self.replica.reader.snapshot() as snapshot:
-            items = await self._views(snapshot, names, caller)
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, await self._views(snapshot, names, caller))
 
     @Route(
         "PUT",

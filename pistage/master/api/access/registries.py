@@ -15,12 +15,11 @@ from pistage.core.plans.registries import refuse_unless_username, registry_host
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
 from pistage.master.api.access.secrets import check_change_of_rule
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
 from pistage.master.audit.handouts import handout_entries, refusal_noted
 from pistage.master.audit.trail import AuditTrail
-from pistage.master.group.replica import Replica
 from pistage.master.secrets.registries import keep_login, known_login, login_for
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
@@ -29,18 +28,15 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.authentication import AGENT
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 from pistage.wire.secrets import REGISTRY_LOGIN_PATH, RegistryLogin, RegistryLoginRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
 _EXPECTED: Final = '{"username": text, "password": text, "untrusted": false}'
 
 
-class RegistryHandlers(Mutable, kw_only=False):
+class RegistryHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/registries, and the one for agents."""
 
-    replica: Replica
-    callers: Callers
     secrets: SecretStore
     audit: AuditTrail
 

@@ -26,6 +26,7 @@ from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
 from pistage.master.audit.handouts import handout_entries, refusal_noted
 from pistage.master.audit.trail import AuditTrail
@@ -132,11 +133,9 @@ class IssuerHandlers(Mutable, kw_only=False):
         return http.answer(await self.id_tokens.load_public_keys())
 
 
-class SecretHandlers(Mutable, kw_only=False, dict=True):
+class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     """Handlers under /api/v1/secrets."""
 
-    replica: Replica
-    callers: Callers
     settings: MasterConfig
     secrets: SecretStore
     planner: Planner

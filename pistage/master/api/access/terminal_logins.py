@@ -17,17 +17,16 @@ from pistage.master.access.device_codes import DeviceCode, DeviceCodes
 from pistage.master.access.directory import Directory
 from pistage.master.access.guesses import origin_of
 from pistage.master.access.passwords import Passwords
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.audit.requests import CLAIMED_USER
-from pistage.master.group.replica import Replica
 from pistage.master.logins import proofs
 from pistage.master.logins.known import Logins
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, browser, http
 from pistage.master.web.caller import digest_of_token, new_token
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, field
+from pistage.value import field
 
 _TOKEN_NAME: Final = "pistage login"
 _ASK_EVERY_S: Final = 1.0
@@ -35,11 +34,9 @@ _NOT_STORED: Final = {"Cache-Control": "no-store"}
 T = TypeVar("T", bound=Body)
 
 
-class TerminalLoginHandlers(Mutable, kw_only=False):
+class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     """Handlers of /api/v1/session/token and /api/v1/device-logins."""
 
-    replica: Replica
-    callers: Callers
     logins: Logins
     directory: Directory
     passwords: Passwords

@@ -9,7 +9,6 @@ from aiohttp import web
 
 from pistage.api_types.access import ListedToken, NewToken
 from pistage.api_types.requests.access import TokenBody
-from pistage.core import limits
 from pistage.core.access import CLUSTER
 from pistage.core.commands import CreateToken, RevokeClusterToken, RevokeToken, versions
 from pistage.errors import Code, PistageError
@@ -17,16 +16,16 @@ from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
 from pistage.master.access.token_rules import grant_for
 from pistage.master.agents.credentials import AgentCredentials
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import limit_in, page
 from pistage.master.api.request_keys import digest_of_request
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries.access import account_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.caller import TOKEN_PREFIX, digest_of_token, new_token
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 _EXPECTED: Final = '{"user": name, "project": name, "role": role, "age_s": seconds, "name": text}, or nothing'
 _CLUSTER_TOKEN: Final[ListedToken] = {
@@ -42,11 +41,9 @@ _CLUSTER_TOKEN: Final[ListedToken] = {
 }
 
 
-class TokenHandlers(Mutable, kw_only=False):
+class TokenHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/tokens."""
 
-    replica: Replica
-    callers: Callers
     directory: Directory
     gate: ClientGate
     agent_credentials: AgentCredentials | None = None
@@ -57,17 +54,16 @@ class TokenHandlers(Mutable, kw_only=False):
     @summary("List the tokens that the caller could have made, without secrets; ?user= &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         caller, user = self.callers.caller_of(request), request.query.get("user")
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         after_user, _, after_id = request.query.get("cursor", "").partition("/")
         async with self.replica.reader.snapshot() as snapshot:
             rows = await account_queries.tokens(snapshot, caller, user, (after_user, after_id), limit + 1)
-            applied_index = await snapshot.applied_index()
-        items = [_shown(row) for row in rows]
-        is_accepted = self.callers.has_token and not self.gate.is_cluster_token_revoked
-        if is_accepted and caller.is_operator and user is None and not request.query.get("cursor"):
-            items.insert(0, _CLUSTER_TOKEN)
-        cursor = f"{items[limit - 1]['user'] or ''}/{items[limit - 1]['id']}" if len(items) > limit else None
-        return http.answer({"items": items[:limit], "next": cursor, "applied_index": applied_index})
+            items = [_shown(row) for row in rows]
+            is_accepted = self.callers.has_token and not self.gate.is_cluster_token_revoked
+            if is_accepted and caller.is_operator and user is None and not request.query.get("cursor"):
+                items.insert(0, _CLUSTER_TOKEN)
+            cursor = f"{items[limit - 1]['user'] or ''}/{items[limit - 1]['id']}" if len(items) > limit else None
+            return await page(snapshot, items[:limit], cursor)
 
     @Route(
         "POST",

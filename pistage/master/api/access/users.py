@@ -33,10 +33,10 @@ from pistage.master.access.directory import Directory
 from pistage.master.access.gate import ClientGate
 from pistage.master.access.passwords import Passwords
 from pistage.master.api.access.transfers import DependentTransfer, answer_dependents
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import limit_in, page
 from pistage.master.api.request_keys import digest_of_request
-from pistage.master.group.replica import Replica
 from pistage.master.logins.known import Logins
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.sso.roles import subject_of
@@ -44,7 +44,6 @@ from pistage.master.state.queries.access import account_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, browser, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 if TYPE_CHECKING:
     from pistage.master.sso.provider import IdentityProvider
@@ -54,11 +53,9 @@ _EXPECTED: Final = '{"kind": "local" or "service", "is_operator": false, "passwo
 _LINK: Final = '{"forge": URL, "account_id": text, "login": text}, or {"subject": text}'
 
 
-class UserHandlers(Mutable, kw_only=False):
+class UserHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/users."""
 
-    replica: Replica
-    callers: Callers
     gate: ClientGate
     logins: Logins
     passwords: Passwords
@@ -70,13 +67,11 @@ class UserHandlers(Mutable, kw_only=False):
     @Route("GET", "/api/v1/users", Permission.OPERATOR, By.READ, query="limit cursor", answers={200: PageOf(User)})
     @summary("List users with their roles; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             rows = await account_queries.users(snapshot, request.query.get("cursor", ""), limit + 1)
-            applied_index = await snapshot.applied_index()
-        items = [_shown(row) for row in rows[:limit]]
-        cursor = items[-1]["name"] if len(rows) > limit else None
-        return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
+            cursor = rows[limit - 1]["name"] if len(rows) > limit else None
+            return await page(snapshot, [_shown(row) for row in rows[:limit]], cursor)
 
     @Route(
         "PUT",

@@ -18,6 +18,7 @@ from pistage.master.access.directory import Directory
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.known_projects import refuse_unknown_projects
+from pistage.master.api.pagination import page
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import agent_queries
@@ -43,8 +44,7 @@ class AgentHandlers(Mutable, kw_only=False):
             if http.is_set(request, "tasks"):
                 tasks = await _tasks_by_agent(snapshot)
                 items = [item | {"tasks": tasks.get(item["id"], [])} for item in items]
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, items)
 
     @Route(
         "POST",

@@ -13,23 +13,19 @@ from pistage.core.changes import QueueSettings
 from pistage.core.commands import DeleteQueue, PutQueue
 from pistage.core.limits import PRIORITY_MAX
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.group.replica import Replica
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import page
 from pistage.master.state.queries import scheduler_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 #: The same names as in definitions; a test compares them.
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 
 
-class QueueHandlers(Mutable, kw_only=False):
+class QueueHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/queues."""
-
-    replica: Replica
-    callers: Callers
 
     @Route("GET", "/api/v1/queues", Permission.USER, By.READ, answers={200: PageOf(Queue)})
     @summary("List queues that have settings or runs, and how many runs of the caller's projects run and wait in them.")
@@ -39,8 +35,7 @@ class QueueHandlers(Mutable, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             closed = await scheduler_queries.closed_queues(snapshot)
             items = [_view(*queue, closed) for queue in await scheduler_queries.queues(snapshot, projects)]
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, items)
 
     @Route(
         "PUT",

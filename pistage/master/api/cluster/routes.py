@@ -98,7 +98,11 @@ class ClusterHandlers(Mutable, kw_only=False):
         said = here if is_here else master["url"] and await fetch_from_master(self.masters, request, master["url"])
         if not isinstance(said, dict) or said.get("node") != master["id"]:  # another one may have its address
             return master | {"own": None}
-        own: Any = {key: said.get(key) for key in OwnState.__annotations__}  # passed on as it came, of any version
+        own = OwnState(
+            applied_index=said["applied_index"],
+            disk_free_bytes=said["disk_free_bytes"],
+            is_disk_full=said["is_disk_full"],
+        )
         return master | {"own": own}
 
     def _master(self, node_id: str) -> MasterOfGroup:

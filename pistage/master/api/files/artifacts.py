@@ -12,23 +12,21 @@ from urllib.parse import unquote_to_bytes
 from aiohttp import web
 
 from pistage.api_types.artifacts import Artifact, ArtifactEntries, ArtifactEntry, TestReport
-from pistage.core import limits
 from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import BYTES, JSON, TAR, By, PageOf, Route, summary
 from pistage.master.api.files.content import send_archive, send_part
 from pistage.master.api.files.shown import shown_path
 from pistage.master.api.files.tickets import FileTickets, holder_of
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.output.download import attachment
+from pistage.master.api.pagination import limit_in, page
 from pistage.master.files.storage import FileStorage
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries import artifact_queries, run_queries
 from pistage.master.state.queries.artifact_queries import StoredArtifact
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 from pistage.wire.bundles import BundleEntry
 
 ENTRIES_MAX: Final = 10_000  # in an answer
@@ -36,11 +34,9 @@ _KINDS: Final = ("file", "directory", "link")
 _SLASHES: Final = 8  # before the path: /api/v1/runs/ID/artifacts/TASK/NAME/PATH
 
 
-class ArtifactHandlers(Mutable, kw_only=False):
+class ArtifactHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/runs/{id}/artifacts."""
 
-    replica: Replica
-    callers: Callers
     files: FileStorage
     tickets: FileTickets
 
@@ -48,14 +44,12 @@ class ArtifactHandlers(Mutable, kw_only=False):
     @summary("""List the artifacts of a run, in the order of its tasks, with files, size, and until when they are
     kept. `kept_until` is null for those that stay as long as the output of the run.""")
     async def list(self, request: web.Request) -> web.Response:
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
             found = await artifact_queries.artifacts(snapshot, run_id, _cursor_in(request), limit + 1)
-            applied_index = await snapshot.applied_index()
-        last = found[limit - 1] if len(found) > limit else None
-        cursor = None if last is None else f"{last.position}.{last.name}"
-        return http.answer({"items": list(map(_view, found[:limit])), "next": cursor, "applied_index": applied_index})
+            cursor = f"{found[limit - 1].position}.{found[limit - 1].name}" if len(found) > limit else None
+            return await page(snapshot, list(map(_view, found[:limit])), cursor)
 
     @Route(
         "GET",
@@ -90,10 +84,10 @@ class ArtifactHandlers(Mutable, kw_only=False):
         number, first = _place_in(request)
         root = await self.files.reader.root(artifact.bundle)
         entries = await self.files.reader.entries(root, number) if number < len(root.entries) else []
-        page = entries[first : first + ENTRIES_MAX]
+        part = entries[first : first + ENTRIES_MAX]
         cursor = f"{number}.{first + ENTRIES_MAX}" if first + ENTRIES_MAX < len(entries) else f"{number + 1}.0"
         is_last = cursor.endswith(".0") and number + 1 >= len(root.entries)
-        text = await asyncio.to_thread(_listed, artifact, None if is_last else cursor, page)
+        text = await asyncio.to_thread(_listed, artifact, None if is_last else cursor, part)
         return web.Response(text=text, content_type="application/json")
 
     @Route(
@@ -138,8 +132,7 @@ class ArtifactHandlers(Mutable, kw_only=False):
     async def tests(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             items = await artifact_queries.test_reports(snapshot, await self.callers.run_of(request, snapshot))
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, items)
 
     def _shown_path(self, request: web.Request, artifact: StoredArtifact, path: str) -> str:
         holder = None  # older masters take no other, and as long as there is one the cluster has no users

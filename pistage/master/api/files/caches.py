@@ -13,24 +13,20 @@ from pistage.core import codec, limits
 from pistage.core.commands import RemoveCaches
 from pistage.core.machine.runs.cache_owners import APART
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.group.replica import Replica
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import limit_in, page
 from pistage.master.state.queries import file_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _KEY: Final = tuple[str, str, int, str, str, str, str, str, str]  # of a row, with which it begins
 _KEY_COLUMNS: Final = 9
 
 
-class CacheHandlers(Mutable, kw_only=False):
+class CacheHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/caches."""
-
-    replica: Replica
-    callers: Callers
 
     @Route(
         "GET",
@@ -43,7 +39,7 @@ class CacheHandlers(Mutable, kw_only=False):
     @summary("List caches by pipeline; ?pipeline= &repository= &ref=refs/heads/main &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         project, pipeline = self.callers.project_of(request), request.query.get("pipeline")
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         after = _after(request.query.get("cursor"))
         async with self.replica.reader.snapshot() as snapshot:
             rows = await file_queries.caches(
@@ -56,10 +52,8 @@ class CacheHandlers(Mutable, kw_only=False):
                 repository=request.query.get("repository"),
                 ref=request.query.get("ref"),
             )
-            applied_index = await snapshot.applied_index()
-        cursor = json.dumps(rows[limit - 1][:_KEY_COLUMNS]) if len(rows) > limit else None
-        items = [_view(row) for row in rows[:limit]]
-        return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
+            cursor = json.dumps(rows[limit - 1][:_KEY_COLUMNS]) if len(rows) > limit else None
+            return await page(snapshot, [_view(row) for row in rows[:limit]], cursor)
 
     @Route(
         "DELETE", "/api/v1/caches/{name}", Permission.EDITOR, By.LEADER, query="key ref", answers={200: RemovedCaches}

@@ -16,13 +16,11 @@ from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES
 from pistage.core.repositories.head_states import head_state_of
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views.repositories import badge_key
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries.repositories import head_queries
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _SVG: Final = "image/svg+xml"
 _COLOURS: Final[dict[State | None, str]] = {
@@ -42,11 +40,8 @@ _LABEL_CHARS_MAX: Final = 40
 _CHAR_PX, _MARGIN_PX = 7, 6
 
 
-class BadgeHandlers(Mutable, kw_only=False):
+class BadgeHandlers(ClientHandlers, kw_only=False):
     """The handler of /badges."""
-
-    replica: Replica
-    callers: Callers
 
     @Route(
         "GET",

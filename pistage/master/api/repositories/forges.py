@@ -19,10 +19,9 @@ from pistage.core.plans.secrets import SECRET_OF_FORGE
 from pistage.core.repositories.addresses import checked_url, refuse_unless_name
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
-from pistage.master.group.replica import Replica
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.store import SecretStore
@@ -31,16 +30,13 @@ from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EXPECTED: Final = '{"kind": "gitea", "url": "https://git.example.org", "token": text}'
 
 
-class ForgeHandlers(Mutable, kw_only=False):
+class ForgeHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/forges."""
 
-    replica: Replica
-    callers: Callers
     secrets: SecretStore
     remotes: Remotes
 

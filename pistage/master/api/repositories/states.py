@@ -9,28 +9,22 @@ from typing import Final
 from aiohttp import web
 
 from pistage.api_types.repository_states import RepositoryDelivery, RepositoryHead, RepositoryState
-from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import answer_page, limit_in, page
 from pistage.master.api.views.repositories import HEAD_KINDS, RepositoryView
-from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories import head_queries
 from pistage.master.web import browser, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _LAST: Final = (1 << 63) - 1  # no time and no number of the state is greater
 _HEAD_CURSOR: Final = re.compile(r"(?P<at>[0-9]{1,18})-(?P<ref>refs/.+)", re.DOTALL)
 
 
-class RepositoryStateHandlers(Mutable, kw_only=False):
+class RepositoryStateHandlers(ClientHandlers, kw_only=False):
     """The handlers that read under /api/v1/repositories."""
-
-    replica: Replica
-    callers: Callers
 
     @Route(
         "GET",
@@ -70,15 +64,14 @@ class RepositoryStateHandlers(Mutable, kw_only=False):
     @summary("""List branches, or by ?kind= (branch, tag or pull_request) other heads, the last moved first, each with
     the newest run of each file; &limit= &cursor=.""")
     async def heads(self, request: web.Request) -> web.Response:
-        kind, limit, after = request.query.get("kind", "branch"), _limit_in(request), _head_cursor_in(request)
+        kind, limit, after = request.query.get("kind", "branch"), limit_in(request), _head_cursor_in(request)
         if kind not in HEAD_KINDS:
             raise PistageError(Code.USAGE, f"kind: expected one of {', '.join(HEAD_KINDS)}, got {kind[:50]!r}")
         async with self.replica.reader.snapshot() as snapshot:
             view = await self._named(request, snapshot)
             rows = await head_queries.heads(snapshot, view.row["id"], HEAD_KINDS[kind], after, limit + 1)
             cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['ref']}" if len(rows) > limit else None
-            page = {"items": await view.heads(rows[:limit]), "next": cursor}
-            return http.answer(page | {"applied_index": await snapshot.applied_index()})
+            return await page(snapshot, await view.heads(rows[:limit]), cursor)
 
     @Route(
         "GET",
@@ -90,13 +83,12 @@ class RepositoryStateHandlers(Mutable, kw_only=False):
     )
     @summary("List the last deliveries, the newest first, with their runs or why they made none; ?limit= &cursor=.")
     async def deliveries(self, request: web.Request) -> web.Response:
-        limit, before = _limit_in(request), http.number_in(request, "cursor", _LAST)
+        limit, before = limit_in(request), http.number_in(request, "cursor", _LAST)
         async with self.replica.reader.snapshot() as snapshot:
             view = await self._named(request, snapshot)
             rows = await head_queries.deliveries(snapshot, view.row["id"], before, limit + 1)
             cursor = str(rows[limit - 1]["number"]) if len(rows) > limit else None
-            page = {"items": await view.deliveries(rows[:limit]), "next": cursor}
-            return http.answer(page | {"applied_index": await snapshot.applied_index()})
+            return await page(snapshot, await view.deliveries(rows[:limit]), cursor)
 
     async def _named(self, request: web.Request, snapshot: Snapshot) -> RepositoryView:
         name = request.match_info["name"]
@@ -109,10 +101,6 @@ class RepositoryStateHandlers(Mutable, kw_only=False):
         is_public = self.callers.projects[self.callers.project_of(request)].is_public
         public_url = browser.url_of(request) if browser.has_public_url(request) else ""
         return RepositoryView(snapshot, row, is_public, public_url)
-
-
-def _limit_in(request: web.Request) -> int:
-    return http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
 
 
 def _head_cursor_in(request: web.Request) -> tuple[int, str]:

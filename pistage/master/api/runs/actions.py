@@ -28,11 +28,10 @@ from pistage.core.definition import ActionText, about
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import DEFINITION, JSON, YAML, By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.run_warnings import without_missing_secrets
 from pistage.master.api.views.runs import plan_view
-from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
 from pistage.master.secrets.given import GivenValues
 from pistage.master.state.database import Snapshot
@@ -41,14 +40,12 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import predefined_actions
-from pistage.value import Mutable, field
+from pistage.value import field
 
 
-class ActionHandlers(Mutable, kw_only=False):
+class ActionHandlers(ClientHandlers, kw_only=False):
     """Handlers of /api/v1/actions, /api/v1/lint, /api/v1/plan and /api/v1/schema."""
 
-    replica: Replica
-    callers: Callers
     given_values: GivenValues
     planner: Planner
     _about: dict[str, str] = field(default_factory=dict)  # by SHA-256

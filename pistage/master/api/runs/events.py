@@ -9,27 +9,23 @@ from aiohttp import web
 from pistage.api_types.runs import RunEvent
 from pistage.core import limits
 from pistage.master.api import visitors
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import EVENTS, JSON, By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.output.request import last_run_event
 from pistage.master.api.output.streaming import SlicedResponse
-from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.master.state.signals import Signals
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EVENTS_AT_ONCE = 256
 
 
-class EventHandlers(Mutable, kw_only=False):
+class EventHandlers(ClientHandlers, kw_only=False):
     """The handler of /api/v1/runs/{id}/events."""
 
-    replica: Replica
-    callers: Callers
     run_signals: Signals
 
     @Route(

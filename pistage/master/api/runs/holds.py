@@ -9,24 +9,19 @@ from aiohttp import web
 from pistage.api_types.requests.runs import ResumeBody
 from pistage.api_types.runs import Run
 from pistage.core.commands import ResumeTask
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers, answer_run
 from pistage.master.api.request_keys import digest_of_request
 from pistage.master.api.views import runs
-from pistage.master.group.replica import Replica
-from pistage.master.state.queries import run_queries
-from pistage.master.web import bodies, http
+from pistage.master.web import bodies
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EXPECTED: Final = '{"task": name, "step": id, "fail": false}'
 
 
-class HoldHandlers(Mutable, kw_only=False):
+class HoldHandlers(ClientHandlers, kw_only=False):
     """The handler of /api/v1/runs/{id}/resume."""
 
-    replica: Replica
-    callers: Callers
     why_waiting: runs.WhyWaiting
 
     @Route(
@@ -42,13 +37,10 @@ class HoldHandlers(Mutable, kw_only=False):
     With {"fail": true} they fail now. 409 if none is held. A repeated Idempotency-Key changes nothing.""")
     async def resume(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ResumeBody, expected=_EXPECTED)
-        async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
-            await run_queries.refuse_unless_task(snapshot, run_id, sent.task)
+        run_id = await self.find_run(request, sent.task)
         owner = self.callers.owner_of(request)
         key = digest_of_request(request, owner, sent.task, sent.step or "", sent.fail)
         await self.replica.propose(
             ResumeTask(run_id=run_id, task=sent.task, step=sent.step, is_failed=sent.fail, owner=owner, request_key=key)
         )
-        async with self.replica.reader.snapshot() as snapshot:
-            return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting), status=202)
+        return await answer_run(self.replica, run_id, self.why_waiting, status=202)

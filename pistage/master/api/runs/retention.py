@@ -13,25 +13,22 @@ from pistage.core.commands import DeleteRetention, PinRun, PutRetention, RemoveR
 from pistage.core.retention import ALL_PIPELINES, Drop, Kept
 from pistage.errors import Code, PistageError
 from pistage.master.agents.cleanup import Cleanup
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.pagination import page
 from pistage.master.api.run_warnings import unknown_pipelines
 from pistage.master.api.views import runs
-from pistage.master.group.replica import Replica
 from pistage.master.output.retention import OutputRetention
 from pistage.master.state.queries import retention_queries, run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EXPECTED = '{"age_s": seconds or null, "bytes_max": bytes or null, "runs_max": number of runs or null}'
 
 
-class RetentionHandlers(Mutable, kw_only=False):
+class RetentionHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/retention, and of pins."""
 
-    replica: Replica
-    callers: Callers
     retention: OutputRetention
     cleanup: Cleanup
     why_waiting: runs.WhyWaiting
@@ -47,8 +44,7 @@ class RetentionHandlers(Mutable, kw_only=False):
             items = [
                 _view(settings, pipeline, await retention_queries.usage(snapshot, pipeline)) for pipeline in pipelines
             ]
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, items)
 
     @Route(
         "PUT",
@@ -111,14 +107,12 @@ class RetentionHandlers(Mutable, kw_only=False):
         return await self._set_pin(request, is_pinned=False)
 
     async def _set_pin(self, request: web.Request, *, is_pinned: bool) -> web.Response:
-        async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
+        run_id = await self.find_run(request)
         owner = self.callers.owner_of(request)
         await self.replica.propose(PinRun(run_id=run_id, is_pinned=is_pinned, owner=owner))
         if not is_pinned:
             self.retention.wake()
-        async with self.replica.reader.snapshot() as snapshot:
-            return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting))
+        return await answer_run(self.replica, run_id, self.why_waiting)
 
 
 def _name_in(request: web.Request) -> str:

@@ -29,17 +29,19 @@ from pistage.core.commands import (
 from pistage.core.definition import Finding
 from pistage.core.limits import PRIORITY_MAX
 from pistage.core.model import State
+from pistage.core.partial_retry import kept_when_retrying_failed, kept_when_retrying_from
 from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import DEFINITION, By, PageOf, Route, summary
+from pistage.master.api.handlers import answer_run
 from pistage.master.api.leader_proxy import fetch_from_leader
 from pistage.master.api.masters import Masters
+from pistage.master.api.pagination import limit_in, page
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.request_keys import idempotency_key
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, without_missing_secrets
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
-from pistage.master.api.runs.retries import parse_retry, tasks_to_keep
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
 from pistage.master.api.runs.sources import load_scheduled_submission
 from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
@@ -51,11 +53,13 @@ from pistage.master.planning.runners import hold_needs_editor
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.given import GivenValues
 from pistage.master.secrets.store import SecretStore
+from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.value import Frozen, Mutable, replace
 
+_EXPECTED_RETRY = '{"failed": true}, {"from": task}, or nothing for the whole run'
 _PIPELINES_MAX: Final = 100
 _LAST_RUNS, _LAST_RUNS_MAX = 20, 100
 
@@ -304,14 +308,9 @@ class RunHandlers(Mutable, kw_only=False):
     &repository= &branch= &tag= &commit= &pull_request= &event=.""")
     async def list(self, request: web.Request) -> web.Response:
         wanted = run_filter_in(request, self.callers.project_of(request))
+        limit, cursor = limit_in(request), request.query.get("cursor")
         async with self.replica.reader.snapshot() as snapshot:
-            page = await list_runs(
-                snapshot,
-                wanted,
-                limit=http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX),
-                cursor=request.query.get("cursor"),
-            )
-        return http.answer(page)
+            return http.answer(await list_runs(snapshot, wanted, limit=limit, cursor=cursor))
 
     @Route(
         "GET", "/api/v1/pipelines", Permission.VISITOR, By.READ, query="name last", answers={200: PageOf(PipelineRuns)}
@@ -323,9 +322,7 @@ class RunHandlers(Mutable, kw_only=False):
             raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} of them, got {len(names)}")
         last = http.number_in(request, "last", _LAST_RUNS, least=1, most=_LAST_RUNS_MAX)
         async with self.replica.reader.snapshot() as snapshot:
-            items = await last_runs(snapshot, self.callers.project_of(request), names, last)
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, await last_runs(snapshot, self.callers.project_of(request), names, last))
 
     @Route("GET", "/api/v1/runs/{id}", Permission.VISITOR, By.READ, query="task", answers={200: Run, 304: None})
     @summary("""Show a run with its tasks, attempts and steps; {id} may be a prefix of the id, or name#number. With
@@ -382,7 +379,7 @@ class RunHandlers(Mutable, kw_only=False):
             if task is None
             else CancelTask(at=at, run_id=run_id, task=task, owner=owner, reason=reason, is_final=is_final)
         )
-        return await self._answer_run_now(run_id, status=202)
+        return await answer_run(self.replica, run_id, self.why_waiting, status=202)
 
     @Route(
         "POST",
@@ -408,8 +405,28 @@ class RunHandlers(Mutable, kw_only=False):
                     f"{again} runs it again, as a new run; the priority of that one can be changed while it waits"
                 )
             raise
-        return await self._answer_run_now(run_id, status=200)
+        return await answer_run(self.replica, run_id, self.why_waiting)
 
-    async def _answer_run_now(self, run_id: str, *, status: int) -> web.Response:
-        async with self.replica.reader.snapshot() as snapshot:
-            return http.answer(await runs.show_run(snapshot, run_id, self.why_waiting), status=status)
+
+def parse_retry(body: bytes) -> RetryBody:
+    """Parse the body of a retry. PistageError `invalid` says what was expected."""
+    sent = bodies.parse(body, RetryBody, expected=_EXPECTED_RETRY)
+    if sent.failed and sent.start is not None:
+        raise PistageError(
+            Code.INVALID, "expected one of failed and from", hint="with from, what failed is tried again as well"
+        )
+    return sent
+
+
+async def tasks_to_keep(snapshot: Snapshot, run_id: str, sent: RetryBody) -> tuple[str, ...]:
+    """The tasks that the retry keeps. PistageError if the run has not ended, or if nothing is left to run again."""
+    ended = await run_queries.run_to_retry(snapshot, run_id)
+    if not State(ended.state).is_terminal:
+        raise PistageError(
+            Code.CONFLICT,
+            f"{ended.title} is {ended.state}: only a run that has ended is retried",
+            hint=f"wait for it, or cancel it first: pistage cancel '{ended.title}'",
+        )
+    if sent.start is not None:
+        return kept_when_retrying_from(ended.tasks, sent.start)
+    return kept_when_retrying_failed(ended.tasks) if sent.failed else ()

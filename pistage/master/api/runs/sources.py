@@ -20,8 +20,8 @@ from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.values.parameters import from_stored
 from pistage.core.values.structures import INSIDE
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views.git import facts_view
 from pistage.master.group.replica import Replica
 from pistage.master.planning.commits import Refresh, refusal_of_schedule, scheduled_submission
@@ -31,14 +31,11 @@ from pistage.master.state.queries.access import dependent_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import examples
-from pistage.value import Mutable
 
 
-class SourceHandlers(Mutable, kw_only=False):
+class SourceHandlers(ClientHandlers, kw_only=False):
     """Handlers of /api/v1/examples and of the `source` of runs and schedules."""
 
-    replica: Replica
-    callers: Callers
     planner: Planner
 
     @Route(

@@ -10,26 +10,21 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.api_types.statistics import PipelineDetails, PipelineStatistics
-from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import limit_in
 from pistage.master.api.views import statistics as views
-from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import statistics_queries as queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _LAST, _LAST_MAX = 30, 100
 
 
-class StatisticsHandlers(Mutable, kw_only=False):
+class StatisticsHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/statistics."""
-
-    replica: Replica
-    callers: Callers
 
     @Route(
         "GET",
@@ -43,7 +38,7 @@ class StatisticsHandlers(Mutable, kw_only=False):
     rate of success, usual duration and wait, and next time; &name_part= &limit= &cursor=.""")
     async def list(self, request: web.Request) -> web.Response:
         project, after = self.callers.project_of(request), request.query.get("cursor", "")
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         last, part = _last_in(request), request.query.get("name_part", "")
         async with self.replica.reader.snapshot() as snapshot:
             names = await queries.pipelines(snapshot, project, after, limit + 1, name_part=part)

@@ -18,26 +18,23 @@ from pistage.core.model import State
 from pistage.core.scheduler import Explanation
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.sessions import Sessions
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views import runs
 from pistage.master.api.views.background_steps import background_steps
-from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import hold_queries, run_queries, task_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Frozen, Mutable
+from pistage.value import Frozen
 
 _TASKS_MAX: Final = 100  # each lists every agent; ?task= shows any other
 
 
-class WhyHandlers(Mutable, kw_only=False):
+class WhyHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/runs/{id}/why."""
 
-    replica: Replica
-    callers: Callers
     dispatcher: Dispatcher
     sessions: Sessions
 

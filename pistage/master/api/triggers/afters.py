@@ -6,22 +6,17 @@ from aiohttp import web
 
 from pistage.api_types.triggers import FollowingDefinition
 from pistage.core.commands import DeleteAfter
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
 from pistage.master.api.views.triggers import rule_view, show_rule
-from pistage.master.group.replica import Replica
 from pistage.master.state.queries import after_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 
-class AfterHandlers(Mutable, kw_only=False):
+class AfterHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/afters."""
-
-    replica: Replica
-    callers: Callers
 
     @Route(
         "GET",

@@ -29,10 +29,10 @@ from pistage.core.notices import (
 )
 from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import page
 from pistage.master.api.views import runs
-from pistage.master.group.replica import Replica
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import notification_queries
@@ -42,18 +42,15 @@ from pistage.master.triggers.notifier import Notifier, sample_notice
 from pistage.master.web import bodies, http
 from pistage.master.web.outbound import OutboundHttp
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EXPECTED: Final = (
     '{"url": "https://…", "on": ["failed", …], "pipelines": [names] or null, "body", "headers", "secret"}'
 )
 
 
-class NoticeHandlers(Mutable, kw_only=False):
+class NoticeHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/notices, and of the notices of a run."""
 
-    replica: Replica
-    callers: Callers
     credentials: Credentials
     outbound_http: OutboundHttp
     notifier: Notifier
@@ -65,8 +62,7 @@ class NoticeHandlers(Mutable, kw_only=False):
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
             items = [await _view(snapshot, row) for row in await notification_queries.receivers(snapshot, project)]
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, items)
 
     @Route(
         "PUT", "/api/v1/notices/{name}", Permission.EDITOR, By.LEADER, body=ReceiverBody, answers={200: ReceiverAnswer}
@@ -140,9 +136,7 @@ class NoticeHandlers(Mutable, kw_only=False):
     async def of_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
-            items = await runs.notices_of(snapshot, run_id)
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, await runs.notices_of(snapshot, run_id))
 
 
 async def _stop_reason(snapshot: Snapshot, row: Row) -> str:

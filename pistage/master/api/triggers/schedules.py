@@ -12,38 +12,33 @@ from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.triggers import ScheduleBody
 from pistage.api_types.triggers import CrontabTimes, Fire
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
-from pistage.core import limits
 from pistage.core.commands import DeleteSchedule, EnableSchedule, PutSchedules
 from pistage.core.cron import Schedule, parse_cron, remarks_on
 from pistage.core.definition import Finding, parse_schedule
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.readers.schedules import DROPS_TIMES, ODD_STEP, dropped_times
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import answer_page, limit_in
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets
 from pistage.master.api.triggers.replacements import changes_by
 from pistage.master.api.triggers.setup import new_schedule
 from pistage.master.api.views.triggers import WITHOUT_DOCUMENT, fire_view, next_times, schedule_view, show_schedule
-from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.given import GivenValues
 from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _NEXT_MAX: Final = 100
 _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": "0 2 * * *", …}}'
 
 
-class ScheduleHandlers(Mutable, kw_only=False):
+class ScheduleHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/schedules."""
 
-    replica: Replica
-    callers: Callers
     given_values: GivenValues
     planner: Planner
 
@@ -77,7 +72,7 @@ class ScheduleHandlers(Mutable, kw_only=False):
     @summary("List the past times of a schedule, the latest first: ran, skipped, missed or failed; ?limit= &cursor=.")
     async def fires(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        limit = http.number_in(request, "limit", limits.PAGE_DEFAULT, least=1, most=limits.PAGE_MAX)
+        limit = limit_in(request)
         before = http.number_in(request, "cursor", schedule_queries.END_OF_TIME, least=0)
         async with self.replica.reader.snapshot() as snapshot:
             row = await schedule_queries.schedule(snapshot, project, name)

@@ -30,12 +30,11 @@ from pistage.core.triggers.webhooks import parse_webhook
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import from_stored, to_stored
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
 from pistage.master.api.run_warnings import missing_receivers
 from pistage.master.api.views.triggers import run_reference
-from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
@@ -45,17 +44,15 @@ from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 _EXPECTED: Final = '{"action": name or "definition": text, "inputs": {"tag": "release.tag_name", …}}'
 _DELIVERIES_SHOWN: Final = 20
 
 
-class WebhookHandlers(Mutable, kw_only=False):
+class WebhookHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/webhooks."""
 
-    replica: Replica
-    callers: Callers
     credentials: Credentials
     given_values: GivenValues
     planner: Planner

@@ -4,25 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from sqlite3 import Row
 from typing import Any
 
 from pistage.api_types.approvals import Approval
 from pistage.api_types.explanations import AttemptHead
-from pistage.api_types.runs import Attempt, ConcurrencyGroup, NoticeOfRun, PlannedStep, Run, RunHead, StartedBy, Step
+from pistage.api_types.runs import (
+    Attempt,
+    ConcurrencyGroup,
+    NoticeOfRun,
+    PlannedStep,
+    Run,
+    RunHead,
+    ShownUsage,
+    StartedBy,
+    Step,
+)
 from pistage.api_types.runs import Task as TaskAnswer
 from pistage.core import codec
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
-from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.plan import Plan, Resources, Task
 from pistage.core.plans.resolved_tasks import with_late_values
 from pistage.core.plans.shared_parameters import plan_for_display
+from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.master.api import visitors
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
-from pistage.master.api.views.usage import usage_by_step
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, hold_queries, notification_queries, run_queries, task_queries
 from pistage.master.state.queries.artifact_queries import counts_of_tests
@@ -111,9 +122,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
-    run = Run()
-    run.update(run_head(row) | {"git": git_view(row["git"], with_message=True)})
-    return run | {"tasks": tasks, "notices": notices, "applied_index": row["applied_index"]}
+    body = Run(tasks=tasks, notices=notices, applied_index=row["applied_index"])
+    return {**run_head(row), "git": git_view(row["git"], with_message=True), **body}
 
 
 async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:
@@ -293,3 +303,36 @@ def _step(row: Row | None, attempt_state: str) -> Step:
 def plan_view(plan: Plan) -> Any:
     """A plan in JSON, without credentials."""
     return codec.to_jsonable(Plan, plan_for_display(plan))
+
+
+def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> dict[str, ShownUsage]:
+    """The usage of each step that was measured, by its id."""
+    measured = {
+        step_id: StepUsage(cpu_ms=row["cpu_ms"], memory_bytes=row["memory_bytes"])
+        for step_id, row in steps.items()
+        if row["cpu_ms"] is not None and row["started_at"] is not None
+    }
+    if not measured:
+        return {}
+    of_context = {context.id: context.resources for context in spec.contexts}
+    reserved = {step.id: of_context[step.context] for step in spec.steps() if step.id in measured}
+    loads = {step_id: StepLoad.of(measured[step_id], _ran_ms(steps[step_id])) for step_id in reserved}
+    most: dict[Resources, StepLoad] = defaultdict(StepLoad)
+    for step_id, resources in reserved.items():
+        most[resources] = most[resources].or_more(loads[step_id])
+    is_whole = attempt_state == State.SUCCEEDED  # else a step that needs more may not have run
+    return {
+        step_id: {
+            "cpu_s": measured[step_id].cpu_ms / 1000,
+            "memory_bytes": measured[step_id].memory_bytes,
+            "cpus_reserved": resources.cpus_milli and resources.cpus_milli / 1000,
+            "memory_reserved_bytes": resources.memory_bytes,
+            "hint": usage_hint(loads[step_id], resources, most[resources] if is_whole else None),
+        }
+        for step_id, resources in reserved.items()
+    }
+
+
+def _ran_ms(step: Row) -> int:
+    """For how long a step that has ended ran: while it is held it uses no processor."""
+    return int(step["finished_at"] - step["started_at"] - (step["held_ms"] or 0))

@@ -141,9 +141,7 @@ def keys_of(kind: Any, owner: str) -> Callable[[], str]:
     def made() -> str:
         rows = []
         for key, field in kind.model_fields.items():
-            default = (
-                "~/.local/share/pistage" if (kind, key) == (ClientConfig, "data_dir") else _default(kind, key)
-            )
+            default = "~/.local/share/pistage" if (kind, key) == (ClientConfig, "data_dir") else _default(kind, key)
             rows.append((code(key), code(default) if default else "", cell(sentence(field.description))))
         return table((f"{owner} key", "default", "is"), *rows)
 

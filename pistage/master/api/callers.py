@@ -58,16 +58,21 @@ class Callers(Frozen):
         caller = self.caller_of(request)
         return caller.role_in(project_named(request, caller)) is None
 
-    async def run_of(self, request: web.Request, snapshot: Snapshot, reference: str | None = None) -> str:
+    async def run_of(
+        self, request: web.Request, snapshot: Snapshot, reference: str | None = None, *, task: str | None = None
+    ) -> str:
         """The id of the run in `reference`, else in the path. PistageError `not_found`, also in another project.
 
         An operator in `default` finds the runs of all projects. From here on the request is in that of the run.
+        With `task`, the run must have a task of that name.
         """
         project = self.project_of(request)
         is_anywhere = project == DEFAULT_PROJECT and self.caller_of(request).is_operator
         run_id, request[PROJECT_OF_RUN] = await run_queries.find_run(
             snapshot, request.match_info["id"] if reference is None else reference, project, is_anywhere=is_anywhere
         )
+        if task is not None:
+            await run_queries.refuse_unless_task(snapshot, run_id, task)
         return run_id
 
     def require(self, request: web.Request, needed: Permission) -> None:

@@ -7,7 +7,6 @@ from aiohttp import web
 from pistage.master.api.callers import Callers
 from pistage.master.api.views.runs import WhyWaiting, show_run
 from pistage.master.group.replica import Replica
-from pistage.master.state.queries import run_queries
 from pistage.master.web import http
 from pistage.value import Mutable
 
@@ -17,14 +16,6 @@ class ClientHandlers(Mutable, kw_only=False):
 
     replica: Replica
     callers: Callers
-
-    async def find_run(self, request: web.Request, task: str | None = None) -> str:
-        """The id of the run in the path. PistageError `not_found`, also if it has no such `task`."""
-        async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
-            if task is not None:
-                await run_queries.refuse_unless_task(snapshot, run_id, task)
-        return run_id
 
 
 async def answer_run(replica: Replica, run_id: str, why_waiting: WhyWaiting, *, status: int = 200) -> web.Response:

@@ -92,8 +92,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
     async def decide(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ApprovalBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
-            await run_queries.refuse_unless_task(snapshot, run_id, sent.task)
+            run_id = await self.callers.run_of(request, snapshot, task=sent.task)
             task = await approval_queries.planned_task(snapshot, run_id, sent.task)
         command = DecideApproval(
             run_id=run_id,

@@ -37,7 +37,8 @@ class HoldHandlers(ClientHandlers, kw_only=False):
     With {"fail": true} they fail now. 409 if none is held. A repeated Idempotency-Key changes nothing.""")
     async def resume(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ResumeBody, expected=_EXPECTED)
-        run_id = await self.find_run(request, sent.task)
+        async with self.replica.reader.snapshot() as snapshot:
+            run_id = await self.callers.run_of(request, snapshot, task=sent.task)
         owner = self.callers.owner_of(request)
         key = digest_of_request(request, owner, sent.task, sent.step or "", sent.fail)
         await self.replica.propose(

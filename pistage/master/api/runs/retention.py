@@ -107,7 +107,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         return await self._set_pin(request, is_pinned=False)
 
     async def _set_pin(self, request: web.Request, *, is_pinned: bool) -> web.Response:
-        run_id = await self.find_run(request)
+        async with self.replica.reader.snapshot() as snapshot:
+            run_id = await self.callers.run_of(request, snapshot)
         owner = self.callers.owner_of(request)
         await self.replica.propose(PinRun(run_id=run_id, is_pinned=is_pinned, owner=owner))
         if not is_pinned:

@@ -330,9 +330,7 @@ class RunHandlers(Mutable, kw_only=False):
     async def show(self, request: web.Request) -> web.Response:
         task_name = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
-            if task_name is not None:
-                await run_queries.refuse_unless_task(snapshot, run_id, task_name)
+            run_id = await self.callers.run_of(request, snapshot, task=task_name)
             run = await runs.show_run(snapshot, run_id, self.why_waiting, task_name=task_name)
         queued = {task["name"]: task for task in run["tasks"] if task["state"] == State.QUEUED}
         if queued and (leaders_view := await fetch_from_leader(self.masters, request)) is not None:
@@ -348,12 +346,12 @@ class RunHandlers(Mutable, kw_only=False):
     @summary("""Show the plan that the run executes, with credentials replaced by stars. With ?task= only that task;
     for a leg, its matrix.""")
     async def plan(self, request: web.Request) -> web.Response:
+        task = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
-            if (task := request.query.get("task")) is None:
+            run_id = await self.callers.run_of(request, snapshot, task=task)
+            if task is None:
                 plan = await run_queries.plan_of(snapshot, run_id)
             else:
-                await run_queries.refuse_unless_task(snapshot, run_id, task)
                 plan = await run_queries.plan_of_task(snapshot, run_id, task)
         return http.answer({"plan": plan_view(plan)})
 
@@ -367,9 +365,7 @@ class RunHandlers(Mutable, kw_only=False):
         task = request.query.get("task")
         refuse_in_body(await http.read_body(request), ("task", "step"), "one task is cancelled by ?task=NAME")
         async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
-            if task is not None:
-                await run_queries.refuse_unless_task(snapshot, run_id, task)
+            run_id = await self.callers.run_of(request, snapshot, task=task)
         at, owner = wire.now_ms(), self.callers.owner_of(request)
         reason = request.query.get("reason", "")[: limits.REASON_CHARS_MAX] or f"cancelled by {owner}"
         # The first version of commands has no `is_final`: there, agents alone limit the time for cleanup.

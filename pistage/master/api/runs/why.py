@@ -43,9 +43,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
     async def why(self, request: web.Request) -> web.Response:
         name = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
-            run_id = await self.callers.run_of(request, snapshot)
-            if name is not None:
-                await run_queries.refuse_unless_task(snapshot, run_id, name)
+            run_id = await self.callers.run_of(request, snapshot, task=name)
             head = await run_queries.head(snapshot, run_id)
             facts = await _read_facts(snapshot, head)
             in_background = await background_steps(snapshot, run_id)

@@ -93,3 +93,15 @@ def test_a_number_that_keeps_its_spelling_is_stored_as_a_number() -> None:
 def test_a_damaged_row_is_an_error_of_ours(text: object) -> None:
     with pytest.raises(PistageError, match="not a valid Task"):
         codec.from_json(Task, text)
+
+
+def test_inherited_fields_are_compared_too() -> None:
+    class Base(Frozen):
+        name: str
+
+    class Noted(Base, not_compared="note"):
+        line: int
+        note: str
+
+    assert Noted(name="a", line=1, note="x") == Noted(name="a", line=1, note="y")
+    assert Noted(name="a", line=1, note="x") != Noted(name="b", line=1, note="x")

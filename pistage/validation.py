@@ -10,6 +10,7 @@ import json
 import math
 import operator
 import re
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import EnumType
@@ -161,7 +162,7 @@ def validated_json(kind: type[T], text: str | bytes) -> T:
     """The same for JSON."""
     try:
         given = msgspec.json.decode(text)
-    except (ValueError, RecursionError):
+    except (msgspec.DecodeError, ValueError, RecursionError):  # in msgspec 0.20 the first is no ValueError
         raise InvalidValueError("expected JSON") from None
     return validated(kind, given)
 
@@ -237,6 +238,8 @@ def _read_plain(hint: Any, is_lax: bool, given: Any) -> Any:
         given = _from_text(hint, given)
     if not isinstance(given, bool):  # msgspec takes no subclass of a number, such as one that keeps its spelling
         given = int(given) if isinstance(given, int) else float(given) if isinstance(given, float) else given
+    if hint is float and isinstance(given, int) and abs(given) > sys.float_info.max:  # msgspec 0.20 fails at it
+        raise InvalidValueError("expected a finite number")
     try:
         value = msgspec.convert(given, hint)
     except msgspec.ValidationError as error:

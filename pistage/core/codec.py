@@ -51,7 +51,7 @@ def from_json(kind: Any, text: str | bytes) -> Any:
     """Read what `to_json` wrote; PistageError `internal` if it is not valid any more."""
     try:
         return msgspec.json.decode(text, type=_readable(kind), strict=False)
-    except (ValueError, TypeError, RecursionError) as error:  # also of text that is not UTF-8, or no text
+    except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:  # also if it is not UTF-8, or no text
         raise _refusal(kind, error, Code.INTERNAL) from None
 
 

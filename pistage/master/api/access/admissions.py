@@ -6,7 +6,7 @@ import asyncio
 import json
 import secrets
 from sqlite3 import Row
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from aiohttp import web
 
@@ -23,6 +23,7 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.known_projects import refuse_unknown_projects
 from pistage.master.api.masters import Masters
+from pistage.master.api.pagination import page
 from pistage.master.group.clock import MasterClock
 from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
@@ -33,9 +34,6 @@ from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of
-
-if TYPE_CHECKING:
-    pass
 
 _SECRET_BYTES: Final = 32
 
@@ -89,8 +87,10 @@ class AdmissionHandlers(Mutable, kw_only=False):
         masters = tuple(url for member in members if (url := self.masters.url_of(member)))
         invitation = Invitation(masters=masters, authority=self.authority, secret=secret)
         ends_at = rfc3339(int(str(made["ends_at"])))
-        about = {"id": command.digest[:ID_CHARS], "agents": sent.agents, "expires_at": ends_at}
-        return http.answer({"line": invitation.line()} | about, status=201)
+        short_id = command.digest[:ID_CHARS]
+        return http.answer(
+            AgentToken(line=invitation.line(), id=short_id, agents=sent.agents, expires_at=ends_at), status=201
+        )
 
     def _maker_of(self, request: web.Request) -> str:
         """The digest of the credential of a request; "" for the cluster's token."""
@@ -116,9 +116,10 @@ class AdmissionHandlers(Mutable, kw_only=False):
             for digest, agent_id, name in await admission_queries.joined_agents(snapshot):
                 item = items.setdefault(digest, {"id": digest[:ID_CHARS], "is_open": False, "joined": []})
                 item["joined"].append({"id": agent_id, "name": name})
-            applied_index = await snapshot.applied_index()
-        shown = [item for item in items.values() if item["is_open"] or (item["joined"] and http.is_set(request, "all"))]
-        return http.answer({"items": shown, "next": None, "applied_index": applied_index})
+            shown = [
+                item for item in items.values() if item["is_open"] or (item["joined"] and http.is_set(request, "all"))
+            ]
+            return await page(snapshot, shown)
 
     @Route(
         "DELETE",
@@ -139,7 +140,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
         revoked: Any = (await self.replica.propose(command)).value["revoked"]
         for agent_id in revoked:
             self.sessions.drop(agent_id)
-        return http.answer({"id": wanted, "revoked": revoked})
+        return http.answer(RevokedInvitation(id=wanted, revoked=revoked))
 
     @Route("POST", JOIN_PATH, Permission.INVITATION, By.LEADER, body_bytes_max=limits.LOGIN_BODY_BYTES_MAX)
     @summary("Admit an agent that presents the secret of a join token.")
@@ -183,10 +184,10 @@ class AdmissionHandlers(Mutable, kw_only=False):
                 hint="give the cluster another token: see docs/concepts/security.md",
             )
         self.sessions.drop(agent_id)
-        return http.answer({"id": agent_id, "name": name})
+        return http.answer(RevokedAgent(id=agent_id, name=name))
 
 
-def _invitation(row: Row) -> dict[str, Any]:
+def _invitation(row: Row) -> ListedInvitation:
     return {
         "id": row["digest"][:ID_CHARS],
         "is_open": bool(row["is_open"]),

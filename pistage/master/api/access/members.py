@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from sqlite3 import Row
-from typing import Any
 
 from aiohttp import web
 
@@ -15,23 +14,20 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.token_rules import refuse_foreign_service
 from pistage.master.api.access.transfers import DependentTransfer, answer_dependents
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
-from pistage.master.group.replica import Replica
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import account_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 
-class MemberHandlers(Mutable, kw_only=False):
+class MemberHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/members."""
 
-    replica: Replica
-    callers: Callers
     # With defaults, for programs that were written against earlier releases.
     credentials: Credentials | None = None
     directory: Directory | None = None
@@ -113,7 +109,7 @@ class MemberHandlers(Mutable, kw_only=False):
             return web.Response(status=204) if left is None else http.answer(await _view(snapshot, left))
 
 
-async def _view(_: Snapshot, row: Row) -> dict[str, Any]:
+async def _view(_: Snapshot, row: Row) -> ProjectMember:
     by_hand, by_group = row["role_by_hand"], row["role_by_group"]
     is_by_group = by_group is not None and (by_hand is None or Role(by_group).includes(Role(by_hand)))
     return {

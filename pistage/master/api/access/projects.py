@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -13,18 +13,19 @@ from pistage.config.services import MasterConfig
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT, refuse_bad_project_name
 from pistage.core.commands import PutProject, RemoveProject
+from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.open_defaults import load_open_defaults
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.group.replica import Replica
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.pagination import page
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import project_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.caller import Caller
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 _EXPECTED: Final = (
     '{"is_public": boolean, "is_strict": boolean, "uses_shared_agents": boolean,'
@@ -33,11 +34,9 @@ _EXPECTED: Final = (
 _PURGES_MAX: Final = 10  # commands of one request, which must be answered within seconds
 
 
-class ProjectHandlers(Mutable, kw_only=False):
+class ProjectHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/projects."""
 
-    replica: Replica
-    callers: Callers
     directory: Directory
     settings: MasterConfig
 
@@ -48,9 +47,7 @@ class ProjectHandlers(Mutable, kw_only=False):
         await self.directory.until_current()
         names = sorted(name for name in self.directory.projects if caller.role_in(name) is not None)
         async with self.replica.reader.snapshot() as snapshot:
-            items = await self._views(snapshot, names, caller)
-            applied_index = await snapshot.applied_index()
-        return http.answer({"items": items, "next": None, "applied_index": applied_index})
+            return await page(snapshot, await self._views(snapshot, names, caller))
 
     @Route(
         "PUT",
@@ -110,7 +107,7 @@ class ProjectHandlers(Mutable, kw_only=False):
             if outcome.value["is_removed"]:
                 return web.Response(status=204)
             removed += len(outcome.dropped)
-        return http.answer({"runs_removed": removed}, status=202)
+        return http.answer(PurgedRuns(runs_removed=removed), status=202)
 
     @Route("GET", "/api/v1/strictness", Permission.ADMIN, By.READ, answers={200: Strictness})
     @summary("List what the permissive defaults leave open in the project, and what strictness does to each item.")
@@ -121,14 +118,19 @@ class ProjectHandlers(Mutable, kw_only=False):
             items = await load_open_defaults(snapshot, name)
         return http.answer(Strictness(is_strict=settings.is_strict, items=items))
 
-    async def _views(self, snapshot: Snapshot, names: Sequence[str], caller: Caller) -> Sequence[dict[str, Any]]:
-        settings, used = (
-            await project_queries.settings_of(snapshot, names),
-            await project_queries.use_of(snapshot, names),
-        )
+    async def _views(self, snapshot: Snapshot, names: Sequence[str], caller: Caller) -> Sequence[ListedProject]:
+        settings = await project_queries.settings_of(snapshot, names)
+        used = await project_queries.use_of(snapshot, names)
         return [
-            {"name": name, "role": caller.role_in(name), "is_configured": name in self.settings.projects}
-            | codec.to_plain(type(settings[name]), settings[name])
-            | {"used": used[name]}
+            {
+                "name": name,
+                "role": caller.role_in(name) or "",
+                "is_configured": name in self.settings.projects,
+                "is_public": settings[name].is_public,
+                "is_strict": settings[name].is_strict,
+                "uses_shared_agents": settings[name].uses_shared_agents,
+                "quota": codec.to_plain(Quota, settings[name].quota),
+                "used": used[name],
+            }
             for name in names
         ]

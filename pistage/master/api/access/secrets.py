@@ -26,6 +26,7 @@ from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
 from pistage.master.audit.handouts import handout_entries, refusal_noted
 from pistage.master.audit.trail import AuditTrail
@@ -132,11 +133,9 @@ class IssuerHandlers(Mutable, kw_only=False):
         return http.answer(await self.id_tokens.load_public_keys())
 
 
-class SecretHandlers(Mutable, kw_only=False, dict=True):
+class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     """Handlers under /api/v1/secrets."""
 
-    replica: Replica
-    callers: Callers
     settings: MasterConfig
     secrets: SecretStore
     planner: Planner
@@ -236,9 +235,9 @@ class SecretHandlers(Mutable, kw_only=False, dict=True):
     )
     @summary("Re-encrypt all secrets with a new data key, which the first key of cluster_key_file encrypts.")
     async def rotate_key(self, request: web.Request) -> web.Response:
-        return http.answer({"sealed": await self.secrets.rotate_key()})
+        return http.answer(SealedAnew(sealed=await self.secrets.rotate_key()))
 
-    async def _shown(self, project: str, name: str) -> dict[str, Any]:
+    async def _shown(self, project: str, name: str) -> ShownSecret:
         async with self.replica.reader.single() as snapshot:
             row = await secret_queries.listed_secret(snapshot, project, name)
             if row is None:
@@ -294,11 +293,11 @@ def _approver(text: str) -> str:
     return text
 
 
-async def _listed(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+async def _listed(snapshot: Snapshot, row: Row) -> ShownSecret:
     return _view(row) | {"suspended": await suspension_queries.suspended(snapshot, row["project"], secret=row["name"])}
 
 
-def _view(row: Row) -> dict[str, Any]:
+def _view(row: Row) -> ShownSecret:
     rule: SecretRule = codec.from_json(SecretRule, row["rule"])
     return {
         "name": row["name"],

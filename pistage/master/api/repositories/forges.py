@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from aiohttp import web
@@ -19,10 +19,9 @@ from pistage.core.plans.secrets import SECRET_OF_FORGE
 from pistage.core.repositories.addresses import checked_url, refuse_unless_name
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
-from pistage.master.group.replica import Replica
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.store import SecretStore
@@ -31,16 +30,13 @@ from pistage.master.state.queries.repositories import forge_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EXPECTED: Final = '{"kind": "gitea", "url": "https://git.example.org", "token": text}'
 
 
-class ForgeHandlers(Mutable, kw_only=False):
+class ForgeHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/forges."""
 
-    replica: Replica
-    callers: Callers
     secrets: SecretStore
     remotes: Remotes
 
@@ -133,7 +129,7 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
     return forge, ForgeCredentials(token=sent.token, app_key=sent.app_key, clone_token=sent.clone_token)
 
 
-async def _listed(_: Snapshot, row: Row) -> dict[str, Any]:
+async def _listed(_: Snapshot, row: Row) -> ListedForge:
     forge: Forge = codec.from_json(Forge, row["spec"])
     return {
         "name": row["name"],

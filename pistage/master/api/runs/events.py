@@ -3,34 +3,29 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from aiohttp import web
 
 from pistage.api_types.runs import RunEvent
 from pistage.core import limits
 from pistage.master.api import visitors
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import EVENTS, JSON, By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.output.request import last_run_event
 from pistage.master.api.output.streaming import SlicedResponse
-from pistage.master.group.replica import Replica
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.master.state.signals import Signals
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
 
 _EVENTS_AT_ONCE = 256
 
 
-class EventHandlers(Mutable, kw_only=False):
+class EventHandlers(ClientHandlers, kw_only=False):
     """The handler of /api/v1/runs/{id}/events."""
 
-    replica: Replica
-    callers: Callers
     run_signals: Signals
 
     @Route(
@@ -71,8 +66,8 @@ class EventHandlers(Mutable, kw_only=False):
         return await sender.end()
 
 
-async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[dict[str, Any]]:
+async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[RunEvent]:
     rows = await run_queries.events_after(snapshot, run_id, after, count)
     return [
-        {"id": row["id"], "kind": row["kind"], "at": rfc3339(row["at"])} | json.loads(row["fields"]) for row in rows
+        {"id": row["id"], "kind": row["kind"], "at": rfc3339(row["at"]), **json.loads(row["fields"])} for row in rows
     ]

@@ -20,8 +20,8 @@ from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.values.parameters import from_stored
 from pistage.core.values.structures import INSIDE
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views.git import facts_view
 from pistage.master.group.replica import Replica
 from pistage.master.planning.commits import Refresh, refusal_of_schedule, scheduled_submission
@@ -31,14 +31,11 @@ from pistage.master.state.queries.access import dependent_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import examples
-from pistage.value import Mutable
 
 
-class SourceHandlers(Mutable, kw_only=False):
+class SourceHandlers(ClientHandlers, kw_only=False):
     """Handlers of /api/v1/examples and of the `source` of runs and schedules."""
 
-    replica: Replica
-    callers: Callers
     planner: Planner
 
     @Route(
@@ -51,7 +48,9 @@ class SourceHandlers(Mutable, kw_only=False):
     )
     @summary("List the definitions that are shipped to start from, with their texts.")
     async def examples(self, request: web.Request) -> web.Response:
-        items = [{"name": one.name, "file": one.file, "about": one.about, "text": one.text} for one in examples()]
+        items: list[ShownExample] = [
+            {"name": one.name, "file": one.file, "about": one.about, "text": one.text} for one in examples()
+        ]
         return http.answer_cached(request, {"items": items, "next": None})
 
     @Route("GET", "/api/v1/runs/{id}/source", Permission.VIEWER, By.READ, answers={200: Source})
@@ -74,9 +73,8 @@ class SourceHandlers(Mutable, kw_only=False):
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
-        source = _source_view(text, action, plan.start_node, _given_to(plan))
-        git = {} if plan.git is None else {"git": facts_view(plan.git)}
-        return http.answer(source | {"untrusted": is_untrusted} | git)
+        source = _source_view(text, action, plan.start_node, _given_to(plan)) | {"untrusted": is_untrusted}
+        return http.answer(source if plan.git is None else source | {"git": facts_view(plan.git)})
 
     @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, answers={200: Source})
     @summary("Show what a schedule runs: its action or its definition, with the parameters that it gives.")
@@ -112,9 +110,7 @@ async def _schedule(replica: Replica, project: str, name: str) -> tuple[Row, Sch
     return row, codec.from_json(Schedule, row["spec"])
 
 
-def _source_view(
-    definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]
-) -> dict[str, Any]:
+def _source_view(definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]) -> Source:
     return {"definition": definition, "action": action, "start_node": start_node, "with": given, "untrusted": False}
 
 

@@ -13,9 +13,10 @@ from urllib.parse import quote
 from aiohttp import web
 
 from pistage import wire
+from pistage.api_types.common import Finding
 from pistage.api_types.requests.triggers import WebhookBody
+from pistage.api_types.triggers import Delivery, WebhookSource
 from pistage.api_types.triggers import Webhook as WebhookAnswer
-from pistage.api_types.triggers import WebhookSource
 from pistage.core import codec
 from pistage.core.commands import DeleteWebhook, PutWebhook, versions
 from pistage.core.definition import check_inputs, declared_inputs, name_and_notify
@@ -29,11 +30,11 @@ from pistage.core.triggers.webhooks import parse_webhook
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import from_stored, to_stored
 from pistage.errors import Code, PistageError
-from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
+from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import answer_page
 from pistage.master.api.run_warnings import missing_receivers
-from pistage.master.group.replica import Replica
+from pistage.master.api.views.triggers import run_reference
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.given import GivenValues
@@ -43,17 +44,15 @@ from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable, replace
+from pistage.value import replace
 
 _EXPECTED: Final = '{"action": name or "definition": text, "inputs": {"tag": "release.tag_name", …}}'
 _DELIVERIES_SHOWN: Final = 20
 
 
-class WebhookHandlers(Mutable, kw_only=False):
+class WebhookHandlers(ClientHandlers, kw_only=False):
     """Handlers under /api/v1/webhooks."""
 
-    replica: Replica
-    callers: Callers
     credentials: Credentials
     given_values: GivenValues
     planner: Planner
@@ -132,7 +131,7 @@ class WebhookHandlers(Mutable, kw_only=False):
             action=sent.action,
         )
         is_new = bool((await self.credentials.put_webhook(command)).value["is_new"])
-        made = {"secret": secret_if_new} if is_renewed or (is_new and sent.secret is None) else {}
+        made: WebhookAnswer = {"secret": secret_if_new} if is_renewed or (is_new and sent.secret is None) else {}
         shown = await self._shown(project, name)
         return http.answer(shown | {"is_new": is_new, "warnings": warnings} | made, status=201 if is_new else 200)
 
@@ -155,9 +154,7 @@ class WebhookHandlers(Mutable, kw_only=False):
             raise PistageError(Code.CONFLICT, message, hint="give another, or none to have one made")
         return sent is None
 
-    async def _refuse_unless_runnable(
-        self, sent: WebhookBody, webhook: Webhook, project: str
-    ) -> Sequence[dict[str, Any]]:
+    async def _refuse_unless_runnable(self, sent: WebhookBody, webhook: Webhook, project: str) -> Sequence[Finding]:
         """Check now what would fail for every delivery: unknown inputs, wrong constants, missing parameters."""
         planner = self.planner
         given = dict(webhook.inputs) | dict(webhook.parameters)
@@ -173,7 +170,7 @@ class WebhookHandlers(Mutable, kw_only=False):
             _refuse_secret(declared, webhook.parameters)
             faults = check_inputs(declared, webhook.parameters, pending=tuple(webhook.inputs)).faults
             if faults:
-                findings = [
+                findings: list[Finding] = [
                     {
                         "severity": "error",
                         "code": one.code,
@@ -191,11 +188,12 @@ class WebhookHandlers(Mutable, kw_only=False):
         _, notify = await asyncio.to_thread(name_and_notify, text or "")
         return [*map(finding_view, found.findings), *await missing_receivers(self.replica, notify, project)]
 
-    async def _shown(self, project: str, name: str) -> dict[str, Any]:
+    async def _shown(self, project: str, name: str) -> WebhookAnswer:
         async with self.replica.reader.snapshot() as snapshot:
             row = await _load(snapshot, project, name)
-            deliveries = await webhook_queries.deliveries(snapshot, row["id"], _DELIVERIES_SHOWN)
-            return await _view(snapshot, row) | {"deliveries": [_delivery(one) for one in deliveries]}
+            rows = await webhook_queries.deliveries(snapshot, row["id"], _DELIVERIES_SHOWN)
+            deliveries = [Delivery(at=rfc3339(one["at"]), run=run_reference(one)) for one in rows]
+            return await _view(snapshot, row) | {"deliveries": deliveries}
 
 
 async def _load(snapshot: Snapshot, project: str, name: str) -> Row:
@@ -220,7 +218,7 @@ def _refuse_secret(declared: Inputs, parameters: Mapping[str, Any]) -> None:
             raise _refusal(message, "give the input a stored secret as its default: {from_secret: NAME}", [])
 
 
-def _refusal(message: str, hint: str | None, findings: Iterable[dict[str, Any]]) -> PistageError:
+def _refusal(message: str, hint: str | None, findings: Iterable[Finding]) -> PistageError:
     return PistageError(Code.INVALID, message, hint=hint, details={"findings": list(findings)})
 
 
@@ -229,7 +227,7 @@ async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
     return await dependent_queries.stop_reason(snapshot, DependentKind.WEBHOOK, *about)
 
 
-async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
+async def _view(snapshot: Snapshot, row: Row) -> WebhookAnswer:
     webhook: Webhook = codec.from_json(Webhook, row["spec"])
     definition = (await asyncio.to_thread(name_and_notify, row["source"]))[0] if row["action"] is None else None
     return {
@@ -255,8 +253,3 @@ async def _view(snapshot: Snapshot, row: Row) -> dict[str, Any]:
 
 def _conditions(paths: Mapping[str, Sequence[Any]]) -> dict[str, list[Any]]:
     return {path: list(wanted) for path, wanted in paths.items()}
-
-
-def _delivery(row: Row) -> dict[str, Any]:
-    run = {"id": row["run_id"], "name": row["name"], "number": row["number"], "state": row["state"]}
-    return {"at": rfc3339(row["at"]), "run": run}

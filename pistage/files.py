@@ -18,7 +18,7 @@ _MAPPING_BYTES_MAX: Final = 8 << 20  # as much as a request may have
 #: Findings that quote a value which begins with a sign of YAML. In these files it is most likely a password.
 _UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})
 _NEEDS_QUOTES: Final = (
-    "this value begins with a sign that means something to YAML",
+    "this value starts with a character that has a meaning in YAML",
     "put it in quotes if it is a text",
 )
 
@@ -98,7 +98,7 @@ def checked_token(token: str, what: str = "the token") -> str:
         raise PistageError(
             Code.USAGE,
             f"{what} has {describe_character(control)} in it",
-            hint="write it anew, without colours of a terminal",
+            hint="write it again, without terminal color codes",
         )
     return token
 

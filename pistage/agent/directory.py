@@ -30,7 +30,7 @@ def lock_directory(settings: AgentConfig) -> Iterator[str]:
     except OSError:
         os.close(lock)
         raise PistageError(
-            Code.CONFLICT, f"another agent is using {directory}", hint="give each agent a data_dir of its own"
+            Code.CONFLICT, f"another agent is using {directory}", hint="give each agent its own data_dir"
         ) from None
     try:
         yield _agent_id(settings)
@@ -44,7 +44,7 @@ def _agent_id(settings: AgentConfig) -> str:
         known = file.read_text(encoding="ascii").strip()
         if ids.is_id(known):
             return known
-        raise PistageError(Code.STORAGE, f"{file} does not hold an agent's id", hint="remove it to become a new agent")
+        raise PistageError(Code.STORAGE, f"{file} does not contain an agent id", hint="remove it to become a new agent")
     return renew_id(settings)
 
 

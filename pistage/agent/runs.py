@@ -51,7 +51,7 @@ class RunsHere:
             raise PistageError(
                 Code.CONFLICT,
                 f"it is of the cluster {cluster_id}, and this agent has work of the cluster {other}",
-                hint="restore that one; or, to give the work up, stop the agent and remove `journal` in its data_dir",
+                hint="restore that cluster, or discard the work: stop the agent and remove `journal` from its data_dir",
             )
 
     def tidy(self, welcome: Welcome, attempts: Collection[str]) -> None:

@@ -100,7 +100,7 @@ def _read_file(file: Path, known: Mapping[str, Any]) -> dict[str, object]:
     for key in node.keys:
         name, colon, _ = key.partition(":")
         if colon:  # what follows may be a token
-            raise PistageError(Code.USAGE, f"a blank is missing behind '{name}:' in {file}", hint="write 'name: value'")
+            raise PistageError(Code.USAGE, f"a space is missing after '{name}:' in {file}", hint="write 'name: value'")
         if key not in known:
             near = closest_match(key, known)
             hint = f"did you mean {near}?" if near else f"the keys are {', '.join(known)}"

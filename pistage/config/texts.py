@@ -19,7 +19,7 @@ def expand_home(value: Path) -> Path:
     try:
         return value.expanduser()
     except RuntimeError:
-        raise ValueError("there is no such home; write the whole path") from None
+        raise ValueError("there is no such home directory; write the full path") from None
 
 
 def absolute_path(value: Path) -> Path:

@@ -55,7 +55,7 @@ def kept_when_retrying_from(tasks: Sequence[EndedTask], start: str) -> tuple[str
         raise PistageError(
             Code.CONFLICT,
             f"task {start!r} is skipped by the plan, also in a retry",
-            hint="submit the definition again with other parameters or another start",
+            hint="submit the pipeline again with other parameters or another start task",
         )
     legs = [task.name for task in tasks if task.leg_of == start]
     return _without(tasks, [start, *legs, *(task.name for task in tasks if task.state in _FAILED)])

@@ -159,13 +159,13 @@ def _refuse_intact_member(data_dir: Path, files: MasterFiles, group: GroupDescri
     if files.identity.group_id != group.group_id:
         raise PistageError(
             Code.CONFLICT,
-            f"{data_dir} holds master {node_id} of another group of masters, and it is not damaged",
-            hint="check peers and data_dir; to leave that group for this one, add --replace",
+            f"{data_dir} holds master {node_id} of another cluster, and it is not damaged",
+            hint="check peers and data_dir; to leave that cluster for this one, add --replace",
         )
     if node_id in group.members:
         raise PistageError(
             Code.CONFLICT,
-            f"{data_dir} holds master {node_id}, which is a member of the group and not damaged",
+            f"{data_dir} holds master {node_id}, which is a member of the cluster and not damaged",
             hint="start it; to bring it back with fresh data all the same, add --replace",
         )
 
@@ -243,7 +243,7 @@ def restore(
         RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, base, term=base.term)
     except (OSError, sqlite3.OperationalError) as error:
         raise PistageError(
-            Code.STORAGE, f"cannot restore to {data_dir}: {error}", hint="look at its disk, and restore again"
+            Code.STORAGE, f"cannot restore to {data_dir}: {error}", hint="check its disk, and restore again"
         ) from None
     finally:
         _delete_leftovers(data_dir)

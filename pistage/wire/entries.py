@@ -26,7 +26,7 @@ def pack_command(command: Command, audited: AuditEntry | None = None) -> bytes:
             plain[_AUDITED] = codec.to_plain(AuditEntry, audited)
         return pack_value(plain)
     except (OverflowError, ValueError, RecursionError) as error:  # a number of more than 64 bits, or too deep nesting
-        raise PistageError(Code.INVALID, f"it has a value that cannot be kept: {str(error)[:200]}") from None
+        raise PistageError(Code.INVALID, f"it has a value that cannot be stored: {str(error)[:200]}") from None
 
 
 def unpack_command(payload: bytes) -> Command:

@@ -186,7 +186,7 @@ def test_an_empty_token_is_refused(token: str) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("{token:hunter2}", "a blank is missing behind 'token:'"),
+        ("{token:hunter2}", "a space is missing after 'token:'"),
         ("token: [hunter2]", "expected one text"),
         ("tls_ca: missing.pem", "No such file"),
         ("tls_ca: ~no-such-user/ca", "tls_ca: "),

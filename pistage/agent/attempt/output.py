@@ -97,7 +97,7 @@ class StepOutput:
         async with target.lock:
             skipped = target.taken - offset
             if skipped < 0:
-                raise ExecutionError(FailureClass.LOST, f"the engine lost {-skipped} bytes of the step's output")
+                raise ExecutionError(FailureClass.LOST, f"the container engine lost {-skipped} bytes of the step's log")
             fresh = chunk[skipped:] if skipped else chunk
             target.taken += len(fresh)
             await self._send(target, target.masker.feed(fresh) if target.masker is not None else fresh)

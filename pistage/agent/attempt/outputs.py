@@ -62,7 +62,7 @@ class AttemptOutputs:
             value = values.get(name, "")
             for text in (data.decode(errors="replace"), *map(str, value if isinstance(value, list) else [value])):
                 if (secret := self.masks.secret_in(text)) is not None:
-                    has = f"the output '{name}' has a secret in it ({self._title_of(secret)}, or a part of that)"
+                    has = f"the output '{name}' contains a secret ({self._title_of(secret)}, or a part of it)"
                     raise ExecutionError(FailureClass.FAILURE, f"{has}, and everybody may read outputs")
 
 

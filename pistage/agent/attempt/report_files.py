@@ -88,7 +88,7 @@ async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> l
     kept = list(_within_limits(files))
     if len(kept) < len(files):
         most = f"{limits.REPORT_FILES_MAX} files and {limits.REPORT_FILES_BYTES_MAX >> 20} MiB"
-        notes.append(f"of {len(files)} reports {len(kept)} were read: at most {most} are")
+        notes.append(f"only {len(kept)} of {len(files)} reports were read: the limit is {most}")
     contents = tree.read(kept, [length for file in kept for length in _lengths(file.size)])
     try:
         for file in kept:

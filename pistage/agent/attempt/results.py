@@ -24,12 +24,12 @@ def result_of(ended: Exit, context: Context) -> Result:
         amount = f" of {limit / limits.MIB:g} MiB" if limit else ""
         reason = f"killed for using more memory than its limit{amount}"
         if ended.code != 128 + signal.SIGKILL:
-            reason = f"ended with exit code {ended.code} after a process of it was {reason}"
+            reason = f"ended with exit code {ended.code} after one of its processes was {reason}"
         return Result(state=State.FAILED, failure=FailureClass.OOM, exit_code=ended.code, reason=reason)
     reason = f"the command ended with exit code {ended.code}"
     if (name := _signal_name(ended.code)) is not None:
         # Shells and engines report a signal as 128 + n, and a program may choose the same code: nobody can tell.
-        reason += f", which may stand for signal {ended.code - 128} ({name})"
+        reason += f", which may mean signal {ended.code - 128} ({name})"
     return Result(state=State.FAILED, failure=FailureClass.FAILURE, exit_code=ended.code, reason=reason)
 
 

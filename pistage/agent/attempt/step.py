@@ -178,7 +178,7 @@ class StepRunner:
             await output.complete(commands=self._commands_of(step))
         except OutputRefusedError as refusal:
             if result is None or result.state is State.SUCCEEDED:
-                return results.failed(FailureClass.FAILURE, f"its output could not be kept: {refusal}")
+                return results.failed(FailureClass.FAILURE, f"its log could not be stored: {refusal}")
         assert result is not None, "output that was refused once is not kept after all"
         return self._with_hint(step, result, output)
 

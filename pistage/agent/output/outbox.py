@@ -271,10 +271,12 @@ class Outbox:
         held, acked, was_free = stream.held, stream.acked, stream.takes_all
         stream.on_ack(ack, at=now_ms())
         if stream.acked < acked:
-            log.warning("attempt=%s step=%s the masters lost %d bytes of output", *stream.key[:2], acked - stream.acked)
+            log.warning(
+                "attempt=%s step=%s the masters lost %d bytes of the log", *stream.key[:2], acked - stream.acked
+            )
         if stream.takes_all and not was_free:
             log.info(
-                "attempt=%s step=%s the stream exceeds its limit: of further output only the end is kept",
+                "attempt=%s step=%s the log exceeds its limit: from here on only its end is stored",
                 *stream.key[:2],
             )
         self._changed(stream, held)

@@ -57,7 +57,7 @@ class MasterAccess(Frozen):
     def _explain_refusal(self, error: aiohttp.WSServerHandshakeError) -> str:
         match error.status:
             case 400 if error.request_info.url.scheme in {"http", "ws"}:
-                return "it answered 400; if it speaks TLS alone, set masters to https:// URLs, and tls_ca"
+                return "it answered 400; if it accepts only TLS, set masters to https:// URLs, and set tls_ca"
             case 401:
                 how = "the token is not accepted" if self.token else "it asks for a token and none is configured"
                 return f"{how}: set token_file to the cluster's token; if this agent used a join token, {_JOIN}"

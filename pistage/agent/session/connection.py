@@ -180,7 +180,7 @@ class MasterSession:
     ) -> URL | None:
         codec = self._codec if self._codec in welcome.codecs else Codec.RAW
         if codec is not self._codec:
-            self._warn_once(f"{master} does not support {self._codec.name.lower()}: output is sent uncompressed")
+            self._warn_once(f"{master} does not support {self._codec.name.lower()}: logs are sent uncompressed")
 
         async def send(message: ToMaster) -> None:
             # Compressed here, not in a thread: the largest frame takes zlib 2 ms and zstd half a millisecond, and links

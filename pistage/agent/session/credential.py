@@ -58,7 +58,7 @@ async def joined(settings: AgentConfig, token: str | None) -> tuple[AgentConfig,
             except PistageError as refusal:
                 if refusal.code is not Code.CONFLICT or (settings.data_dir / "journal").exists():
                     raise
-                log.warning("a copied data_dir, so this agent gets an id of its own: %s", refusal.message)
+                log.warning("the data_dir was copied, so this agent gets a new id: %s", refusal.message)
                 await _accept(invitation, renew_id(settings), known["secret"], "")
             _write(file, known | {"is_admitted": True})
     given: dict[str, Any] = {} if "masters" in settings.model_fields_set else {"masters": invitation.masters}

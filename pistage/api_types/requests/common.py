@@ -26,7 +26,7 @@ class RunSource(Body):
     action: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
     definition: Annotated[str, Meta(max_length=limits.DOCUMENT_BYTES_MAX)] | None = None
 
-    def refuse_unless_one(self, *, hint: str = "name an action or send a text") -> None:
+    def refuse_unless_one(self, *, hint: str = "name an action or send a pipeline") -> None:
         """PistageError `invalid` unless exactly one of the two is given."""
         if (self.action is None) == (self.definition is None):
             raise PistageError(Code.INVALID, "expected one of action and definition", hint=hint)

@@ -24,7 +24,7 @@ def text_of(content: bytes, label: str) -> str:
     try:
         return _LAST_NEWLINE.sub("", content.decode())
     except UnicodeDecodeError:
-        raise ValueError(f"{label} is no text in UTF-8: write it in base64") from None
+        raise ValueError(f"{label} is not UTF-8 text: encode it in base64") from None
 
 
 def names_env(steps: Iterable[Step]) -> bool:
@@ -46,10 +46,10 @@ def _texts_of(step: Step) -> Iterable[str]:
 def _variable(name: str, content: bytes) -> str:
     if not NAME.fullmatch(name):
         said = f"the file {name!a} in ${ENV} has no name of a variable"
-        raise ValueError(f"{said}: begin with a letter, go on with letters, digits and '_'")
+        raise ValueError(f"{said}: start with a letter, followed by letters, digits and '_'")
     label = f"the variable '{name}' in ${ENV}"
     if _RESERVED.match(name):
-        raise ValueError(f"{label} is reserved: Pistage sets those of such names")
+        raise ValueError(f"{label} is reserved: Pistage sets variables with such names")
     text = text_of(content, label)
     if "\0" in text:
         raise ValueError(f"{label} has a zero byte, which no variable can have: write it in base64")

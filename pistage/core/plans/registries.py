@@ -34,11 +34,11 @@ def registry_host(text: str) -> str:
     if "/" in host:
         inner = host.partition("://")[2] or host
         bare = inner.partition("/")[0]
-        hint = f"write {bare}" if _HOST.fullmatch(bare) else "write it as images begin: ghcr.io"
-        raise PistageError(Code.INVALID, f"{text[:100]!r} is not the host of a registry alone", hint=hint)
+        hint = f"write {bare}" if _HOST.fullmatch(bare) else "write the host as in an image name: ghcr.io"
+        raise PistageError(Code.INVALID, f"{text[:100]!r} is not just the host of a registry", hint=hint)
     found = _HOST.fullmatch(host)
     if found is None or len(host) > _HOST_CHARS_MAX or not 0 < int(found[2] or 1) <= _PORT_MAX:
-        hint = "write it as images begin: ghcr.io, or registry.example.org:5000"
+        hint = "write the host as in an image name: ghcr.io, or registry.example.org:5000"
         raise PistageError(Code.INVALID, f"{text[:100]!r} is not the host of a registry", hint=hint)
     if not _is_host(host):
         hint = f"write a port if it is a machine, {host}:5000; Docker Hub is {DOCKER_HUB}"

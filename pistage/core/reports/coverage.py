@@ -207,4 +207,4 @@ class _GoProfile(_Lines):
             self.report.mark_block(found[1], int(found[2]), is_covered=int(found[3]) > 0)
         elif line and not line.startswith(b"mode:"):
             said = beginning_of(line.decode("utf-8", "replace"), 60)
-            raise ReportError(f"has a line that no profile of Go has: '{said}'")
+            raise ReportError(f"has a line that does not belong in a Go coverage profile: '{said}'")

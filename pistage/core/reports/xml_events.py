@@ -59,7 +59,7 @@ class XmlEvents:
         except expat.ExpatError as error:
             if is_last and self._depth:
                 raise ReportError(f"breaks off in line {error.lineno}") from None
-            raise ReportError(f"is no XML from line {error.lineno} on: {expat.ErrorString(error.code)}") from None
+            raise ReportError(f"is not valid XML at line {error.lineno}: {expat.ErrorString(error.code)}") from None
         except (LookupError, ValueError) as error:
             if isinstance(error, ReportError):
                 raise

@@ -35,7 +35,7 @@ def checked_path(text: str, kind: ForgeKind) -> str:
     path = text.removesuffix("/").removesuffix(".git")
     parts = path.split("/")
     if len(parts) < 2 or (len(parts) > 2 and kind is not ForgeKind.GITLAB) or not all(map(_PART.fullmatch, parts)):
-        message = f"expected OWNER/REPOSITORY as the path at the forge, got {text[:100]!r}"
+        message = f"expected OWNER/REPOSITORY as the path at the Git provider, got {text[:100]!r}"
         raise PistageError(Code.INVALID, message, hint="for example: pistage repo add git/shop/prices")
     return path
 

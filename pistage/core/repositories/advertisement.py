@@ -57,4 +57,4 @@ def _packets(answer: bytes) -> Iterator[bytes]:
             at += length
         else:
             hint = "give the address that `git clone` takes, of a server that speaks Git's smart HTTP"
-            raise PistageError(Code.INVALID, "its answer is no whole list of branches", hint=hint)
+            raise PistageError(Code.INVALID, "its answer is not a complete list of branches", hint=hint)

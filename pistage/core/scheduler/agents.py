@@ -127,7 +127,7 @@ class AgentLoad(Mutable, kw_only=False):
         elif not self.is_present:
             yield self.refusal or "not connected"
         if self.kept_for is not None and self.kept_for != task:
-            yield "kept free for a task that has waited longer"
+            yield "reserved for a task that has waited longer"
         if used.slots >= whole.slots:
             yield f"0 of {whole.slots} places free"
         if want.cpus_milli and used.cpus_milli + want.cpus_milli > whole.cpus_milli:

@@ -59,7 +59,8 @@ class Explanation(Frozen):
             return "; ".join(self.holds)
         if not self.agents:
             return self.other_agents or (
-                "no agent has registered (`pistage agent token` adds one; the log of an agent says why it is not here)"
+                "no agent has registered (`pistage agent token` adds one; an agent's log shows why it has "
+                "not connected)"
             )
         if not all(one.reasons for one in self.agents):
             return "its turn comes" if self.turn is None else _position_text(self.turn)
@@ -227,7 +228,7 @@ def lacking_resources(project: ProjectLoad, want: Resources) -> Iterator[str]:
 
 
 def kept_quota(project: ProjectLoad) -> str:
-    return f"what is left of the quota of project {project.name} is kept for a task that has waited longer"
+    return f"the remaining quota of project {project.name} is reserved for a task that has waited longer"
 
 
 def too_many_runs(project: ProjectLoad, count: int, named: str) -> str:
@@ -240,8 +241,9 @@ def too_many_runs(project: ProjectLoad, count: int, named: str) -> str:
 def too_much_stored(project: ProjectLoad) -> str:
     stored, most = size_text(project.stored_bytes), size_text(project.quota.stored_bytes or 0)
     return (
-        f"project {project.name} stores {stored} of its {most}, so no run of it begins (`pistage rm`, `artifact rm`,"
-        f" `cache rm` and `retention set` make room; {_remedy(project, '--stored SIZE')})"
+        f"project {project.name} stores {stored} of its {most}, so its runs cannot start (`pistage "
+        "rm`, `artifact rm`, `cache rm` and `retention set` free space; "
+        f"{_remedy(project, '--stored SIZE')})"
     )
 
 
@@ -249,13 +251,13 @@ def other_agents(project: ProjectLoad, count: int, *, is_all: bool) -> str:
     """That `count` agents take no tasks of the project; `is_all` if there are no others."""
     name = shlex.quote(project.name)
     if is_all:
-        remedy = f"an operator gives it one: `pistage agent assign AGENT {name}`"
+        remedy = f"a cluster administrator can assign one: `pistage agent assign AGENT {name}`"
         return f"no agent takes tasks of project {project.name} ({remedy})"
     if not project.uses_shared_agents:
-        remedy = f"an operator ends that: `pistage project set {name} --shared-agents`"
+        remedy = f"a cluster administrator can change that: `pistage project set {name} --shared-agents`"
         return f"project {project.name} uses only its own agents ({remedy})"
     return f"{count} more {'agent is' if count == 1 else 'agents are'} given to other projects"
 
 
 def _remedy(project: ProjectLoad, option: str) -> str:
-    return f"an operator changes the quota: `pistage project set {shlex.quote(project.name)} {option}`"
+    return f"a cluster administrator changes the quota: `pistage project set {shlex.quote(project.name)} {option}`"

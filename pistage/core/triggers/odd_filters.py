@@ -38,15 +38,15 @@ def _of_forks(untrusted: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
     for path, wanted in untrusted.items():
         is_misspelt = closest_match(path, [_FORK]) is not None
         if is_misspelt or (path == _FORK and not any(isinstance(one, bool) for one in wanted)):
-            message = f"no delivery matches what is said of '{shortened(path)}', so forks would be trusted"
+            message = f"no request can match the condition on '{shortened(path)}', so forks would be trusted"
             yield _finding("untrusted", message, f"write {_FORK}=true", severity="error")
 
 
 def _of_values(key: str, conditions: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
     for text in (one for wanted in conditions.values() for one in wanted if isinstance(one, str)):
         if "*" in text:
-            hint = "take the value as an input, and decide by a 'when' of the definition"
-            yield _finding(key, f"the '*' of '{shortened(text)}' stands for itself alone", hint)
+            hint = "pass the value as an input, and test it with 'when' in the pipeline"
+            yield _finding(key, f"the '*' of '{shortened(text)}' is not a wildcard", hint)
         elif "," in text and ", " not in text:
             yield _finding(key, f"the comma in '{shortened(text)}' is part of one value", _ONE_BY_ONE)
 

@@ -155,7 +155,7 @@ def relevant_payload(webhook: Webhook, payload: bytes) -> str:
 def not_an_object(cause: str = "") -> PistageError:
     """The error for a body that is not a JSON object."""
     hint = "send {…} as application/json, or as `payload` of a form, as GitHub does"
-    return PistageError(Code.INVALID, "the body is no JSON object", hint=f"{cause}; {hint}" if cause else hint)
+    return PistageError(Code.INVALID, "the body is not a JSON object", hint=f"{cause}; {hint}" if cause else hint)
 
 
 def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:
@@ -167,10 +167,10 @@ def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:
         found = find(parse_expression(text), payload)
         label = f"the input '{shortened(name)}'"
         if found.is_absent:
-            message = f"the payload has no {shortened(text, 80)}, which {label} is made of"
+            message = f"the payload has no {shortened(text, 80)}, which {label} needs"
             report.error(_at("inputs", name), "missing-in-payload", message, f"give a default: {text} ?? null")
         elif not _is_plain(found.value):
-            message = f"{shortened(text, 80)}, which {label} is made of, is {describe_value(found.value)}"
+            message = f"{shortened(text, 80)}, which {label} needs, is {describe_value(found.value)}"
             report.error(_at("inputs", name), "no-value", message, "name a single value in it, or a list of such")
         elif found.value is not None:
             values[name] = found.value
@@ -212,7 +212,7 @@ def _check_expression(report: DocumentReport, at: tuple[str, ...], text: str) ->
 
 def _pattern(report: DocumentReport, text: str) -> str:
     if text.startswith("!"):  # an exception elsewhere; here it would be a name that no push changes
-        message = f"the pattern '{shortened(text)}' says which files are not meant"
+        message = f"the pattern '{shortened(text)}' excludes files"
         report.error(_at("changes"), "bad-pattern", message, "name only files that are, for example web/**")
         return ""
     try:
@@ -228,7 +228,7 @@ def _condition_values(report: DocumentReport, key: str, path: str, said: Any) ->
     _check_expression(report, (key, path), path)
     wanted = tuple(said) if isinstance(said, list) else (said,)
     if not wanted or len(wanted) > limits.INPUT_OPTIONS_MAX or not all(_is_scalar(one) for one in wanted):
-        message = f"what '{shortened(path)}' must be is a text, a number, a boolean or null, or a list of such"
+        message = f"the value for '{shortened(path)}' must be a string, a number, a boolean, null, or a list of these"
         report.error(_at(key, path), "bad-when", message, 'write for example {"ref": "refs/heads/main"}')
     return wanted
 

@@ -84,7 +84,7 @@ class DeviceCodes:
         if (found := self._current().get(_digest_of(secret))) is None:
             raise PistageError(
                 Code.NOT_FOUND,
-                f"the code has ended: {AGE_S // 60} minutes have passed, or the masters have another leader",
+                f"the code has expired: {AGE_S // 60} minutes have passed, or the leader has changed",
                 hint="run `pistage login` again",
             )
         return found

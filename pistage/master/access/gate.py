@@ -165,8 +165,8 @@ class ClientGate:
         if not is_exempt and self._is_cut_off():
             raise PistageError(
                 Code.UNAVAILABLE,
-                "this master has no leader, and cannot tell who may still read",
-                hint="try again, or ask another master; an operator finds the fault by `pistage cluster status`",
+                "this master has no leader, so it cannot check permissions",
+                hint="try again, or ask another master; a cluster administrator can check `pistage cluster status`",
             )
 
     def is_outsider(self, request: web.Request) -> bool:
@@ -178,7 +178,9 @@ class ClientGate:
 
     def _refuse_if_cluster_token_is_revoked(self) -> None:
         if self.is_cluster_token_revoked:
-            hint = "use a user's token: pistage login. If nobody can, give the masters a new token in token_file"
+            hint = (
+                "use a user's token: pistage login. If no user can log in, give the masters a new token in token_file"
+            )
             raise PistageError(Code.UNAUTHENTICATED, "the cluster's token was revoked", hint=hint)
 
     def _check(self, admission: _Admission) -> None:

@@ -40,7 +40,7 @@ def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[
                 effect = f"runs of {', '.join(using)} fail until you run `pistage secret set {name} {options}`"
             yield OpenDefault(kind="secret", name=name, risk="any branch of any repository can use it", effect=effect)
         if rule.approved_by:
-            risk = "if the forge does not say who pushed, the pusher can approve its use"
+            risk = "if the Git provider does not report who pushed, the pusher can approve its use"
             effect = "a run whose starter is unknown needs two approvers"
             yield OpenDefault(kind="secret", name=name, risk=risk, effect=effect)
 

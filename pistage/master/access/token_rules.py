@@ -69,14 +69,16 @@ def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: 
     if account is None or own is None or account.kind is not UserKind.SERVICE or project in account.roles:
         return
     if any(own.role_in(other) is not Role.ADMIN for other in account.roles):
-        hint = "an operator can add it here, or add another for this project: pistage user add NAME --service"
+        hint = (
+            "a cluster administrator can add it here, or add another for this project: pistage user add NAME --service"
+        )
         raise PistageError(Code.FORBIDDEN, f"{name} is a service account of another project", hint=hint)
 
 
 def _account_for(name: str | None, caller: Caller, accounts: Mapping[str, Account]) -> Account:
     if name is None and caller.name in {CLUSTER, LOCAL}:
         hint = "name one by --user; `pistage user add NAME` adds one"
-        raise PistageError(Code.INVALID, f"a token is a user's, and {caller.name!r} is no user", hint=hint)
+        raise PistageError(Code.INVALID, f"a token belongs to a user, and {caller.name!r} is not a user", hint=hint)
     name = caller.name if name is None else name
     if name not in accounts:
         raise no_user(name) if caller.is_operator else _not_theirs()
@@ -112,14 +114,21 @@ def _refuse_wider(parent: Token, project: str | None, role: Role | None) -> None
         limit = f"allows no more than the role {parent.role}"
     else:
         return
-    raise PistageError(Code.FORBIDDEN, f"this token {limit}, and makes no wider one", hint="make it in the console")
+    raise PistageError(
+        Code.FORBIDDEN,
+        f"this token {limit}, and cannot create a token with more permissions",
+        hint="create it in the console",
+    )
 
 
 def _not_theirs() -> PistageError:
     """The same for a user who does not exist."""
     return PistageError(
         Code.FORBIDDEN,
-        "you may not make this token",
-        hint="users make their own, operators anybody's; an admin makes those of service accounts that are members of"
-        " the project and no operators, for that project: name it by --project",
+        "you may not create this token",
+        hint=(
+            "users can create their own tokens, and cluster administrators anyone's; a project admin can "
+            "create tokens with --project for service accounts that are members of that project and not "
+            "cluster administrators"
+        ),
     )

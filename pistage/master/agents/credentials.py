@@ -81,7 +81,7 @@ class AgentCredentials:
         if not self._token:  # no secret is looked at
             return await self._grants.described(claimed, credential)
         # Whoever has that credential, or takes the id when it is revoked, would get the tasks of this agent.
-        raise TakenIdError(Code.CONFLICT, f"the id {claimed.id} is that of an agent that used a join token")
+        raise TakenIdError(Code.CONFLICT, f"the id {claimed.id} belongs to an agent that used a join token")
 
     async def find(self, secret: str) -> str | None:
         """The id of the agent with this secret; None if none has it. PistageError `forbidden` if it was revoked."""
@@ -128,6 +128,6 @@ def refuse_stranger(request: web.Request, agent_id: str) -> None:
     if known is not None and known != agent_id:
         raise PistageError(
             Code.FORBIDDEN,
-            f"this credential is that of agent {known}",
+            f"this credential belongs to agent {known}",
             hint="a copied data_dir? Remove `id` and `credential` in it, and join with a new join token",
         )

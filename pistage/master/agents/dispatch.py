@@ -157,7 +157,7 @@ class Dispatcher:
             try:
                 await self._store.end(*released)
             except PistageError as error:  # their output can still be read
-                log.error("the output of %d runs is not closed: %s", len(released), error)
+                log.error("the logs of %d runs are not closed: %s", len(released), error)
 
     async def _send_assignments(self, effects: Iterable[SendAssignment]) -> None:
         agent_of = {one.attempt_id: one.agent_id for one in effects if self._sessions.is_connected(one.agent_id)}

@@ -66,7 +66,7 @@ class ShellRelay:
             ("the project", own, share_of(limits.SHELLS_MAX, of_others=len(shells) - own)),
         ):
             if count >= most:
-                raise PistageError(Code.CONFLICT, f"{whose} has {count} shells, which is the most", hint="end one")
+                raise PistageError(Code.CONFLICT, f"{whose} already has the maximum of {count} shells", hint="end one")
         self._shells[shell.order.shell_id] = shell
 
     def drop(self, shell: AskedShell) -> None:
@@ -151,5 +151,5 @@ def agent_gone(shell: AskedShell) -> PistageError:
 
 def leader_gone() -> PistageError:
     """The error of a shell whose leader has died, or leads no longer."""
-    message = "the shell has ended: the master that led the cluster is gone, or leads no longer"
-    return PistageError(Code.UNAVAILABLE, message, hint="the task goes on: open another")
+    message = "the shell has ended: the leader has changed"
+    return PistageError(Code.UNAVAILABLE, message, hint="the task continues: open another shell")

@@ -123,7 +123,7 @@ async def leader_url(context: Masters) -> str | None:
                 await replica.until_role_changes()
     except TimeoutError:
         if context.members.is_removed:
-            raise no_leader("this master was removed from the group") from None
+            raise no_leader("this master was removed from the cluster") from None
         if replica.is_disk_full:
             raise disk_full() from None
         raise no_leader("the masters have no leader now") from None

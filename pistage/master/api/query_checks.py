@@ -60,7 +60,7 @@ def _hint_for(name: str, value: str, route: Route) -> str:
     if (near := closest_match(name, known)) and (len(near) > _SHORT_CHARS or spelt == near):
         return f"did you mean ?{near}=?"
     if spelt in _DRY_RUNS and value.lower() not in _DENIALS:
-        return "leave it out to make the change; POST /api/v1/plan says what a definition would run"
+        return "omit it to make the change; POST /api/v1/plan shows what a pipeline would run"
     if name in route.not_in_query.split():
         return "send it in the JSON body"
     return "this route is for the whole; leave it out if that is meant" if name in _NARROWING else ""

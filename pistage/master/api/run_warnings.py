@@ -76,8 +76,8 @@ async def missing_receivers(replica: Replica, notify: Sequence[Notify], project:
             Finding(
                 severity="warning",
                 code="no-receiver",
-                message=f"there is no receiver {name!r} for the notice of its end",
-                hint=f"set it before the run ends: pistage notice add {shlex.quote(name)} URL",
+                message=f"there is no notification channel {name!r}",
+                hint=f"add it before the run ends: pistage notification add {shlex.quote(name)} URL",
                 path="notify",
             )
         )

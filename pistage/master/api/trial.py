@@ -25,7 +25,7 @@ def refuse_in_trial(routes: Sequence[Route], permissions: Permissions) -> Middle
         if is_of_agent or not (request.method in {"GET", "HEAD"} or is_allowed):
             raise PistageError(
                 Code.UNAVAILABLE if is_of_agent else Code.CONFLICT,
-                "this master is a trial restore: it runs and changes nothing",
+                "this master is a test restore: it is read-only and runs nothing",
                 hint="to work with the backup, stop the old masters and restore it without --trial",
             )
         return await handler(request)

@@ -107,7 +107,7 @@ class AuditTrail:
                 reason = http.error_in(await answer.read()).message
         except (aiohttp.ClientError, TimeoutError) as error:
             reason = str(error) or type(error).__name__
-        raise PistageError(Code.UNAVAILABLE, f"the leader did not write the audit trail: {reason}", hint="try again")
+        raise PistageError(Code.UNAVAILABLE, f"the leader did not write the audit log: {reason}", hint="try again")
 
     async def write_or_keep(self, entry: AuditEntry) -> None:
         """Write a row; if the masters cannot do that now, keep it in memory until they can."""
@@ -157,7 +157,7 @@ class AuditTrail:
                 is_failing = False
             except PistageError as refusal:
                 if not is_failing:
-                    log.warning("rows of the audit trail wait in memory: %s", refusal)
+                    log.warning("rows of the audit log wait in memory: %s", refusal)
                 is_failing = True
             await asyncio.sleep(_PAUSE_S)
 

@@ -81,7 +81,7 @@ class RestoredContents:
             raise PistageError(
                 Code.STORAGE,
                 f"cannot write to {self._data_dir}: {error.strerror or error}",
-                hint="make room, and restore again: what is copied stays",
+                hint="free space and restore again; files that were already copied are kept",
             ) from None
         self._count_later_runs(db)
 

@@ -20,15 +20,15 @@ def undone(db: sqlite3.Connection) -> Iterator[str]:
     assert mark is not None, "the state was restored"
     effects = backup_queries.restore_effects(db, mark)
     yield f"whatever happened after {rfc3339(mark.state_at)} is undone:"
-    yield "- later runs are unknown, and a request or a delivery that is repeated makes its run again"
+    yield "- later runs are lost, and a repeated request or webhook delivery starts its run again"
     if runs := effects.unfinished_runs:
-        yield f"- these runs had not ended, and may do again what they have done since: {_listed(runs)}"
+        yield f"- these runs had not finished, and may repeat work that they did since: {_listed(runs)}"
     if runs := effects.cancelled_runs:
-        yield f"- these runs had not ended, and are cancelled: {_listed(runs)}"
+        yield f"- these runs had not finished, and are cancelled: {_listed(runs)}"
     if tasks := effects.waiting_approvals:
         yield f"- these tasks wait for an approval, even if they were approved or rejected since: {_listed(tasks)}"
     if count := effects.due_count:
-        yield f"- notices, and runs after others, that were due then come again: {count}"
+        yield f"- notifications and downstream runs that were pending then are repeated: {count}"
     if count := effects.skipping_schedule_count:
         yield f"- schedules skip their times until now, since they may have fired for them: {count}"
     if names := effects.unseen_repositories:
@@ -37,19 +37,22 @@ def undone(db: sqlite3.Connection) -> Iterator[str]:
             f" since it may have run already; retry what is to run: {_listed(names)}"
         )
     if agents := effects.admitted_agents:
-        yield f"- these agents are admitted; revoke again those that were revoked since: {_listed(agents)}"
+        yield f"- these agents are admitted; revoke any that you revoked since: {_listed(agents)}"
     if count := effects.open_invitation_count:
         yield f"- join tokens are valid again, even if they were used or revoked since: {count}"
     yield "- agents that joined later need a new join token"
     if users := effects.users:
         yield (
-            "- these users have the passwords, roles and tokens of that time;"
-            f" remove and revoke again what was taken away since: {_listed(users)}"
+            "- these users have the passwords, roles and tokens that they had then; remove any that you "
+            f"removed since: {_listed(users)}"
         )
     yield "- if the cluster's token was retired since, it is accepted again"
     if projects := effects.public_projects:
         yield f"- anybody can read these projects, even if they were made private since: {_listed(projects)}"
-    yield "- secrets, actions, triggers, receivers, pins and retention are those of that time: make later changes again"
+    yield (
+        "- secrets, actions, triggers, notification channels, pins and retention are as they were "
+        "then: repeat later changes"
+    )
     if number := meta.counted_from(db):
         yield f"runs, and versions of actions and secrets, are counted on from {number + 1}"
 

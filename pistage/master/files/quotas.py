@@ -48,7 +48,7 @@ class FileQuotas:
         total = stored + sum(expected.values()) + upload.size
         if total > self._run_bytes_max:
             raise _too_large(
-                f"the artifacts of this run would have {_size(total)}, the masters keep {_size(self._run_bytes_max)}",
+                f"the artifacts of this run would have {_size(total)}, but the limit is {_size(self._run_bytes_max)}",
                 "run_artifacts_max",
             )
         self._under_way[attempt.run_id] = expected | {(upload.attempt_id, upload.artifact): upload.size}

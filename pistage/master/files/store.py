@@ -149,7 +149,7 @@ class BlockStore:
         return PistageError(
             Code.NOT_FOUND,
             f"stored files are lost: no master has the block {digest.hex()}{nor}",
-            hint="run again what made them, or copy files/ of a backup to a master",
+            hint="rerun the task that created them, or copy files/ from a backup to a master",
         )
 
     def _others(self, digest: bytes) -> list[str]:
@@ -165,7 +165,7 @@ class BlockStore:
         data = await self._asked(node_id, self._transport.get(node_id, digest))
         if data is not None and (await self.run(sha256, data)).digest() != digest:
             raise PistageError(
-                Code.UNAVAILABLE, f"a block came damaged from master {node_id}", hint="try again; look at its network"
+                Code.UNAVAILABLE, f"a block came damaged from master {node_id}", hint="try again, and check its network"
             )
         return data
 

@@ -66,7 +66,7 @@ def advertised_url(settings: MasterConfig) -> str:
     if host in {"0.0.0.0", "::"} and settings.peers:
         raise PistageError(
             Code.USAGE,
-            f"listen: {settings.listen} is no address that the other masters could reach",
+            f"listen: the other masters cannot reach the address {settings.listen}",
             hint="set advertise to the URL at which they do",
         )
     shown = "127.0.0.1" if host in {"0.0.0.0", "localhost"} else f"[{host}]" if ":" in host else host
@@ -107,7 +107,7 @@ def founder_of(
             Code.USAGE,
             f"bootstrap_expect is {settings.bootstrap_expect}, but with this master ({url}) peers names {len(peers)}:"
             f" {', '.join(peers)}",
-            hint="name every founder in peers, and set advertise where the others know this one by another URL",
+            hint="list every initial master in peers, and set advertise if the others know this master by another URL",
         )
     return Founder(
         data_dir=settings.data_dir,
@@ -202,7 +202,9 @@ async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohtt
         if rounds % _REMIND_EVERY == 0:
             missing = "; ".join(str(one) for one in answers if isinstance(one, PistageError))
             here = len(known) + 1
-            log.info("waiting for the other founders: %d of %d are here; %s", here, len(founder.peers), missing)
+            log.info(
+                "waiting for the other initial masters: %d of %d have started; %s", here, len(founder.peers), missing
+            )
         rounds += 1
         await asyncio.sleep(_ASK_EVERY_S)
 
@@ -219,7 +221,7 @@ def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping
         raise PistageError(
             Code.CONFLICT,
             f"the peers belong to different groups: {', '.join(sorted(known))}",
-            hint="name the masters of one group in peers",
+            hint="list the masters of only one cluster in peers",
         )
     for url, one in known.items():
         if one.group_id and (founder.may_join or hello.node_id in one.founders):
@@ -227,7 +229,7 @@ def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping
         if one.group_id:
             raise PistageError(
                 Code.CONFLICT,
-                f"{founder.data_dir} holds no master, but {url} belongs to a group already",
+                f"{founder.data_dir} holds no master, but {url} already belongs to a cluster",
                 hint="to add a new master, or one that lost its data, run `pistage cluster join` with its"
                 " configuration; then start it again",
             )
@@ -242,7 +244,7 @@ def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[st
         if one.peers != founder.peers:
             raise PistageError(
                 Code.CONFLICT,
-                f"{url} is configured with other founders: {', '.join(one.peers)}",
+                f"{url} is configured with other peers: {', '.join(one.peers)}",
                 hint="peers must be the same in the configuration of every master",
             )
     founders = {one.node_id: one.url for one in (hello, *known.values())}
@@ -268,7 +270,7 @@ async def _placeholder_server(founder: Founder, hello: PeerHello) -> AsyncIterat
     async def wait(request: web.Request) -> web.Response:
         raise PistageError(
             Code.UNAVAILABLE,
-            f"this master waits for the other founders of its group: {', '.join(founder.peers)}",
+            f"this master waits for the other initial masters of its cluster: {', '.join(founder.peers)}",
             hint="start them",
         )
 

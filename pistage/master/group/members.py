@@ -110,9 +110,7 @@ class Members:
         self._peers.learn_urls({one.node_id: one.url for one in answers})
         is_removed = any(one.members and ours.node_id not in one.members for one in answers)
         if is_removed and not self.is_removed:
-            log.error(
-                "this master was removed from the group: stop it, or bring it back as new with `pistage cluster join`"
-            )
+            log.error("this master was removed from the cluster: stop it, or add it again with `pistage cluster join`")
         self.is_removed = is_removed
 
     async def _refresh(self) -> None:
@@ -255,7 +253,7 @@ class Members:
         PistageError `conflict` for another group, for an older version, or if the member at that URL is alive.
         """
         if hello.group_id != self._replica.identity.group_id:
-            raise PistageError(Code.CONFLICT, "that master belongs to another group", hint="see pistage cluster join")
+            raise PistageError(Code.CONFLICT, "that master belongs to another cluster", hint="see pistage cluster join")
         if hello.command_version < self._replica.command_version:
             raise PistageError(
                 Code.CONFLICT,
@@ -282,7 +280,7 @@ class Members:
             raise PistageError(
                 Code.CONFLICT,
                 f"the master at {hello.url} is alive",
-                hint="set listen and advertise of the new one to a URL of its own",
+                hint="set listen and advertise of the new master to its own URL",
             )
 
     async def remove(self, node_id: str) -> None:
@@ -318,5 +316,7 @@ class Members:
         if not reference or not found:
             raise PistageError(Code.NOT_FOUND, f"no master {reference!r}", hint="see pistage cluster status")
         if len(found) > 1:
-            raise PistageError(Code.CONFLICT, f"{reference!r} begins the id of several masters", hint="give more of it")
+            raise PistageError(
+                Code.CONFLICT, f"{reference!r} is a prefix of the ids of several masters", hint="give more of it"
+            )
         return found[0]

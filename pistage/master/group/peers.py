@@ -394,4 +394,4 @@ def _refuse_foreign_master(ours: PeerHello, theirs: PeerHello) -> None:
     if theirs.protocol != PEER_PROTOCOL:
         raise PistageError(Code.CONFLICT, f"it speaks protocol {theirs.protocol}, this master {PEER_PROTOCOL}")
     if theirs.group_id != ours.group_id:
-        raise PistageError(Code.CONFLICT, f"master {theirs.node_id} belongs to another group of masters")
+        raise PistageError(Code.CONFLICT, f"master {theirs.node_id} belongs to another cluster")

@@ -169,8 +169,8 @@ def outcome_unknown() -> PistageError:
     """For a proposal whose leader is gone: it may have been committed, or still be."""
     return PistageError(
         Code.UNAVAILABLE,
-        "the masters changed their leader before it was known whether this was done",
-        hint="ask again: the same Idempotency-Key makes nothing twice",
+        "the leader changed before the result of this request was known",
+        hint="repeat the request; with the same Idempotency-Key it is applied only once",
     )
 
 

@@ -84,7 +84,7 @@ class RaftLog:
         except ValueError as error:
             raise PistageError(
                 Code.STORAGE,
-                f"{path} holds what this version does not know: {error}",
+                f"{path} contains data that this version cannot read: {error}",
                 hint="start the version that wrote it, or a later one",
             ) from None
         self._mark_fd = os.open(self._mark_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)

@@ -42,7 +42,10 @@ async def by_password(
     raise PistageError(
         Code.UNAUTHENTICATED,
         "the name or the password is wrong",
-        hint="if you have no password or have forgotten it, an operator invites you: `pistage user invite NAME`",
+        hint=(
+            "if you have no password or have forgotten it, ask a cluster administrator for an "
+            "invitation: `pistage user invite NAME`"
+        ),
     )
 
 

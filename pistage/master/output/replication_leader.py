@@ -114,7 +114,7 @@ class ReplicationLeader:
         if run.is_open and not run.unstored:
             await self._write(run, frame, answer)
         elif self._unstored_bytes + len(frame.data) > _UNSTORED_BYTES_MAX:
-            fail_future(answer, self._unavailable("too much output waits to be stored"))
+            fail_future(answer, self._unavailable("too many logs are waiting to be stored"))
         else:
             self._unstored_bytes += len(frame.data)
             run.unstored.append(UnstoredFrame(frame, answer, deadline_in(self._timing.append_timeout_s)))
@@ -130,7 +130,7 @@ class ReplicationLeader:
                 async with asyncio.timeout(self._timing.append_timeout_s):
                     await run.caught_up.wait()
             except TimeoutError:
-                raise self._unavailable("this master may lack some of this output") from None
+                raise self._unavailable("this master may lack part of this log") from None
         if self.is_closed:
             raise deposed()
         return max(run.found_count, run.replicated_count)
@@ -222,11 +222,11 @@ class ReplicationLeader:
             now = time.monotonic()
             for run in list(self._runs.values()):
                 while run.unreplicated and run.unreplicated[0].since + self._timing.append_timeout_s < now:
-                    fail_future(run.unreplicated.popleft().answer, self._unavailable("output cannot be replicated now"))
+                    fail_future(run.unreplicated.popleft().answer, self._unavailable("logs cannot be replicated now"))
                 while run.unstored and not run.is_open and run.unstored[0].deadline < now:
                     unstored = run.unstored.popleft()
                     self._unstored_bytes -= len(unstored.frame.data)
-                    fail_future(unstored.answer, self._unavailable("output cannot be replicated now"))
+                    fail_future(unstored.answer, self._unavailable("logs cannot be replicated now"))
 
     def _unavailable(self, what: str) -> PistageError:
         known = [f"{feed.node_id}: {feed.last_error}" for feed in self._feed_policy.feeds.values() if feed.last_error]

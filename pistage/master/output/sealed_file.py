@@ -314,7 +314,7 @@ def _parse_directory(path: Path, directory: bytes) -> dict[StepStream, _StreamEn
 
 def _damaged(path: Path | str, what: str) -> PistageError:
     return PistageError(
-        Code.STORAGE, f"{path} is damaged: {what}", hint="another master may have this output: ask it, with ?stale=1"
+        Code.STORAGE, f"{path} is damaged: {what}", hint="another master may have this log: ask it, with ?stale=1"
     )
 
 

@@ -144,7 +144,7 @@ def parse_submission(body: bytes, content_type: str) -> Submission:
         if isinstance(loaded, dict) and ("action" in loaded or "definition" in loaded):
             return _submission_from(loaded)
     if not text.strip():
-        raise PistageError(Code.INVALID, "the body is empty", hint="send a definition in YAML or JSON")
+        raise PistageError(Code.INVALID, "the body is empty", hint="send a pipeline in YAML or JSON")
     return Submission(text=text)
 
 

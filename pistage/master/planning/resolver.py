@@ -137,7 +137,7 @@ def _size_of(resolution: Resolution) -> int:
 def _resolution(due: _DueTask) -> Resolution:
     if due.outputs_chars > limits.READ_OUTPUTS_CHARS_MAX:
         left, most = (f"{size / limits.MIB:.1f} MiB" for size in (due.outputs_chars, limits.READ_OUTPUTS_CHARS_MAX))
-        reason = f"the tasks whose outputs it reads left {left}, and it can read {most}: hand on files instead"
+        reason = f"the tasks whose outputs it reads produced {left}, and the limit is {most}: pass files instead"
         return Resolution(run_id=due.run_id, position=due.position, failure=reason)
     try:
         task: Task = codec.from_json(Task, due.spec)

@@ -35,6 +35,6 @@ def refuse_unless_for_runner(
         for name, value in given.items():
             if name not in declared:
                 known = f"its inputs: {', '.join(declared)}" if declared else "an editor can declare it under 'inputs'"
-                raise needs_editor(f"{name[:100]!r} is no declared input of {action.name!r}, so setting it", known)
+                raise needs_editor(f"{name[:100]!r} is not a declared input of {action.name!r}, so setting it", known)
             if isinstance(value, Mapping) and "from_secret" in value:
                 raise needs_editor(f"naming a stored secret for {name!r}", "give the value itself")

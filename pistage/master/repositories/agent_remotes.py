@@ -44,8 +44,9 @@ class AgentRemotes:
             if remote.password == forge.credentials.token:
                 raise PistageError(  # agents show no hint
                     Code.FORBIDDEN,
-                    f"{repository.name} is private, and agents of the strict project {repository.project} never get the"
-                    f" token of the forge: repeat `pistage forge add {name}` with a read-only --clone-token-file",
+                    f"{repository.name} is private, and agents of the strict project {repository.project} never "
+                    f"get the Git provider's token: repeat `pistage forge add {name}` with a read-only "
+                    "--clone-token-file",
                 )
         return remote
 

@@ -50,7 +50,7 @@ class HeadLister:
                     raise _refusal(answer.status)
                 return await _read(answer)
         except (aiohttp.ClientConnectorCertificateError, aiohttp.ClientSSLError):
-            hint = "give the certificate of its authority when you add it"
+            hint = "give its CA certificate when you add it"
             raise PistageError(Code.UNAVAILABLE, "its server could not prove by TLS to be itself", hint=hint) from None
         except TimeoutError:
             raise PistageError(Code.UNAVAILABLE, "its server did not answer in time") from None
@@ -73,6 +73,6 @@ def _refusal(status: int) -> PistageError:
     if status == 404:
         return PistageError(Code.CONFLICT, "its server does not know it (404)", hint=f"if it is private, {_LOGIN_HINT}")
     if 300 <= status < 400:
-        hint = "repeat pistage repo add with its present address, which may end in .git, and with --name NAME"
+        hint = "repeat pistage repo add with its current address, which may end in .git, and with --name NAME"
         return PistageError(Code.CONFLICT, f"its server says that it has moved ({status})", hint=hint)
     return PistageError(Code.UNAVAILABLE, f"its server answered {status}")

@@ -168,7 +168,7 @@ class MasterMirror:
             raise PistageError(Code.TOO_LARGE, message, hint="raise the masters' repository_max, or use Git LFS")
         if shutil.disk_usage(self._directory).free < self._free_bytes_min:
             hint = "free some space: a fetch leaves twice disk_free_min"
-            raise PistageError(Code.STORAGE, "the master's disk has no room for its mirror", hint=hint)
+            raise PistageError(Code.STORAGE, "the master's disk has no space for its mirror", hint=hint)
 
     async def _is_sound(self) -> bool:
         """Whether a fetch has failed for a reason outside of the mirror. A kill leaves locks and halves of packs."""

@@ -34,7 +34,7 @@ _RETRY_S_MAX: Final = 120.0
 _UNTIL_NOTED_S: Final = 0.2
 #: How long a schedule waits for a look at its repository.
 REFRESH_S: Final = 3.0
-_UNMOVED: Final = "no branch, tag or pull request has moved since the last look"
+_UNMOVED: Final = "no branch, tag or pull request has changed since the last poll"
 
 
 class ServerSlots(Frozen, kw_only=False):

@@ -96,6 +96,8 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
 
 def replaced_error(repository: StoredRepository) -> PistageError:
     """The refusal of a repository at the forge that is not the one that was added."""
-    message = f"another repository is at this address: {repository.name} had the id {repository.forge_id} at its forge"
+    message = (
+        f"another repository is at this address: {repository.name} had the id {repository.forge_id} at its Git provider"
+    )
     hint = "pistage repo add --move names its new path, or takes the other one as a new repository"
     return PistageError(Code.CONFLICT, message, hint=hint)

@@ -33,8 +33,8 @@ from pistage.wire.secrets import SecretsRequest
 log = logging.getLogger(__name__)
 
 ISOLATE: Final = (
-    "give the `dep` a group of its own, with nothing but parameters, resources and times; "
-    "what stands at the top of the definition reaches it, too: move that to the other groups"
+    "put the `dep` in its own task, with only parameters, resources and timeouts; top-level keys "
+    "of the pipeline also apply to it, so move them to the other tasks"
 )
 ASK_FOR_APPROVAL: Final = "write `approve: true` in that task"
 
@@ -81,8 +81,8 @@ async def secrets_for(
         await guarded_code.refuse_unless_as_approved(snapshot, row)
     for password in passwords:
         if password not in known:
-            hint = "submit the definition anew, with the password"
-            raise PistageError(Code.NOT_FOUND, "the password of a registry is not kept any more", hint=hint)
+            hint = "submit the pipeline again, with the password"
+            raise PistageError(Code.NOT_FOUND, "the registry password is no longer stored", hint=hint)
         values[password] = known[password].value.decode()
     for use in uses:
         if (secret := known.get(use.name)) is None:
@@ -167,7 +167,7 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
 def repositories_text(name: str, rule: SecretRule) -> str:
     """For which runs of repositories a secret is, in words."""
     refs = refs_text(rule.branches, rule.tags)
-    return f"the secret {name!r} is for runs of {' or '.join(rule.repositories)}{refs and ' on '}{refs} alone"
+    return f"the secret {name!r} is only for runs of {' or '.join(rule.repositories)}{refs and ' on '}{refs}"
 
 
 def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
@@ -194,7 +194,7 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     unmet = next((one for one in rule.agents if not (is_met(one, labels) and is_met(one, granted))), None)
     if unmet is not None:
         wanted = constraint_text(unmet)
-        reason = f"the secret {name!r} is for agents with {wanted} alone, and {row['agent_name']} has not"
+        reason = f"the secret {name!r} is only for agents with {wanted}, which {row['agent_name']} does not have"
         raise PistageError(Code.FORBIDDEN, reason, hint=f"let the task ask for such an agent: agent: {wanted!r}")
     if row["is_strict"] and (row["granted"] is None or row["asker"] is None):
         reason = (
@@ -209,7 +209,7 @@ def _refuse_unless_same_repository(row: Row) -> None:
         reason = f"another repository has the address of {row['repository']}, so its runs get no secrets or tokens"
         raise PistageError(Code.FORBIDDEN, reason, hint="see pistage repo show")
     if row["standing"] == RepositoryStanding.UNCONFIRMED:
-        reason = f"the forge has not confirmed that {row['repository']} is still the same repository"
+        reason = f"the Git provider has not confirmed that {row['repository']} is still the same repository"
         raise PistageError(Code.UNAVAILABLE, reason, hint="retry once its API answers; see pistage repo show")
 
 
@@ -245,7 +245,7 @@ def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -
 def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Mapping[str, bool]) -> None:
     if any(askers.get(name) for name in actions):
         return
-    reason = f"the secret {use.name!r} is for steps of the registered action {' or '.join(actions)} alone"
+    reason = f"the secret {use.name!r} is only for steps of the registered action {' or '.join(actions)}"
     if not askers.keys().isdisjoint(actions):
         hint = "start a new run, of the present version"
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this run has a version that was replaced", hint=hint)

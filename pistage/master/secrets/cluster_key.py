@@ -103,7 +103,7 @@ def _lines_of(path: Path) -> list[str]:
         with path.open("rb") as file:
             text = decode_text(file.read(_FILE_BYTES_MAX))
     except NoTextError:
-        raise _unusable(path, f"has no key: it is no text; expected {_KEY_BYTES} bytes in base64") from None
+        raise _unusable(path, f"has no key: it is not text; expected {_KEY_BYTES} bytes in base64") from None
     except OSError as error:
         hint = "`pistage cluster key FILE` writes one; every master needs the same"
         raise PistageError(Code.USAGE, f"cannot read the cluster key {path}: {error.strerror}", hint=hint) from None

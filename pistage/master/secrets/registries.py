@@ -64,7 +64,7 @@ async def login_for(
         raise PistageError(Code.FORBIDDEN, f"this attempt has no image of the registry {registry[:100]!r}")
     found = await store.read(snapshot, row["project"], SECRET_OF_REGISTRY + registry)
     if found is None:
-        raise PistageError(Code.NOT_FOUND, f"no login is kept for {registry}")
+        raise PistageError(Code.NOT_FOUND, f"no login is stored for {registry}")
     if row["is_untrusted"] and not found.rule.allows_untrusted:
         reason = f"the login for {registry} is not for runs that are marked untrusted"
         hint = f"`pistage registry login {registry} --untrusted` changes that"

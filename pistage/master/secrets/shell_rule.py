@@ -23,7 +23,10 @@ from pistage.master.state.queries import secret_queries
 from pistage.master.state.queries.access import shell_queries
 
 _SHARES: Final = "shares a volume or a network with it"
-_ANEW: Final = "pistage retry runs all of it anew, without the mark, unless it has checkpoints or comes after another"
+_ANEW: Final = (
+    "pistage retry starts a new run that is not marked as debugged, unless the run has "
+    "checkpoints or was started by another run"
+)
 
 
 async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:

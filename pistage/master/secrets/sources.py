@@ -57,7 +57,7 @@ class SecretSources:
         """What is at a place; of a secret in Vault, all fields."""
         kind, colon, rest = document.partition(":")
         if not colon or kind not in self._readers or not rest:
-            raise PistageError(Code.INVALID, f"{document[:200]!r} is no place of a secret", hint=_FORMS)
+            raise PistageError(Code.INVALID, f"{document[:200]!r} is not a valid source of a secret", hint=_FORMS)
         return await self._readers[kind](rest)
 
     async def _from_file(self, name: str) -> str:
@@ -75,7 +75,7 @@ class SecretSources:
 
     async def _from_vault(self, place: str) -> dict[str, Any]:
         if _VAULT_PLACE.fullmatch(place) is None or {".", ".."} & set(place.split("/")):
-            raise PistageError(Code.INVALID, f"{place[:200]!r} is no place in Vault", hint=_FORMS)
+            raise PistageError(Code.INVALID, f"{place[:200]!r} is not a valid Vault path", hint=_FORMS)
         if not self._settings.vault:
             _refuse_unnamed("vault", "vault")
         return await self._vault.fields(place)
@@ -100,7 +100,7 @@ def _value_in(read: str | Mapping[str, Any] | PistageError, place: str) -> str:
     value = read if isinstance(read, str) else _field_in(read, place)
     if not value or "\0" in value or len(value.encode()) > limits.SECRET_BYTES_MAX:
         most = limits.SECRET_BYTES_MAX // limits.KIB
-        raise PistageError(Code.INVALID, f"what {place} has is no text of 1 byte to {most} KiB")
+        raise PistageError(Code.INVALID, f"the value at {place} is not a string of 1 byte to {most} KiB")
     return value
 
 

@@ -188,7 +188,7 @@ class SecretStore:
             raise PistageError(
                 Code.UNAVAILABLE,
                 "not every master is known to have the first key of cluster_key_file",
-                hint="copy the file to all of them, start them again, and see that they run: `pistage cluster status`",
+                hint="copy the file to all of them, restart them, and check `pistage cluster status`",
             )
         async with self._changing:
             key, count = self._made_key(), 0
@@ -235,7 +235,7 @@ class SecretStore:
         if self._replica.command_version < since:
             raise PistageError(
                 Code.UNAVAILABLE,
-                "secrets can be kept once every master is known to be upgraded",
+                "secrets can be stored once every master has been upgraded",
                 hint="`pistage cluster status` shows the version of each",
             )
 

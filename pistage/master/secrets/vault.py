@@ -74,12 +74,16 @@ class VaultReader:
         match status, body:
             case 200, {"auth": {"lease_duration": int(left_s)}}:
                 # Vault warns when it gives a token less time than asked. Two renewals in three may fail.
-                trouble = "Vault limits its age; one that is made with -period lasts" if body.get("warnings") else ""
+                trouble = (
+                    "Vault limits its lifetime; a token created with -period can be renewed indefinitely"
+                    if body.get("warnings")
+                    else ""
+                )
                 return min(left_s / 3, _RENEW_EVERY_MAX_S), trouble
             case 400, _:  # of a kind that cannot be renewed: it has no end, or somebody replaces the file
                 return _RENEW_EVERY_MAX_S, ""
             case 403, _:
-                return 60.0, "it has ended, or its policies do not allow auth/token/renew-self"
+                return 60.0, "it has expired, or its policies do not allow auth/token/renew-self"
         return _RENEW_AGAIN_S, _reason_in(body) or f"Vault answered {status}"
 
     async def _newest(self, engine: str, place: str) -> dict[str, Any]:
@@ -89,7 +93,7 @@ class VaultReader:
         match body:
             case {"data": {"data": dict() as fields}}:
                 return fields
-        raise PistageError(Code.INVALID, f"what Vault has at {place} is no secret with fields")
+        raise PistageError(Code.INVALID, f"the Vault entry at {place} is not a secret with fields")
 
     async def _engine_of(self, place: str) -> str:
         """The path of the engine to which a place belongs; "" if the token may not know. Any part may end it."""
@@ -102,7 +106,7 @@ class VaultReader:
                     raise PistageError(
                         Code.INVALID,
                         f"the engine {path} of Vault is of the kind {name}",
-                        hint="only those of the kind KV, version 2, are read",
+                        hint="only KV version 2 secrets are supported",
                     )
                 return path
         return ""
@@ -133,7 +137,7 @@ class VaultReader:
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             reason = str(error) or type(error).__name__
             is_distrusted = isinstance(error, aiohttp.ClientConnectorCertificateError)
-            hint = "name the file with the authority of its certificate as vault_ca" if is_distrusted else ""
+            hint = "set vault_ca to the file with its CA certificate" if is_distrusted else ""
             raise PistageError(
                 Code.UNAVAILABLE, f"{self._settings.vault} does not answer: {reason}", hint=hint
             ) from None

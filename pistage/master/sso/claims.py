@@ -62,7 +62,7 @@ def user_in(
 
 def _why_no_groups(claim: str, claims: Mapping[str, Any], failure: str) -> str:
     if claim in claims:
-        return f"the claim {claim!r} is no list of strings" if claims[claim] else ""
+        return f"the claim {claim!r} is not a list of strings" if claims[claim] else ""
     elsewhere = claims.get("_claim_names")  # section 5.6.2; Entra ID does so above 200 groups
     if (isinstance(elsewhere, dict) and claim in elsewhere) or claims.get("hasgroups"):
         return "the provider has left them out of the ID token, as it does when they are too many"

@@ -75,7 +75,7 @@ def _refuse_foreign(claims: Mapping[str, Any], client_id: str, nonce: str) -> No
     if claims.get("azp", client_id if is_ours_alone else None) != client_id:
         raise refusal("it was issued to another client", "see sso.client_id of the masters")
     if claims.get("nonce") != nonce:
-        raise refusal("its nonce is not that of this login", "log in again")
+        raise refusal("its nonce does not belong to this login", "log in again")
     subject = claims["sub"]
     if not (isinstance(subject, str) and 0 < len(subject) <= SSO_SUBJECT_CHARS_MAX and subject.isprintable()):
-        raise refusal(f"its subject is no text of 1 to {SSO_SUBJECT_CHARS_MAX} characters")
+        raise refusal(f"its subject is not a string of 1 to {SSO_SUBJECT_CHARS_MAX} characters")

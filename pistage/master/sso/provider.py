@@ -31,7 +31,7 @@ _REQUESTS_AT_ONCE: Final = 20  # others wait for a connection, within their time
 _ALIVE_S: Final = 5.0  # nobody is sent to a provider that has not answered within this time
 _KEPT_S: Final = 600.0  # a key that the provider has withdrawn is good for this long at most
 _BASIC, _POST = "client_secret_basic", "client_secret_post"
-_MEANWHILE: Final = "try again later; whoever is logged in stays so, and tokens go on working"
+_MEANWHILE: Final = "try again later; existing logins and tokens continue to work"
 
 Answer = TypeVar("Answer")
 
@@ -153,13 +153,13 @@ class IdentityProvider:
             raise PistageError(
                 Code.UNAVAILABLE,
                 f"the provider at {issuer} calls itself {found.issuer[:200]!r}",
-                hint="sso.issuer of the masters must be exactly that, also in a slash at its end",
+                hint="sso.issuer of the masters must be exactly that, including any trailing slash",
             )
         for endpoint in (found.authorization_endpoint, found.token_endpoint, found.jwks_uri, found.userinfo_endpoint):
             if endpoint is not None and not _is_protected(endpoint, issuer):
                 raise PistageError(
                     Code.UNAVAILABLE,
-                    f"the provider names {endpoint[:200]!r}, which is no https:// URL",
+                    f"the provider names {endpoint[:200]!r}, which is not an https:// URL",
                     hint="behind a proxy, tell the provider its public URL",
                 )
         return found
@@ -197,7 +197,10 @@ class IdentityProvider:
     def _silence(self, error: Exception) -> PistageError:
         reason, hint = beginning_of(str(error), 200) or type(error).__name__, _MEANWHILE
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
-            reason, hint = "its certificate is not trusted", "name the file with its authority as sso.ca of the masters"
+            reason, hint = (
+                "its certificate is not trusted",
+                "set sso.ca of the masters to the file with its CA certificate",
+            )
         elif isinstance(error, aiohttp.ClientConnectorError):
             reason = "its host could not be connected to"
         elif isinstance(error, TimeoutError):

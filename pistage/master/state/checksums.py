@@ -38,9 +38,9 @@ _NO_SPACE = {errno.ENOSPC, errno.EDQUOT}
 _REFUSED_WRITES = {sqlite3.SQLITE_IOERR_WRITE, *_NO_SHARED_MEMORY}
 _PROBE_BYTES = 16 << 20  # more than any write needs, so that a little space that others free makes no difference
 REPLACE_HINT = (
-    "this master cannot vote with it; the others go on. `pistage cluster join` with this master's configuration moves"
-    " the damaged files aside and brings it back as a new member; a single master needs a snapshot and"
-    " `pistage cluster restore`"
+    "this master cannot vote with damaged data; the others continue. `pistage cluster join` with "
+    "this master's configuration moves the damaged files aside and adds it as a new member; a "
+    "single master needs a backup and `pistage cluster restore`"
 )
 
 
@@ -274,7 +274,7 @@ def open_error(path: Path, error: sqlite3.DatabaseError) -> PistageError:
         return PistageError(Code.STORAGE, f"{path} cannot be opened: its disk is full", hint="free some space on it")
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
     if code & 0xFF in _NOT_DAMAGE or code in _NO_SHARED_MEMORY:
-        hint = "see who owns the data directory, whether it can be written to, and who else has the file open"
+        hint = "check the owner and permissions of the data directory, and whether another process has the file open"
         return PistageError(Code.STORAGE, f"{path} cannot be opened: {error}", hint=hint)
     return damaged(path, str(error))
 

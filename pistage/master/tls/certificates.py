@@ -39,7 +39,7 @@ class MasterCertificates:
         if settings.cluster_key_file is None:
             raise PistageError(
                 Code.USAGE,
-                f"tls is {settings.tls}, and the masters' certificates are made of the cluster key",
+                f"tls is {settings.tls}, and the masters' certificates are derived from the cluster key",
                 hint="`pistage cluster key FILE` writes one; set cluster_key_file on every master",
             )
         keys = read_cluster_keys(settings.cluster_key_file)

@@ -235,7 +235,7 @@ class Notifier:
             except PistageError as refusal:
                 if refusal.code is Code.CONFLICT:  # already recorded, or given up meanwhile
                     return
-                log.warning("run=%s the result of a notice is not recorded yet: %s", command.run_id, refusal)
+                log.warning("run=%s the result of a notification is not recorded yet: %s", command.run_id, refusal)
                 await asyncio.sleep(_RETRY_S)
             else:
                 return
@@ -249,7 +249,7 @@ class Notifier:
         PistageError `invalid` if its body cannot be made, `unavailable` while many others are tested.
         """
         if self._tests.locked():
-            raise PistageError(Code.UNAVAILABLE, "other receivers are being tested", hint="try again in some seconds")
+            raise PistageError(Code.UNAVAILABLE, "other channels are being tested", hint="try again in some seconds")
         try:
             async with self._tests, asyncio.timeout(_TEST_S):
                 return await self._send(receiver, told, delivery)

@@ -156,7 +156,7 @@ class _CheckedResolver(AbstractResolver):
         if not addresses:
             raise OSError("no address")
         if (problem := self._rules.problem_among(addresses)) is not None:
-            raise _ForbiddenAddressError(f"the name of its host stands for {problem}, which is refused: {_RULE_HINT}")
+            raise _ForbiddenAddressError(f"its host name resolves to {problem}, which is refused: {_RULE_HINT}")
         return [
             ResolveResult(
                 hostname=host,

@@ -75,8 +75,10 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
         return
     if needed not in LEAST_ROLE:
         if needed is not Permission.OPERATOR or not caller.is_operator:
-            hint = _narrowing(caller) or "ask an operator of the cluster"
-            raise PistageError(Code.FORBIDDEN, f"this is for operators, and {caller.name} is none here", hint=hint)
+            hint = _narrowing(caller) or "ask a cluster administrator"
+            raise PistageError(
+                Code.FORBIDDEN, f"this requires a cluster administrator, and {caller.name} is not one", hint=hint
+            )
         return
     role, least = caller.role_in(project) if project in projects else None, LEAST_ROLE[needed]
     if role is None and not is_public:
@@ -117,7 +119,7 @@ def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
         return ""
     if token.role is not None:
         return f"this token allows no more than the role {token.role}: use another"
-    return "" if of_role or token.project is None else f"this token is for project {token.project!r} alone"
+    return "" if of_role or token.project is None else f"this token is only for project {token.project!r}"
 
 
 def _without_route(path: str) -> Permission:

@@ -308,7 +308,7 @@ def test_an_intact_master_is_replaced_only_with_the_option_for_it(
     whole(data, "g", "n1")
     (data / "logs").mkdir()
     assert offline("join", data, peers=master.url) == 2
-    assert "which is a member of the group and not damaged" in said(capsys)
+    assert "which is a member of the cluster and not damaged" in said(capsys)
     assert offline("join", data, "--replace", peers=master.url) == 0
     (aside,) = data.glob("damaged-*")
     assert (aside / "raft.db").exists()
@@ -319,7 +319,7 @@ def test_an_intact_master_is_replaced_only_with_the_option_for_it(
 def test_join_refuses_a_master_of_another_group(master: Group, data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole(data, "another", "n1")
     assert offline("join", data, peers=master.url) == 2
-    assert "of another group" in said(capsys)
+    assert "of another cluster" in said(capsys)
     assert offline("join", data, "--replace", peers=master.url) == 0
 
 

@@ -151,11 +151,11 @@ def test_output_of_several_steps_is_sorted_by_time_unless_followed(
 def test_a_gap_of_a_whole_task_names_no_step(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    dropped = gap("a", "", "the output of demo#0 was dropped", missing=None, reason="retention")
+    dropped = gap("a", "", "the logs of demo#0 were deleted", missing=None, reason="retention")
     dropped.stream = ""
     master.printed.pieces.insert(0, dropped)
     assert shown("logs", "demo#1") == 0
-    assert capsys.readouterr().out == "a | [the output of demo#0 was dropped]\na/one | hello\n"
+    assert capsys.readouterr().out == "a | [the logs of demo#0 were deleted]\na/one | hello\n"
 
 
 def test_lines_off_a_terminal_are_clean_too(

@@ -270,7 +270,7 @@ def text(told: Sequence[ExpectedLine], stamp: Callable[[int], str]) -> str:
 def sentence(gap: Frame) -> str:
     match gap.reason:
         case "engine":
-            said = "the agent or its engine was away or out of room: what was printed then may be missing"
+            said = "the agent or its engine was unavailable or out of disk space: lines from that time may be missing"
         case "lost":
             said = f"{gap.missing:,} bytes are lost: the masters that had them are gone"
         case _:

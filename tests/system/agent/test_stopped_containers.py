@@ -124,7 +124,7 @@ async def test_output_that_was_removed_with_its_container_is_a_gap(scene: Scene,
         scene.master.store.streams[assign.attempt_id, "1", 1].lose(0 if seen else 1)
     end = await scene.master.finished(assign)
     assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, len(seen), 0)]
-    assert end.result.state is State.LOST and "its container is gone" in end.result.reason
+    assert end.result.state is State.LOST and "its container was removed" in end.result.reason
 
 
 async def test_a_retry_that_is_stopped_before_it_was_read_is_a_gap(scene: Scene, tmp_path: Path) -> None:
@@ -144,4 +144,4 @@ async def test_a_container_that_stops_between_two_steps_loses_the_attempt_and_do
     await scene.stop(first)
     await scene.engine.unpack(second, archive_of("go", b""))
     end = await scene.master.finished(assign)
-    assert end.result.state is State.LOST and "its container is gone" in end.result.reason
+    assert end.result.state is State.LOST and "its container was removed" in end.result.reason

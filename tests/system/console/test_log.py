@@ -341,7 +341,7 @@ async def test_dropped_output_says_so(cluster: Served, page: Page) -> None:
     await cluster.ended("name: Gone\nrun: echo two\n")
     await cluster.client.put_retention("Gone", age_s=None, bytes_max=None, runs_max=1)
     await page.goto(f"/runs/{run['id']}/log")
-    await expect(page.locator(".log")).to_contain_text("the output of Gone#1 was dropped at")
+    await expect(page.locator(".log")).to_contain_text("the logs of Gone#1 were deleted at")
 
 
 async def test_output_that_cannot_be_read_says_so_until_it_can(cluster: Served, page: Page) -> None:

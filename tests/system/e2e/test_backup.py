@@ -65,7 +65,7 @@ async def test_the_one_that_is_left_goes_on_alone_and_the_old_group_cannot_talk_
         await ask.submit(20, "m1")
         # Those that were thought lost come up again: not one of them gets through to the new group.
         masters.serve("m2")
-        await until(lambda: "belongs to another group of masters" in masters.log_of("m2"))
+        await until(lambda: "belongs to another cluster" in masters.log_of("m2"))
         view = await ask.cluster("m1")
         assert view is not None
         assert len(view["masters"]) == 1
@@ -73,6 +73,6 @@ async def test_the_one_that_is_left_goes_on_alone_and_the_old_group_cannot_talk_
         assert (code, "the peers belong to different groups" in told) == (2, True), told
         masters.kill("m2")
         code, told = await masters.offline("join", "m3")
-        assert (code, "of another group" in told) == (2, True), told
+        assert (code, "of another cluster" in told) == (2, True), told
         await joins_all(masters, ask, ["m2", "m3"], 3)
         await ask.all_is_there()

@@ -102,7 +102,7 @@ async def test_steps_under_an_engine_that_is_killed_end_with_the_truth_or_are_tr
                 assert not lost and output == counted(output)
                 _, text = await api.call("GET", f"/api/v1/runs/{run['id']}/logs?stream=stdout")
                 # In a shared container everything is written to files, which miss nothing.
-                assert text.count("[the agent or its engine was away") == (0 if work.is_shared else 1)
+                assert text.count("[the agent or its engine was unavailable") == (0 if work.is_shared else 1)
         (run,) = await all_ended(api, [late])
         assert (run["state"], len(attempts_of(run))) == ("succeeded", 1), "it waits for the engine"
         await nothing_left(own_engine, fleet.cluster_id)

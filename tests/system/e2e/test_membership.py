@@ -52,7 +52,7 @@ async def test_what_cannot_be_is_refused_and_says_why(tmp_path: Path) -> None:
             code, _, said = await masters.cli("cluster", "remove", masters.urls[victim])
             assert (code, b"too few of the others" in said) == (2, True), said
         code, told = await masters.offline("join", silent)
-        assert (code, "which is a member of the group and not damaged" in told) == (2, True), told
+        assert (code, "which is a member of the cluster and not damaged" in told) == (2, True), told
         code, told = await masters.offline("recover", silent, "--force-new")
         assert (code, "the group is alive" in told) == (2, True), told
         code, _, said = await masters.cli("cluster", "remove", "nobody")

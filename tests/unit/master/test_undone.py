@@ -23,6 +23,6 @@ def test_a_restore_names_the_access_that_it_brings_back() -> None:
         c.PutProject(at=1, name="open", is_public=True, owner="cluster"),
         c.PutProject(at=1, name="closed", owner="cluster"),
     )
-    assert "remove and revoke again what was taken away since: ada\n" in said
+    assert "remove any that you removed since: ada\n" in said
     assert "even if they were made private since: open\n" in said
     assert "if the cluster's token was retired since, it is accepted again" in said

@@ -29,7 +29,7 @@ for _ in range(2_000):
 def test_a_command_that_no_entry_can_hold_is_refused(value: object) -> None:
     rule = AfterRule(afters=(), parameters={"n": value})
     command = PutAfter(at=1, id="a", project="p", owner="o", definition="d", source="", rule=rule)
-    with pytest.raises(PistageError, match="a value that cannot be kept"):
+    with pytest.raises(PistageError, match="a value that cannot be stored"):
         pack_command(command)
 
 

@@ -102,7 +102,7 @@ def refuse_if_too_many(count: int, variable: str = VARIABLE) -> None:
 
 def too_large(variable: str = VARIABLE) -> ExecutionError:
     """The error for a tar that is not read to its end."""
-    reason = f"the files in {variable} have more than {TAR_BYTES_MAX // limits.MIB} MiB: hand on a file in a volume"
+    reason = f"the files in {variable} exceed {TAR_BYTES_MAX // limits.MIB} MiB: pass large files in a volume"
     return ExecutionError(FailureClass.FAILURE, reason)
 
 

@@ -81,7 +81,7 @@ class BindPolicy:
                 return str(Path(f"/proc/self/fd/{descriptor}").readlink())
             if self._home() != home:
                 where = self._pins.parent
-                raise refused(f"{wish.source} cannot be held still: the engine does not see {where}, see data_dir")
+                raise refused(f"{wish.source} cannot be mounted safely: the engine cannot see {where}; check data_dir")
             return self._mount(descriptor, wish)
         finally:
             os.close(descriptor)
@@ -101,7 +101,7 @@ class BindPolicy:
                 mounts.close_for_writing(target)
         except OSError as error:
             hint = "bind the directory of bind_paths itself instead"
-            raise refused(f"{wish.source} cannot be held still ({error.strerror}): {hint}") from None
+            raise refused(f"{wish.source} cannot be mounted safely ({error.strerror}): {hint}") from None
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:

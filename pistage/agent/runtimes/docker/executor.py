@@ -276,7 +276,7 @@ class DockerExecutor:
         """The container that an earlier agent process created."""
         known = await self._engine.inspect(name)
         if known is None:
-            raise ExecutionError(FailureClass.LOST, "its container is gone: it was not removed by Pistage")
+            raise ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
         return MainProcess(self._engine, self._log_of(known["Id"], command), None)
 
     async def _create_step(self, context: Context, spec: policy.ContainerSpec) -> str | None:

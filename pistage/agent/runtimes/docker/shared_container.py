@@ -169,7 +169,7 @@ class SharedContainer:
             await self._begin(known["Id"])
             return str(known["Id"])
         if known is None or fresh:
-            reason = "its container is gone: it was not removed by Pistage"
+            reason = "its container was removed by something other than Pistage"
             raise ExecutionError(FailureClass.LOST, reason)
         raise _ContainerStoppedError(FailureClass.LOST, f"the container of context {self._context_id} is {status}")
 
@@ -335,7 +335,7 @@ class ExecProcess:
         if known["State"]["Status"] != "running" or (not has_read_all and await self._has_stopped()):
             return await self._read_stopped(sink)
         if state == _NOTHING_RUNS:
-            reason = "the command could not be started in its container; see its output"
+            reason = "the command could not be started in its container; see its log"
             raise ExecutionError(FailureClass.FAILURE, reason, exit_code=_NO_SPOOL)
         return Exit(code=137)
 

@@ -55,7 +55,7 @@ async def examine_cluster(settings: AgentConfig) -> AsyncIterator[ClusterFinding
         for name, (kind, body) in _samples(settings, template).items():
             yield await _admission(api, name, kind, body)
     except (KubernetesError, KubernetesGoneError, ExecutionError) as error:
-        yield ClusterFinding("kubernetes", f"{api.address}: {error}", "see whether kubectl works with this kubeconfig")
+        yield ClusterFinding("kubernetes", f"{api.address}: {error}", "check that kubectl works with this kubeconfig")
     finally:
         await api.close()
 

@@ -99,7 +99,7 @@ class PodCommand:
         if why:
             reason = ENDS.get(why, "its container has ended")
         elif kind is SupervisorAnswer.GONE:
-            reason = "what ran it has ended without its result: it was killed, or the disk of its node is full"
+            reason = "its supervisor ended without a result: it was killed, or the disk of its node is full"
         else:
             reason = f"a step has removed what was in {SPOOLS}"
         raise await self._pod.lose(reason, is_cut_off=has_begun)

@@ -64,7 +64,7 @@ class PodPlacement:
         watched = self._site.watch.follow(self._name)
         if self._site.pending.locked():
             most = self._site.settings.kubernetes_pending_max
-            await self._say(f"{most} pods of its agent are pending, and no more are made (kubernetes_pending_max)")
+            await self._say(f"its agent already has {most} pending pods (kubernetes_pending_max)")
         async with self._site.pending:
             if watched.state is None:
                 await self._create()
@@ -103,7 +103,7 @@ class PodPlacement:
                 if error.status != HTTPStatus.UNAUTHORIZED and not any(part in error.message for part in _PASSING):
                     raise ExecutionError(FailureClass.REFUSED, f"Kubernetes refuses its pod: {error.message}") from None
                 said = error.message.partition(" is forbidden: ")[2] or error.message
-                await self._say(f"Kubernetes does not take its pod yet: {said}")
+                await self._say(f"Kubernetes has not accepted its pod yet: {said}")
             await asyncio.sleep(wait_s)
             wait_s = min(2 * wait_s, _RETRY_MAX_S)
 
@@ -123,7 +123,7 @@ class PodPlacement:
             return  # an earlier try has made it, and a quota would count it twice
         made = await self._api.create("pods", pod) or await self._api.fetch("pods", self._name)
         if made is None:
-            raise KubernetesGoneError("its pod was there, and is gone")
+            raise KubernetesGoneError("its pod has disappeared")
         site.watch.note_created(made)
 
     async def _ensure_claim(self, name: str, owner: specs.ObjectOwner) -> None:

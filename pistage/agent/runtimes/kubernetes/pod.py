@@ -28,7 +28,7 @@ T = TypeVar("T")
 RESTARTED: Final = "restarted"
 #: What the supervisor's words for the end of a pod mean.
 ENDS: Final = {
-    "expired": "its pod heard nothing from the agent for all of its lease, and has ended its steps",
+    "expired": "its pod lost contact with the agent for longer than the lease, and stopped its steps",
     "stopped": "Kubernetes has stopped its pod",
 }
 _RETRY_MIN_S: Final = 0.1
@@ -178,7 +178,7 @@ class AttemptPod:
     def _judge(self) -> None:
         state = self._watched.state
         if state is None or state.uid != self.uid:
-            self._end("its pod is gone: it was not removed by Pistage")
+            self._end("its pod was removed by something other than Pistage")
             return
         if state.end:
             self._end(state.end)
@@ -187,7 +187,7 @@ class AttemptPod:
                 self._busy.discard(name)
             if container.ended and not container.is_oom and not state.end:
                 self._is_to_kill = True
-                self._end(f"its container {name} has ended ({container.ended}), and with it what ran there")
+                self._end(f"its container {name} has ended ({container.ended})")
         self._check_stopped()
 
     def _note_over(self, container: str, why: str) -> None:

@@ -143,7 +143,9 @@ class KubernetesRuntime:
         """See `Runtime`: what is different in a pod, and cannot be known of an image beforehand."""
         note = f"on Kubernetes, {WORKSPACE} hides what an image has there"
         if self._settings.kubernetes_security == "restricted":
-            note += f", and what names no `user` runs as user {self._settings.kubernetes_user}, whatever its image says"
+            note += (
+                f", and steps without `user` run as user {self._settings.kubernetes_user}, regardless of their image"
+            )
         return (note,)
 
     def languages(self) -> tuple[str, ...]:

@@ -309,7 +309,7 @@ def _volumes(mounted: set[str], sources: dict[str, Manifest]) -> list[Manifest]:
 
 def _program(config_map: str, architecture: str) -> Manifest:
     if architecture not in supervisor.programs():
-        raise refused(f"there is no Pistage for steps on machines of type {architecture}")
+        raise refused(f"Pistage has no step supervisor for the architecture {architecture}")
     items = [{"key": architecture, "path": PROGRAM.rpartition("/")[2]}]
     return {"name": "pistage-program", "configMap": {"name": config_map, "defaultMode": 0o555, "items": items}}
 

@@ -78,7 +78,9 @@ def template_in(document: Mapping[str, Any]) -> PodTemplate:
     for label, part in labelled.items():
         key, equals, value = str(label).partition("=")
         if any(key == other for other, _ in parts):
-            raise ValueError(f"the label {key} stands twice, and an agent has one value of each: name them apart")
+            raise ValueError(
+                f"the label {key} appears twice, but an agent has one value for each label: use different names"
+            )
         parts[key, value if equals else "true"] = _checked(part, f"labels.{label}")
     return PodTemplate(pod=_checked(document.get("pod"), "pod"), parts=parts)
 
@@ -114,7 +116,7 @@ def _checked(part: Any, where: str) -> Manifest:
     for path, kind in _SHAPES.items():
         above, _, key = path.rpartition(".")
         if not isinstance((part.get(above, {}) if above else part).get(key, kind()), kind):
-            raise ValueError(f"{where}.{path} is no {'mapping' if kind is dict else 'list'}")
+            raise ValueError(f"{where}.{path} is not a {('mapping' if kind is dict else 'list')}")
     spec = part.get("spec", {})
     _refuse_others(part, f"{where}.", {"metadata", "spec"})
     _refuse_others(part.get("metadata", {}), f"{where}.metadata.", {"labels", "annotations"})

@@ -12,7 +12,7 @@ from pistage.value import replace
 from pistage.wire import Assign
 
 _NO_LIMITS: Final = f"`cpus` and `memory` are reserved, but NOT enforced: {LIMITS_TAKE}"
-_ONLY_ROOT: Final = "steps run as root of their containers, whatever user an image names: `pistage doctor` says why"
+_ONLY_ROOT: Final = "steps run as root in their containers, regardless of the image's user: see `pistage doctor`"
 _NO_DRIVERS: Final = "external networks and drivers need an engine: the run has plain networks and volumes instead"
 
 

@@ -11,12 +11,11 @@ from pistage.agent.runtimes.common.cgroups import has_killed_for_memory
 from pistage.value import Frozen
 
 LIMITS_TAKE: Final = (
-    "that takes the controllers `cpu`, `memory` and `pids`, and root or a delegated control group of version 2"
-    " (`systemd-run --user --scope pistage …`)"
+    "this requires the controllers `cpu`, `memory` and `pids`, and root or a delegated cgroup v2 "
+    "(`systemd-run --user --scope pistage …`)"
 )
 NO_CGROUPS: Final = (
-    "containers have no limits of processors and memory, and tasks that set `cpus` or `memory` go to other agents: "
-    + LIMITS_TAKE
+    "containers have no CPU and memory limits, so tasks that set `cpus` or `memory` go to other agents: " + LIMITS_TAKE
 )
 _TOP: Final = "sys/fs/cgroup"
 _OURS: Final = "pistage"

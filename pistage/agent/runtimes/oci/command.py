@@ -112,12 +112,12 @@ class OciCommand:
         if not has_spools:
             if runs:
                 raise ExecutionError(FailureClass.FAILURE, f"a step has removed what was in {HOME}", is_cut_off=True)
-            reason = "its container is gone: it was not removed by Pistage"
+            reason = "its container was removed by something other than Pistage"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
         if not runs:
             raise ExecutionError(FailureClass.LOST, "its container ended while it ran")
         if is_full(container.home):
-            reason = "the agent's disk has no room for its output: make room in data_dir, or let the step write less"
+            reason = "the agent's disk has no space for its log: free space in data_dir, or let the step print less"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
         return Exit(code=_KILLED)
 

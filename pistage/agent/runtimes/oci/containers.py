@@ -55,7 +55,7 @@ class AttemptContainers:
                 if self._notebook.is_inherited and not self._notebook.is_of_this_boot:
                     raise ExecutionError(FailureClass.LOST, "the machine was restarted, which ended its containers")
                 if self.is_used(name):
-                    raise ExecutionError(FailureClass.LOST, "its container is gone: it was not removed by Pistage")
+                    raise ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
                 await make(container)
             self._open.add(name)
         return container

@@ -127,7 +127,7 @@ async def _patience() -> AsyncIterator[None]:
     except TimeoutError:
         raise LinkBrokenError(f"it has not answered for {_SILENCE_S:g} s") from None
     except OSError:
-        raise LinkBrokenError("it has ended, or can have no more processes") from None
+        raise LinkBrokenError("it has ended, or has reached its process limit") from None
 
 
 @contextmanager

@@ -82,4 +82,4 @@ def is_full(directory: Path) -> bool:
 def no_room(error: OSError) -> ExecutionError:
     """The error for what keeps a container's files from being made."""
     failure = FailureClass.LOST if error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
-    return ExecutionError(failure, f"its container could not be made: {error}")
+    return ExecutionError(failure, f"its container could not be created: {error}")

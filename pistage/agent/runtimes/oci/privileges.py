@@ -148,7 +148,7 @@ async def _new_namespace(file: Path) -> tuple[Holder, str]:
     except ToolError as error:
         raise PistageError(
             Code.USAGE,
-            f"this user cannot make a user namespace ({error})",
+            f"this user cannot create a user namespace ({error})",
             hint="allow it (the sysctls user.max_user_namespaces and, on Ubuntu, "
             "kernel.apparmor_restrict_unprivileged_userns), or run the agent as root",
         ) from None

@@ -99,7 +99,7 @@ class OciRuntime:
         except PistageError as error:
             if error.code is not Code.USAGE or not self._root.exists() or not is_full(self._root):
                 raise
-            hint = "make room there, or choose another data directory"
+            hint = "free space there, or choose another data directory"
             raise PistageError(Code.STORAGE, f"the disk of {self._root} is full: {error.message}", hint=hint) from None
 
     async def _open(self, background: asyncio.TaskGroup) -> None:

@@ -299,4 +299,4 @@ def _room() -> Iterator[None]:
 
 def _no_room(error: OSError) -> ExecutionError:
     failure = FailureClass.LOST if error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
-    return ExecutionError(failure, f"no workspace could be made: {error}")
+    return ExecutionError(failure, f"the workspace could not be created: {error}")

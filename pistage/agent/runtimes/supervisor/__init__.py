@@ -62,5 +62,7 @@ def version() -> str:
 
 def _found(architecture: str) -> Path:
     if not (file := _HERE / architecture).is_file():
-        raise ExecutionError(FailureClass.REFUSED, f"there is no Pistage for steps on machines of type {architecture}")
+        raise ExecutionError(
+            FailureClass.REFUSED, f"Pistage has no step supervisor for the architecture {architecture}"
+        )
     return file

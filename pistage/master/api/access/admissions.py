@@ -59,9 +59,9 @@ class AdmissionHandlers(Mutable, kw_only=False):
         needs_body=False,
         answers={201: AgentToken},
     )
-    @summary("""Make an invitation and its join token, `line` in the answer, for {"agents"} agents within {"age_s"}
-    seconds. They have the {"name"} and the {"labels"} that it grants, and are given to its {"projects"}. It ends
-    with the token or the session that made it, and when its maker is no operator any more.""")
+    @summary("""Create a join token (`line` in the answer) that {"agents"} agents can use within {"age_s"} seconds.
+    These agents get the {"name"} and the {"labels"}, and are assigned to the {"projects"}. The token expires with
+    the token or session that created it, or when its creator is no longer a cluster administrator.""")
     async def invite(self, request: web.Request) -> web.Response:
         expected = '{"agents": number, "age_s": seconds, "name": text, "labels": {label: value}, "projects": [name]}'
         sent = await bodies.read(request, InvitationBody, expected=f"{expected}, or nothing")

@@ -86,9 +86,9 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         body=ApprovalBody,
         answers={200: Run},
     )
-    @summary("""Approve a task that waits for that, or reject it: {"task", "reject", "with", "comment"}. 403 unless
-    the caller is one of those who may; 409 if another decision came first. Where it takes two approvers, the task
-    still waits after the first. 409 also if a secret of the task was set since it asked: then it asks again.""")
+    @summary("""Approve or reject a waiting task: {"task", "reject", "with", "comment"}. 403 if the caller is not an
+    approver; 409 if another decision came first. A task that needs two approvers still waits after the first. 409
+    also if one of the task's secrets was set after the approval was requested: the task then asks again.""")
     async def decide(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ApprovalBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:

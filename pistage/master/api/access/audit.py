@@ -45,8 +45,8 @@ class AuditHandlers(ClientHandlers, kw_only=False):
         query="since until user action outcome limit cursor",
         answers={200: PageOf(AuditRow)},
     )
-    @summary("""List the audit trail of the project, newest first; ?since= &until= &user= &action= &outcome= &limit=
-    &cursor=. An operator who names no project gets all rows.""")
+    @summary("""List the audit log of the project, newest first; ?since= &until= &user= &action= &outcome= &limit=
+    &cursor=. A cluster administrator who names no project gets all rows.""")
     async def list(self, request: web.Request) -> web.Response:
         is_operator = self.callers.caller_of(request).is_operator
         project = None if is_operator and "project" not in request.query else self.callers.project_of(request)
@@ -61,7 +61,7 @@ class AuditHandlers(ClientHandlers, kw_only=False):
             return await page(snapshot, [_view(row) for row in rows[:limit]], cursor)
 
     @Route("POST", AUDIT_PATH, Permission.PEER, By.LEADER)
-    @summary("Add the rows of another master to the audit trail.")
+    @summary("Add the rows of another master to the audit log.")
     async def take(self, request: web.Request) -> web.Response:
         entries = codec.from_json(tuple[AuditEntry, ...], await http.read_body(request))
         await self.replica.propose(RecordAudit(entries=tuple(replace(one, replaces=0) for one in entries)))

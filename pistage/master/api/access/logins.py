@@ -60,7 +60,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
             )
 
     @Route("GET", "/api/v1/session", Permission.USER, By.THIS_MASTER, answers={200: BrowserSession})
-    @summary("Show who the caller is, by which credential and until when, and the caller's projects and roles.")
+    @summary("Show the caller, their credential and its expiry, and their projects and roles.")
     async def show(self, request: web.Request) -> web.Response:
         caller = self.callers.caller_of(request)
         account = self.directory.accounts.get(caller.name)
@@ -82,7 +82,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         return http.answer(shown, headers=_NOT_STORED)
 
     @Route("GET", "/api/v1/session/options", Permission.PUBLIC, By.THIS_MASTER, answers={200: LoginOptions})
-    @summary("Show how a person can log in, and the projects that anybody may read.")
+    @summary("Show the login methods and the public projects.")
     async def show_options(self, request: web.Request) -> web.Response:
         has_token = self.callers.has_token
         shown: LoginOptions = {
@@ -153,7 +153,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         raise PistageError(
             Code.UNAUTHENTICATED,
             "this is not the token of the cluster",
-            hint="it stands in the token_file of its masters; `pistage open` logs in without asking for it",
+            hint="the token is in the masters' token_file; `pistage open` logs you in without it",
         )
 
     @Route(
@@ -164,16 +164,16 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         body=PasswordBody,
         answers={204: None},
     )
-    @summary("""Set one's own {"password"}, in a browser's session; all others of the user end. Needs the {"current"}
-    one, unless the session began with an invitation.""")
+    @summary("""Set your own {"password"} in a browser session, and end your other sessions. Needs the {"current"}
+    password, unless the session started with an invitation.""")
     async def set_password(self, request: web.Request) -> web.Response:
         caller, address = self.callers.caller_of(request), self.callers.address_of(request)
         account = self.directory.accounts.get(caller.name)
         if caller.session is None or account is None or account.kind is not UserKind.LOCAL:
             raise PistageError(
                 Code.FORBIDDEN,
-                "a password is set by a local user who is logged in with a browser",
-                hint="open the page /password; `pistage user invite NAME` prints a link for who cannot log in",
+                "only a local user who is logged in with a browser can set a password",
+                hint="open the page /password; `pistage user invite NAME` prints a link for a user who cannot log in",
             )
         sent = await bodies.read(request, PasswordBody, expected='{"current": text, "password": text}')
         refuse_bad_password(sent.password)
@@ -182,7 +182,10 @@ class LoginHandlers(ClientHandlers, kw_only=False):
                 raise PistageError(Code.INVALID, "the current password is missing", hint='send it as "current"')
             stored = await proofs.load_password(self.replica, caller.name)
             if not await self.passwords.check(caller.name, sent.current, stored, address):
-                hint = "if you have forgotten it, an operator invites you again: `pistage user invite NAME`"
+                hint = (
+                    "if you have forgotten it, ask a cluster administrator for a new invitation: `pistage user "
+                    "invite NAME`"
+                )
                 raise PistageError(Code.FORBIDDEN, "the current password is wrong", hint=hint)
         stored = await self.passwords.hash(sent.password, address)
         await self.replica.propose(SetPassword(user=caller.name, password=stored, by=caller.session.digest))
@@ -219,13 +222,13 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         is_in_trial=True,
         before=refuse_until_upgraded,
     )
-    @summary("""Make a link that logs in a browser once, within ten minutes, and opens the page {"path"}. Needs the
-    cluster's token; with a user's, the link is the plain address.""")
+    @summary("""Create a link that logs in a browser once, within ten minutes, and opens the page {"path"}. Needs
+    the cluster's token; with a user's, the link is the plain address.""")
     async def make_link(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, LoginLinkBody, expected='{"path": page to open, such as "/runs"}')
         if browser.LOGIN in request:  # else a login could prolong itself for ever
             raise PistageError(
-                Code.FORBIDDEN, "a link is made with the token, not with a session", hint="use `pistage open`"
+                Code.FORBIDDEN, "creating a link requires a token, not a browser session", hint="use `pistage open`"
             )
         # A link for a user's token would allow more than that token, outlive it, and set a password.
         if not self.callers.has_token or self.callers.owner_of(request) != CLUSTER:

@@ -48,8 +48,7 @@ class MemberHandlers(ClientHandlers, kw_only=False):
         body=MemberBody,
         answers={200: ProjectMember},
     )
-    @summary("""Give a user a {"role"} in the project, in place of an earlier one. A higher one from a group of single
-    sign-on holds.""")
+    @summary("""Set a user's {"role"} in the project. A higher role from an SSO group still applies.""")
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, MemberBody, expected='{"role": "viewer", "runner", "editor" or "admin"}')
         project, name = self.callers.project_of(request), request.match_info["name"]
@@ -64,7 +63,8 @@ class MemberHandlers(ClientHandlers, kw_only=False):
             return http.answer(await _view(snapshot, row))
 
     @Route("GET", "/api/v1/members/{name}/dependents", Permission.ADMIN, By.READ, answers={200: UserDependents})
-    @summary("List what stops if a member is removed: all that acts for them, or whose credential they have seen.")
+    @summary("""List what stops if a member is removed: everything that runs as the member, or whose credential they
+    have seen.""")
     async def dependents(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.single() as snapshot:
@@ -72,7 +72,7 @@ class MemberHandlers(ClientHandlers, kw_only=False):
         assert self.directory is not None
         await self.directory.until_current()
         if row is None or (account := self.directory.accounts.get(name)) is None:
-            message = f"{name[:70]!r} is no member of {project!r}"
+            message = f"{name[:70]!r} is not a member of {project!r}"
             raise PistageError(Code.NOT_FOUND, message, hint="`pistage member ls` lists them")
         roles = {other: role for other, role in account.roles.items() if other != project}
         roles |= {project: Role(row["role_by_group"])} if row["role_by_group"] else {}
@@ -86,9 +86,9 @@ class MemberHandlers(ClientHandlers, kw_only=False):
         query="transfer_to",
         answers={204: None, 200: ProjectMember, 201: UserDependents},
     )
-    @summary("""Take a user's role in the project away. One from a group of single sign-on stays: the answer is 200 with
-    what is left, or 409 if there was no other. With ?transfer_to= their dependents go to that user, and the answer
-    is 201 and lists them with their new secrets.""")
+    @summary("""Remove a user's role in the project. A role from an SSO group remains: the answer is then 200 with
+    that role, or 409 if the user had no other. With ?transfer_to= whatever depends on the user moves to that user,
+    and the answer is 201 with the new secrets.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.single() as snapshot:
@@ -96,7 +96,7 @@ class MemberHandlers(ClientHandlers, kw_only=False):
         if row is not None and row["role_by_hand"] is None:
             raise PistageError(
                 Code.CONFLICT,
-                f"{name} is {row['role_by_group']} of {project!r} by a group of single sign-on",
+                f"{name} is {row['role_by_group']} of {project!r} through an SSO group",
                 hint="remove them from the group at the provider, or the group from `sso` of the masters",
             )
         command = RemoveMember(project=project, user=name)

@@ -59,8 +59,7 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         answers={200: ListedProject, 201: ListedProject},
     )
     @summary("""Add or change a project: {"is_public", "is_strict", "uses_shared_agents", "quota": {"runs",
-    "cpus_milli", "memory_bytes", "gpus", "stored_bytes"}}. A key that is left out stays as it is; null is no
-    limit.""")
+    "cpus_milli", "memory_bytes", "gpus", "stored_bytes"}}. An omitted key stays unchanged; null means no limit.""")
     async def put(self, request: web.Request) -> web.Response:
         name, caller = request.match_info["name"], self.callers.caller_of(request)
         sent = await bodies.read(request, ProjectBody, expected=_EXPECTED)
@@ -91,8 +90,8 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         query="purge",
         answers={202: PurgedRuns, 204: None},
     )
-    @summary("""Remove an empty project; 409 names what it still has. ?purge=1 removes that, too, once all its runs have
-    ended; after 202 runs are left, so send it again.""")
+    @summary("""Remove an empty project; 409 lists what it still contains. ?purge=1 also removes the contents, once
+    all runs have finished. After 202, some runs are left: repeat the request.""")
     async def remove(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         if name in self.settings.projects and name != DEFAULT_PROJECT:

@@ -55,9 +55,9 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
         body=RegistryLoginBody,
         answers={200: KeptLogin},
     )
-    @summary("""Store the login of a registry: {"username", "password", "untrusted"}. It replaces an earlier one.
-    `{name}` is the host, with its port if it has one. Agents pull the images of all runs with it, and with
-    `untrusted` also those of runs that are marked so. To change `untrusted` takes an admin.""")
+    @summary("""Store or replace a registry login: {"username", "password", "untrusted"}. `{name}` is the host, with
+    its port if it has one. Agents use the login to pull the images of trusted runs, and with `untrusted` also those
+    of untrusted runs. Only an admin can change `untrusted`.""")
     async def put(self, request: web.Request) -> web.Response:
         project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
         sent = await bodies.read(request, RegistryLoginBody, expected=_EXPECTED)
@@ -70,7 +70,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             row = await secret_queries.registry(snapshot, project, registry)
             if row is None:
-                raise PistageError(Code.CONFLICT, f"the login for {registry} was removed meanwhile", hint="try again")
+                raise PistageError(Code.CONFLICT, f"the login for {registry} has been removed", hint="try again")
             return http.answer(await self._view(snapshot, row))
 
     @Route("DELETE", "/api/v1/registries/{name}", Permission.KEEPER, By.LEADER, answers={204: None})
@@ -83,8 +83,8 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
-            hint = "pistage registry ls lists those that are kept"
-            raise PistageError(Code.NOT_FOUND, f"no login is kept for {registry}", hint=hint) from None
+            hint = "pistage registry ls lists the stored logins"
+            raise PistageError(Code.NOT_FOUND, f"no login is stored for {registry}", hint=hint) from None
         return web.Response(status=204)
 
     @Route("POST", REGISTRY_LOGIN_PATH, Permission.AGENT, By.READ)

@@ -151,18 +151,18 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return await answer_page(self.replica, self.callers, request, secret_queries.listed_secrets, _listed)
 
     @Route("GET", "/api/v1/secrets/{name}", Permission.VIEWER, By.READ, answers={200: ShownSecret})
-    @summary("Show who may use a secret, and when it was set, but not its value.")
+    @summary("Show a secret's restrictions and when it was set, but not its value.")
     async def show(self, request: web.Request) -> web.Response:
         return http.answer(await self._shown(self.callers.project_of(request), request.match_info["name"]))
 
     @Route("PUT", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, body=SecretBody, answers={200: ShownSecret})
     @summary("""Set a secret: {"value", "source", "actions", "agents", "untrusted", "approved_by", "repositories",
-    "branches", "tags"}. What is left out stays as it is. With `repositories` only their runs get it, and with patterns
-    of `branches` or `tags` only the runs of those; an admin who sends one of the three renews what is suspended.
-    In place of a `value`, `source` says where the masters read it whenever a step needs it:
-    "vault:team/app#token"; only operators set one. With `actions` only steps of these registered actions get it,
-    with `agents` only on agents with these labels, with `approved_by` only tasks that one of these people approved,
-    and with `untrusted` also runs that are marked so. To change anything but the value takes an admin.""")
+    "branches", "tags"}. An omitted key stays unchanged. `repositories`, `branches` and `tags` restrict it to
+    matching runs; an admin who sends one of the three reactivates a suspended secret. Instead of a `value`, a
+    cluster administrator can set a `source` that the masters read for each step: "vault:team/app#token". `actions`
+    restricts it to steps of these registered actions, `agents` to agents with these labels, and `approved_by` to
+    tasks that one of these users approved. With `untrusted`, untrusted runs get it too. Only an admin can change
+    anything but the value.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
@@ -190,7 +190,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             )
             check_change_of_rule(self.callers, request, rule, new)
             if (new.branches or new.tags) and not new.repositories:
-                raise PistageError(Code.INVALID, "branches and tags are those of a repository", hint="name it: --repo")
+                raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name it: --repo")
             return new
 
         is_renewal = bool(of_repositories) and self.callers.may(request, Permission.ADMIN)
@@ -203,7 +203,9 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         fields = {name: tuple(dict.fromkeys(items)) for name, items in given.items() if items is not None}
         for pattern in (*(sent.branches or ()), *(sent.tags or ())):
             if not is_ref_pattern(pattern):
-                raise PistageError(Code.INVALID, f"{pattern!r} is no pattern of branches or tags", hint=REF_PATTERNS)
+                raise PistageError(
+                    Code.INVALID, f"{pattern!r} is not a valid pattern of branches or tags", hint=REF_PATTERNS
+                )
         if sent.repositories is None:
             return fields
         ids = []
@@ -224,7 +226,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 raise PistageError(Code.INVALID, reason, hint=hint)
 
     @Route("DELETE", "/api/v1/secrets/{name}", Permission.KEEPER, By.LEADER, answers={204: None})
-    @summary("Delete a secret. If it says who may use it, that takes an admin.")
+    @summary("Delete a secret. Only an admin can delete a restricted secret.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), secret_name(request.match_info["name"])
         await self.secrets.delete(project, name, partial(check_change_of_rule, self.callers, request, SecretRule()))
@@ -252,7 +254,7 @@ def check_change_of_rule(callers: Callers, request: web.Request, one: SecretRule
     try:
         callers.require(request, Permission.ADMIN)
     except PistageError as refusal:
-        message = f"only an admin changes who may use a secret or a login, or where it is read: {refusal.message}"
+        message = f"only an admin can change the restrictions or the source of a secret or a login: {refusal.message}"
         raise PistageError(refusal.code, message, hint=refusal.hint) from None
 
 
@@ -272,7 +274,7 @@ def _checked(value: str) -> bytes:
     if "\0" in value or len(content) > limits.SECRET_BYTES_MAX:
         raise PistageError(
             Code.INVALID,
-            f"a secret is a text of at most {limits.SECRET_BYTES_MAX // limits.KIB} KiB",
+            f"a secret is a string of at most {limits.SECRET_BYTES_MAX // limits.KIB} KiB",
             hint="encode other bytes in base64, and decode them in the step",
         )
     return content

@@ -74,8 +74,8 @@ class SsoHandlers(Mutable, kw_only=False):
         answers={302: None},
         before=refuse_unless_ready,
     )
-    @summary("""Send a browser to the provider of single sign-on; after its login it opens the path ?next=. At another
-    host than that of `public_url` it is sent there first, with ?moved=1.""")
+    @summary("""Redirect a browser to the SSO provider, which returns it to the path ?next= after the login. A
+    request to another host than that of `public_url` is first redirected there, with ?moved=1.""")
     async def begin(self, request: web.Request) -> web.Response:
         page = flows.checked_page(request.query.get("next") or "/")
         if not (browser.is_at_public_url(request) or http.is_set(request, "moved")):
@@ -142,7 +142,7 @@ class SsoHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.FORBIDDEN,
                 f"the provider knows you, but you have no role in this cluster (your groups: {groups})",
-                hint=f"ask an operator of the cluster which group has a role, or to {by_hand}",
+                hint=f"ask a cluster administrator which group has a role, or to {by_hand}",
             )
         return name
 
@@ -164,7 +164,7 @@ class SsoHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.NOT_FOUND,
                 "this master has no single sign-on",
-                hint="every master needs the settings sso and public_url; a trial restore ignores them",
+                hint="every master needs the settings sso and public_url; a test restore ignores them",
             )
         return self.identity_provider
 
@@ -173,9 +173,9 @@ def _no_name(user: ProviderUser) -> PistageError:
     """A number would make a name that tells nobody who it is, so an operator chooses one."""
     subject = shlex.quote(user.subject)
     reason = user.why_no_name or f"{user.name[:70]!r} cannot be the name of a user"
-    hint = f"ask an operator of the cluster to choose one: `pistage user add NAME --sso {subject}`"
+    hint = f"ask a cluster administrator to choose one: `pistage user add NAME --sso {subject}`"
     if taken := roles.names_for(user):
-        reason = f"the name {taken[0]!r} is, or was, that of another user"
+        reason = f"the name {taken[0]!r} belongs, or belonged, to another user"
         hint += f". If you have a user here already: `pistage user link NAME --sso {subject}`"
     return PistageError(Code.FORBIDDEN, f"the provider knows you, but you get no name here: {reason}", hint=hint)
 

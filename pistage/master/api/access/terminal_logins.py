@@ -51,8 +51,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         answers={201: TerminalToken},
         body_bytes_max=limits.LOGIN_BODY_BYTES_MAX,
     )
-    @summary("""Make a token for a {"user"} who shows the {"password"}; or use the code of an {"invitation"} to set
-    the {"password"}, and make one. It is for the {"project"}, else for all of the user's.""")
+    @summary("""Create a token for a {"user"} with the {"password"}, or use the code of an {"invitation"} to set the
+    {"password"} and create a token. The token is for the {"project"}, by default for all of the user's projects.""")
     async def log_in(self, request: web.Request) -> web.Response:
         sent = await self._read(request, TerminalTokenBody, '{"user", "password"} or {"invitation", "password"}')
         address = self.callers.address_of(request)
@@ -74,7 +74,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         if user == self.callers.cluster_owner:
             raise PistageError(
                 Code.INVALID,
-                "this link is no invitation: it logs in a browser with the cluster's token",
+                "this link is not an invitation: it logs in a browser with the cluster's token",
                 hint="open it in a browser; `pistage user add NAME` prints an invitation",
             )
         await self._refuse_unless_member(user, sent.project)
@@ -119,7 +119,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         body_bytes_max=limits.LOGIN_BODY_BYTES_MAX,
         changes_nothing=True,
     )
-    @summary("""Get the token of a code by its {"secret"}: 204 until it is confirmed, 404 once it has ended.""")
+    @summary("""Get the token of a login code by its {"secret"}: 204 until the code is confirmed, 404 once it has
+    expired.""")
     async def fetch_token(self, request: web.Request) -> web.Response:
         sent = await self._read(request, DeviceSecretBody, '{"secret": of the code}')
         token = self._codes.of_secret(sent.secret).token

@@ -51,7 +51,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
     @Route(
         "GET", "/api/v1/tokens", Permission.USER, By.READ, query="user limit cursor", answers={200: PageOf(ListedToken)}
     )
-    @summary("List the tokens that the caller could have made, without secrets; ?user= &limit= &cursor=.")
+    @summary("List the tokens that the caller may manage, without their secrets; ?user= &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         caller, user = self.callers.caller_of(request), request.query.get("user")
         limit = limit_in(request)
@@ -76,9 +76,10 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         needs_body=False,
         answers={201: NewToken},
     )
-    @summary("""Make a token of {"user"} for {"project"} or {"all_projects"}, with at most {"role"}, for {"age_s"}
-    seconds: one's own; as an operator anybody's; as an admin that of a service account of the project. Only this answer
-    has its secret. A repeated Idempotency-Key gets 409 with the `token_id`.""")
+    @summary("""Create a token of {"user"} for {"project"} or {"all_projects"}, limited to {"role"} and valid for
+    {"age_s"} seconds. Users can create their own tokens, cluster administrators anyone's, and admins those of the
+    project's service accounts. Only this answer contains the secret. A repeated Idempotency-Key gets 409 with the
+    `token_id`.""")
     async def create(self, request: web.Request) -> web.Response:
         asked = await bodies.read(request, TokenBody, expected=_EXPECTED)
         caller, now = self.callers.caller_of(request), self.replica.now_ms()
@@ -123,8 +124,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         return http.answer(made, status=201, headers={"Cache-Control": "no-store"})
 
     @Route("DELETE", "/api/v1/tokens/{id}", Permission.USER, By.LEADER, query="end_joins", answers={204: None})
-    @summary("""Revoke a token that the caller could have made. With the id `cluster`, an operator who is a user ends
-    the use of the cluster's token by clients, and with ?end_joins=1 by new agents.""")
+    @summary("""Revoke a token that the caller may manage. With the id `cluster`, a cluster administrator who is
+    logged in as a user retires the cluster token for clients, and with ?end_joins=1 also for new agents.""")
     async def revoke(self, request: web.Request) -> web.Response:
         token_id = request.match_info["id"]
         if token_id == CLUSTER:
@@ -148,8 +149,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         if self.callers.owner_of(request) not in self.directory.accounts:
             raise PistageError(
                 Code.CONFLICT,
-                "the cluster's token cannot revoke itself: maybe nobody could get in afterwards",
-                hint="add an operator (pistage user add NAME --operator), and do this with their token",
+                "the cluster's token cannot revoke itself: that could lock everyone out",
+                hint="add a cluster administrator (pistage user add NAME --operator), and do this with their token",
             )
         agents = self.agent_credentials if http.is_set(request, "end_joins") else None
         closed = "" if agents is None else agents.token_digest

@@ -63,7 +63,7 @@ class DependentTransfer(Frozen, kw_only=False):
             raise PistageError(Code.USAGE, "transfer_to: expected the name of a user", hint="is a variable not set?")
         if leaver in self.request[CALLER].witnesses:
             message = f"{leaver} would see the new credentials, or has seen the token of this request"
-            raise PistageError(Code.CONFLICT, message, hint="let somebody else do this, with their own token")
+            raise PistageError(Code.CONFLICT, message, hint="ask another user to do this with their own token")
         async with self.replica.reader.single() as snapshot:
             tokens = await dependent_queries.tokens_of_others(snapshot, leaver)
         value = (await self.replica.propose(replace(command, heir=heir))).value

@@ -104,7 +104,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return http.answer(_shown(await self._load(name)), status=201)
 
     @Route("GET", "/api/v1/users/{name}/dependents", Permission.OPERATOR, By.READ, answers={200: UserDependents})
-    @summary("List what stops if a user is removed: all that acts for them, or whose credential they have seen.")
+    @summary("""List what stops if a user is removed: everything that runs as the user, or whose credential they
+    have seen.""")
     async def dependents(self, request: web.Request) -> web.Response:
         assert self.directory is not None
         await self.directory.until_current()
@@ -132,7 +133,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("PUT", "/api/v1/users/{name}/operator", Permission.OPERATOR, By.LEADER, answers={200: User})
-    @summary("Make a user an operator.")
+    @summary("Create a user an operator.")
     async def make_operator(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         await bodies.read(request, Body, expected="nothing; DELETE takes it away")  # not {"is_operator": false}
@@ -140,7 +141,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return http.answer(_shown(await self._load(name)))
 
     @Route("DELETE", "/api/v1/users/{name}/operator", Permission.OPERATOR, By.LEADER, answers={200: User})
-    @summary("Take `operator` from a user. 409 if only a group of single sign-on gives it.")
+    @summary("Remove a user's `operator` flag. 409 if it comes only from an SSO group.")
     async def unmake_operator(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         self._refuse_lockout(request)
@@ -148,7 +149,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         if row["is_operator_by_group"] and not row["is_operator"]:
             raise PistageError(
                 Code.CONFLICT,
-                f"{name} is an operator by a group of single sign-on",
+                f"{name} is a cluster administrator through an SSO group",
                 hint="remove them from the group at the provider, or the group from `sso` of the masters",
             )
         await self.replica.propose(SetOperator(name=name, is_operator=False))
@@ -171,7 +172,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         provider, account_id = self._account_in(sent)
         if not (account_id or sent.login):
             raise PistageError(
-                Code.INVALID, "an account of a forge needs an id or a login", hint="give both if you can"
+                Code.INVALID, "an account at a Git provider needs an id or a login", hint="give both if you can"
             )
         await self.replica.propose(
             LinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login, is_sso=not sent.forge)
@@ -195,8 +196,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         By.LEADER,
         answers={201: LoginLink, 200: LoginLink},
     )
-    @summary("""Make a link by which a local user logs in once, within 7 days, and sets a password. It takes the place
-    of an earlier one, and ends when its maker is no operator any more.""")
+    @summary("""Create an invitation link with which a local user logs in once, within 7 days, and sets a password.
+    It replaces an earlier link, and expires when its creator is no longer a cluster administrator.""")
     async def invite(self, request: web.Request) -> web.Response:
         row = await self._load(request.match_info["name"])
         if row["kind"] == UserKind.SERVICE:
@@ -232,7 +233,9 @@ class UserHandlers(ClientHandlers, kw_only=False):
     def _account_in(self, sent: LinkBody) -> tuple[str, str]:
         """The provider and the id."""
         if bool(sent.forge) == bool(sent.subject) or (sent.subject and sent.account_id):
-            raise PistageError(Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of forges")
+            raise PistageError(
+                Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of Git providers"
+            )
         return (checked_url(sent.forge), sent.account_id) if sent.forge else (self._sso().issuer, sent.subject)
 
     def _sso(self) -> SingleSignOn:
@@ -252,8 +255,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         if self.gate.is_cluster_token_revoked and request.match_info["name"] == self.callers.owner_of(request):
             raise PistageError(
                 Code.CONFLICT,
-                "the cluster's token is revoked, so maybe no operator would be left",
-                hint="let another operator do this",
+                "the cluster's token is revoked, so no cluster administrator might be left",
+                hint="ask another cluster administrator to do this",
             )
 
 

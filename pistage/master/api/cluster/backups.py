@@ -53,7 +53,7 @@ class BackupHandlers(Mutable, kw_only=False):
         ignored="min_index",
         answers={200: TAR, 204: None},
     )
-    @summary("Download the files with the output of a run, for a backup, as a tar archive. 204 if it was dropped.")
+    @summary("Download the files with the logs of a run, for a backup, as a tar archive. 204 if it was dropped.")
     async def output(self, request: web.Request) -> web.StreamResponse:
         run_id = request.match_info["id"]
         if not ids.is_id(run_id):

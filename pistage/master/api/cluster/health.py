@@ -70,7 +70,7 @@ class HealthHandlers(Mutable, kw_only=False):
             _metric("agents_clock_offset_max_seconds", "How far the worst clock of an agent is off.", agents_ms / 1000),
             _metric("deliveries_waiting", "Deliveries of webhooks that wait for a leader.", self.inbox.count),
             _metric("output_sealed_total", "Attempts whose output was compressed.", self.sealer.sealed_count),
-            _metric("output_damaged", "Attempts whose output on this master is damaged.", len(self.sealer.damaged)),
+            _metric("output_damaged", "Attempts whose logs on this master are damaged.", len(self.sealer.damaged)),
         ]
         return "".join(metrics)
 

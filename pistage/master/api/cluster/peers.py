@@ -56,12 +56,12 @@ class PeerHandlers(Mutable, kw_only=False):
     async def output(self, request: web.Request) -> web.Response:
         group_id, question = unpack_copy_question(await http.read_body(request, bytes_max=BODY_BYTES_MAX))
         if group_id != self.replica.identity.group_id:
-            raise PistageError(Code.CONFLICT, "this master belongs to another group")
+            raise PistageError(Code.CONFLICT, "this master belongs to another cluster")
         answer = pack_copy_answer(await self.replication.answer(question))
         return web.Response(body=answer, content_type="application/octet-stream")
 
     @Route("POST", JOIN_PATH, Permission.PEER, By.LEADER)
-    @summary("Add the master of this hello to the group, as a learner that votes once it has caught up.")
+    @summary("Add the master of this hello to the cluster, as a learner that votes once it has caught up.")
     async def join(self, request: web.Request) -> web.Response:
         hello = unpack_hello(await http.read_body(request, bytes_max=limits.MIB))
         await self.members.join(hello)

@@ -46,7 +46,7 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         needs_body=False,
         answers={200: Queue},
     )
-    @summary("""Set a queue: {"priority", "limit" for each project, "placing"}; a key that is left out gets its
+    @summary("""Set a queue: {"priority", "limit" for each project, "placing"}; a key that is omitted gets its
     default. "allows_untrusted" stays as it is unless it is given, and is false at first.""")
     async def put(self, request: web.Request) -> web.Response:
         name = _name_in(request)

@@ -55,8 +55,8 @@ class ClusterHandlers(Mutable, kw_only=False):
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each", answers={200: ClusterAnswer})
-    @summary("""Show the masters as this one sees them, and its own state. Only the leader knows how far each
-    master is. ?each=1 adds what each master says of itself, as `own`.""")
+    @summary("""Show the masters as this master sees them, and its own state. Only the leader knows the progress of
+    each master. ?each=1 adds each master's own report, as `own`.""")
     async def cluster(self, request: web.Request) -> web.Response:
         replica = self.replica
         async with replica.reader.snapshot() as snapshot:
@@ -181,7 +181,7 @@ class ClusterHandlers(Mutable, kw_only=False):
         body=MasterBody,
         answers={200: RemovedMaster},
     )
-    @summary('Remove the master named in {"master": …} from the group; a leader hands over first.')
+    @summary('Remove the master named in {"master": …} from the cluster; a leader hands over first.')
     async def remove(self, request: web.Request) -> web.StreamResponse:
         body = await http.read_body(request, bytes_max=limits.MIB)
         reference = _reference_in(body)

@@ -39,12 +39,12 @@ class FeedHandlers(Mutable, kw_only=False):
         ignored="stale min_index",
         answers={200: EVENTS},
     )
-    @summary("""Stream what changes in the cluster as server-sent events; the id of each is the log index of the
-    change. `run` has a run as in the list of runs, `changed` and `removed` the kind and the name or id of anything
-    else, `status` who leads and whether this master may be behind. `reset` says that changes were missed: read the
-    state anew. A client that returns with `Last-Event-ID` or ?after= goes on where it was. Any master answers, also
-    without a leader. ?project= selects what changes. Only operators hear of agents, masters, queues and users, and
-    visitors only of runs.""")
+    @summary("""Stream changes of the cluster as server-sent events; each id is the Raft log index of the change.
+    `run` has a run as in the list of runs. `changed` and `removed` have the kind and the name or id of any other
+    object. `status` names the leader and whether this master may be behind. `reset` means that changes were missed:
+    read the state again. To resume, send `Last-Event-ID` or ?after=. Any master answers, even without a leader.
+    ?project= selects the project. Only cluster administrators get events about agents, masters, queues and users,
+    and anonymous visitors get only runs.""")
     async def events(self, request: web.Request) -> web.StreamResponse:
         feed = self.feed
         audience = Audience(  # the gate hangs up on a listener who may hear less than this

@@ -42,7 +42,7 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
 
     @Route("GET", "/api/v1/runs/{id}/artifacts", Permission.VISITOR, By.READ, answers={200: PageOf(Artifact)})
     @summary("""List the artifacts of a run, in the order of its tasks, with files, size, and until when they are
-    kept. `kept_until` is null for those that stay as long as the output of the run.""")
+    kept. `kept_until` is null for those that stay as long as the logs of the run.""")
     async def list(self, request: web.Request) -> web.Response:
         limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
@@ -59,9 +59,9 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         query="cursor as view",
         answers={200: {JSON: ArtifactEntries, **TAR, **BYTES}, 206: BYTES, 302: None},
     )
-    @summary("""List what an artifact holds, up to 10,000 entries on a page, whose `next` is the ?cursor= of the
-    following. ?as=tar downloads all of it as an archive, ?as=content the content of all files, one behind the other
-    in the order of the list, with ranges. ?view=1 opens its `index.html` in a browser.""")
+    @summary("""List the contents of an artifact, up to 10,000 entries per page; pass `next` as ?cursor= for the
+    next page. ?as=tar downloads it as an archive. ?as=content downloads all files concatenated in the order of the
+    list, and supports ranges. ?view=1 opens its `index.html` in a browser.""")
     async def show(self, request: web.Request) -> web.StreamResponse:
         artifact = await self._artifact_in(request)
         if http.is_set(request, "view"):
@@ -127,8 +127,8 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("GET", "/api/v1/runs/{id}/tests", Permission.VISITOR, By.READ, answers={200: PageOf(TestReport)})
-    @summary("""Show what the test reports of a run say, for each attempt that left any. `flaky` names tests that
-    passed after a failure, also if that was in an earlier attempt.""")
+    @summary("""Show the test results of a run, for each attempt that has reports. `flaky` lists tests that passed
+    after a failure, also one in an earlier attempt.""")
     async def tests(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             items = await artifact_queries.test_reports(snapshot, await self.callers.run_of(request, snapshot))

@@ -134,7 +134,7 @@ class PeerBlockHandlers(Mutable, kw_only=False):
 
     def _refuse_foreign(self, request: web.Request) -> None:
         if request.query.get("group") != self.replica.identity.group_id:
-            raise PistageError(Code.CONFLICT, "this master belongs to another group")
+            raise PistageError(Code.CONFLICT, "this master belongs to another cluster")
 
 
 def _digest_in(request: web.Request) -> bytes:

@@ -32,7 +32,7 @@ async def send_part(
     """Answer with `place` of the content of a bundle, its offset and size, or the range of it that is asked for."""
     offset, size = place
     if request.headers.get("If-Match", etag := headers.get("ETag", "")) != etag:
-        raise PistageError(Code.CONFLICT, "the artifact was stored anew meanwhile", hint="read its list again")
+        raise PistageError(Code.CONFLICT, "the artifact has been replaced", hint="read its list again")
     part = _range_in(request, size, etag)
     start, end = part or (0, size)
     await reader.refuse_if_lost(root, offset + start, offset + end)

@@ -64,7 +64,9 @@ class ReaderResources:
         """Count a reader while the block runs. PistageError `unavailable` if there are too many."""
         most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # they must leave room for members
         if self.turns.readers >= most:
-            raise PistageError(Code.UNAVAILABLE, f"{most} others are reading output here", hint="try again")
+            raise PistageError(
+                Code.UNAVAILABLE, f"{most} other clients are reading logs from this master", hint="try again"
+            )
         self.turns.readers += 1
         try:
             with self._places.taken(project, limits.READERS_MAX):

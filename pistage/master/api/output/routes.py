@@ -62,8 +62,8 @@ class OutputHandlers(Mutable, kw_only=False):
         ignored="min_index",
         answers={200: {**TEXT, **BYTES, JSON_LINES: PrintedPiece | PrintedGap | PrintedLine, **EVENTS}, 204: None},
     )
-    @summary("""Read the output of a run. ?task= &step= &attempt= &stream= &kept= &stale= &since= &until= select
-    it. `Accept` sets the format: `application/octet-stream` bytes, `application/x-ndjson` pieces or lines,
+    @summary("""Read the logs of a run. ?task= &step= &attempt= &stream= &kept= &stale= &since= &until= select it.
+    `Accept` sets the format: `application/octet-stream` bytes, `application/x-ndjson` pieces or lines,
     `text/event-stream` numbered events, anything else text for people, which has &ansi= and &timestamps=. &offset=
     and &limit= count bytes, pieces or lines, as ?by= says. &order=time sorts, and &follow= continues until the run
     ends. ?grep= selects the lines that contain a text, or match it with &regex= or &ignore_case=; &hits= tells only
@@ -130,12 +130,12 @@ class OutputHandlers(Mutable, kw_only=False):
             title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
         if dropped is not None:
             at, reason = dropped
-            raise PistageError(Code.NOT_FOUND, f"the output of {title} was dropped at {rfc3339(at)}: {reason}")
+            raise PistageError(Code.NOT_FOUND, f"the logs of {title} were deleted at {rfc3339(at)}: {reason}")
         return StreamSelection(run_id, sources, options.query), title
 
 
 def _unreadable(title: str, cause: PistageError) -> PistageError:
-    hint = cause.hint or "that of other tasks may be whole: ask for them one by one"
+    hint = cause.hint or "the logs of other tasks may be complete: request them one by one"
     return PistageError(Code.STORAGE, f"output of {title} is lost: {cause.message}", hint=hint)
 
 

@@ -84,7 +84,7 @@ class SearchHandlers(Mutable, kw_only=False):
         ignored="min_index",
         answers={200: {JSON_LINES: PrintedLine | UnreadRun | SearchEnd}},
     )
-    @summary("""Search the output of all runs, the newest first, for lines that contain ?grep=, or match it with
+    @summary("""Search the logs of all runs, the newest first, for lines that contain ?grep=, or match it with
     &regex=. &ignore_case= ignores case; &name= &state= &since= &until= &task= &step= &stream= select runs and
     output. An answer has at most &limit= lines, and ends after ten seconds. Its last object has `next`: the
     &cursor= to continue, or null.""")

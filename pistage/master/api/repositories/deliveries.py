@@ -81,7 +81,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         answers={202: None},
         changes_nothing=True,
     )
-    @summary("Receive a delivery of a repository's forge, signed with the secret of its hook: the masters look at it.")
+    @summary("Receive a signed webhook from a repository's Git provider, and poll the repository.")
     async def receive(self, request: web.Request) -> web.Response:
         try:
             proof = proof_in(request.headers)
@@ -98,7 +98,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return web.Response(status=202)
 
     @Route("POST", _WAKE_PATH, Permission.PEER, By.THIS_MASTER)
-    @summary("Look at a repository, for which another master has received a delivery.")
+    @summary("Poll a repository for which another master has received a webhook.")
     async def accept_forwarded(self, request: web.Request) -> web.Response:
         wake = codec.from_json(_Wake, await http.read_body(request, bytes_max=limits.MIB))
         if not self.replica.is_leading:

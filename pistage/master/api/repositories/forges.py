@@ -43,7 +43,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     @Route(
         "GET", "/api/v1/forges", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(ListedForge)}
     )
-    @summary("List forges by name, without their credentials; ?limit= &cursor=.")
+    @summary("List Git providers by name, without their credentials; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         return await answer_page(self.replica, self.callers, request, forge_queries.forges, _listed)
 
@@ -56,8 +56,8 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         body=ForgeBody,
         answers={201: AddedForge, 200: AddedForge},
     )
-    @summary("""Add a forge to ?project=, or replace it, if it takes the credentials: {"kind", "url", "token" or
-    "app_id" and "app_key", "clone_token", "authority"}.""")
+    @summary("""Add a Git provider to ?project=, or replace it, if the provider accepts the credentials: {"kind",
+    "url", "token" or "app_id" and "app_key", "clone_token", "authority"}.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         refuse_unless_name(name, "a forge")
@@ -79,7 +79,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         return http.answer(added, status=201 if is_new else 200)
 
     @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
-    @summary("Remove a forge of ?project= and its credentials; refused while it has repositories.")
+    @summary("Remove a Git provider of ?project= and its credentials; refused while it has repositories.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         await self.replica.propose(DeleteForge(project=project, name=name))
@@ -102,7 +102,7 @@ def not_shared() -> PistageError:
     return PistageError(
         Code.UNAVAILABLE,
         "not every master is known to have the first key of cluster_key_file, which encrypts credentials",
-        hint="copy the file to all of them, start them again, and see that they run: `pistage cluster status`",
+        hint="copy the file to all of them, restart them, and check `pistage cluster status`",
     )
 
 
@@ -110,7 +110,7 @@ def warnings_about(url: str) -> list[str]:
     """For an address that is sent credentials."""
     parts = urlsplit(url)
     is_open = parts.scheme == "http" and not is_loopback(parts.hostname or "")
-    return [f"{url} has no TLS: whoever can read the network can read the credentials"] if is_open else []
+    return [f"{url} has no TLS: anyone on the network can read the credentials"] if is_open else []
 
 
 def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:

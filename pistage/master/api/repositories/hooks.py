@@ -15,8 +15,9 @@ from pistage.value import Frozen
 
 _DELIVERY_WAIT_S = 10.0
 _TRUST_HINT: Final = (
-    "the forge must trust the masters' certificate: give it the output of `pistage cluster authority --pem FILE`, "
-    "FILE being the cluster key (Gitea reads it from SSL_CERT_FILE), or set public_url to a proxy that it trusts"
+    "the Git provider must trust the masters' certificate: give it the output of `pistage "
+    "cluster authority --pem FILE`, where FILE is the cluster key (Gitea reads it from "
+    "SSL_CERT_FILE), or set public_url to a proxy that it trusts"
 )
 
 
@@ -53,7 +54,10 @@ class ForgeHook(Frozen):
         except PistageError as error:
             if error.code is Code.UNAVAILABLE:
                 raise
-            hint = "the forge's token needs the right to manage hooks, and the forge must be allowed to call this URL"
+            hint = (
+                "the Git provider's token needs permission to manage webhooks, and the provider must be "
+                "allowed to call this URL"
+            )
             return "", shown | {"is_made": False, "problem": error.message, "hint": hint}
 
     async def remove(self) -> None:
@@ -74,7 +78,7 @@ class ForgeHook(Frozen):
             problem = f"the test delivery has failed: {error.message}"
         else:
             return {"has_arrived": True}
-        hints = ["the forge must reach this URL", self.repository.delivery_hint]
+        hints = ["the Git provider must be able to reach this URL", self.repository.delivery_hint]
         if self.url.startswith("https:") and not self.is_public_url:
             hints.append(_TRUST_HINT)
         return {"problem": problem, "hint": "; ".join(hints)}

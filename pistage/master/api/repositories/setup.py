@@ -118,10 +118,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         body=RepositoryBody,
         answers={201: AddedRepository, 200: AddedRepository},
     )
-    @summary("""Add a repository, or mend it: {"forge", "path"}, or for operators {"url", "username", "password",
-    "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors". Makes its hook, tries a delivery, and
-    lints the files of its default branch. Its address changes with "move": true, or if its server does not have it at
-    the former one.""")
+    @summary("""Add or repair a repository: {"forge", "path"}, or for cluster administrators {"url", "username",
+    "password", "authority"}; "poll_s", "forks", "untrusted_branches", "untrusted_authors". Creates and tests its
+    webhook, and lints the files of its default branch. Its address changes with "move": true, or if the server no
+    longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         refuse_unless_name(name, "a repository", has_slashes=True)
@@ -150,7 +150,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return http.answer(added, status=201 if known is None else 200)
 
     @Route("DELETE", "/api/v1/repositories/{name}", Permission.ADMIN, By.LEADER, answers={200: RemovedRepository})
-    @summary("Remove a repository and its hook, also if its forge does not answer; its runs stay.")
+    @summary("Remove a repository and its hook, also if its Git provider does not answer; its runs stay.")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self._alone_with(project, name) as known:
@@ -195,7 +195,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             raise not_shared()
         async with _asking(at_forge):
             access = await at_forge.fetch_access()
-        warnings = [] if access.may_post else ["the forge's token may not write to it, so commits get no statuses"]
+        warnings = (
+            [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
+        )
         warnings += [access.warning] if access.warning else []
         addition = replace(addition, forge_id=access.id)
         if known is not None and addition.is_other_at(settings.url):
@@ -214,7 +216,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             raise replaced_error(known)
         warnings = await self._remove_hook(known) if is_elsewhere and not known.is_lost else []
         await self.replica.propose(DeleteRepository(project=known.project, name=known.name))
-        return [*warnings, "the forge says that this is another repository: the secrets of the former are suspended"]
+        return [
+            *warnings,
+            "the Git provider reports a different repository: the secrets of the previous one are suspended",
+        ]
 
     async def _add_with_hook(
         self, addition: _Addition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
@@ -229,7 +234,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             repository_id = await self._store(addition, hooked, credentials)
             shown |= await hook.try_delivery(hook_id, self.delivery_signals.changed(repository_id))
         elif hook_id:
-            shown["problem"] = "the forge sends no test delivery for an empty repository"
+            shown["problem"] = "the Git provider sends no test delivery for an empty repository"
         if not shown["has_arrived"]:
             await self._store(addition, replace(hooked, poll_s=_POLL_S), credentials)
         return shown
@@ -258,8 +263,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
                 async with asyncio.timeout(_REMOVAL_S):
                     await self._hook_of(at_forge, repository.project, repository.name, repository).remove()
         except (TimeoutError, PistageError) as error:
-            reason = error.message if isinstance(error, PistageError) else "the forge did not answer in time"
-            return [f"its hook is left at the forge, remove it there: {reason}"]
+            reason = error.message if isinstance(error, PistageError) else "the Git provider did not answer in time"
+            return [f"its webhook is still at the Git provider; remove it there: {reason}"]
         return []
 
     def _hook_of(self, at_forge: ForgeRepository, project: str, name: str, known: StoredRepository | None) -> ForgeHook:
@@ -286,7 +291,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             async with asyncio.timeout_at(until):
                 commit = await self.watcher.look_now(repository.id)
         except TimeoutError:
-            return {"problem": "that takes long, and goes on; see pistage repo show", "branch": None, "files": []}
+            return {"problem": "this continues in the background; see pistage repo show", "branch": None, "files": []}
         except PistageError as error:
             return {"problem": str(error), "branch": None, "files": []}
         if commit is None:
@@ -321,13 +326,17 @@ def _refuse_bad_marks(sent: RepositoryBody) -> None:
         if not is_ref_pattern(pattern):
             raise PistageError(Code.INVALID, f"untrusted_branches: {pattern[:100]!r} is no pattern", hint=REF_PATTERNS)
     if sent.untrusted_authors and not sent.forge:
-        raise PistageError(Code.INVALID, "untrusted_authors: only a forge tells who pushed", hint="mark branches")
+        raise PistageError(
+            Code.INVALID, "untrusted_authors: only a Git provider reports who pushed", hint="mark branches"
+        )
 
 
 def _refuse_unless_one(sent: RepositoryBody) -> None:
     if bool(sent.url) == bool(sent.forge or sent.path) or bool(sent.forge) != bool(sent.path):
         raise PistageError(Code.INVALID, "expected either a forge and a path, or a URL", hint=f"send {_EXPECTED}")
     if sent.forge and (sent.username or sent.password or sent.authority):
-        raise PistageError(Code.INVALID, "a repository of a forge has the forge's credentials and authority")
+        raise PistageError(
+            Code.INVALID, "a repository at a Git provider uses the provider's credentials and CA certificate"
+        )
     if bool(sent.username) != bool(sent.password) or ":" in sent.username:
         raise PistageError(Code.INVALID, "a login has a user, without a colon, and a password")

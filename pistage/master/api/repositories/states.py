@@ -61,8 +61,8 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
         query="kind limit cursor",
         answers={200: PageOf(RepositoryHead)},
     )
-    @summary("""List branches, or by ?kind= (branch, tag or pull_request) other heads, the last moved first, each with
-    the newest run of each file; &limit= &cursor=.""")
+    @summary("""List branches, or with ?kind= (branch, tag or pull_request) other refs, most recently updated first,
+    each with the latest run of each pipeline file; &limit= &cursor=.""")
     async def heads(self, request: web.Request) -> web.Response:
         kind, limit, after = request.query.get("kind", "branch"), limit_in(request), _head_cursor_in(request)
         if kind not in HEAD_KINDS:
@@ -81,7 +81,8 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
         query="limit cursor",
         answers={200: PageOf(RepositoryDelivery)},
     )
-    @summary("List the last deliveries, the newest first, with their runs or why they made none; ?limit= &cursor=.")
+    @summary("""List recent events, newest first, with their runs or the reason why they started none; ?limit=
+    &cursor=.""")
     async def deliveries(self, request: web.Request) -> web.Response:
         limit, before = limit_in(request), http.number_in(request, "cursor", _LAST)
         async with self.replica.reader.snapshot() as snapshot:

@@ -60,8 +60,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         answers={201: RegisteredAction, 200: RegisteredAction},
     )
     @summary("""Register the definition in the body as the action {name}; a changed text makes a new version.
-    ?untrusted=1 lets the definitions of strangers use it, until ?untrusted=0. The version is accepted if the caller
-    is an admin. Only an admin hides a predefined action.""")
+    ?untrusted=1 lets the definitions of external contributors use it, until ?untrusted=0. The version is accepted
+    if the caller is an admin. Only an admin hides a predefined action.""")
     async def put(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         text = document_in(await http.read_body(request, bytes_max=limits.DOCUMENT_BYTES_MAX))
@@ -263,7 +263,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     @Route(
         "POST", "/api/v1/lint", Permission.VIEWER, By.READ, body=DEFINITION, answers={200: Linted}, changes_nothing=True
     )
-    @summary("""Check the definition in the body and list the findings; 200 even if there are errors. `inputs` is
+    @summary("""Check the definition in the body and list the diagnostics; 200 even if there are errors. `inputs` is
     the JSON Schema of its parameters, with those that only `with` names; null if it has errors.""")
     async def lint(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
@@ -290,7 +290,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         answers={200: Planning},
         changes_nothing=True,
     )
-    @summary("Show the plan of the definition in the body; 422 with every finding if a run would be refused.")
+    @summary("Show the plan of the definition in the body; 422 with every diagnostic if a run would be refused.")
     async def plan(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)

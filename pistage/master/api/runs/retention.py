@@ -34,7 +34,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
     why_waiting: runs.WhyWaiting
 
     @Route("GET", "/api/v1/retention", Permission.VIEWER, By.READ, answers={200: PageOf(Retention)})
-    @summary('List the retention settings of all pipelines ("*") and of single ones, with how much output they have.')
+    @summary("""List the retention settings of all pipelines ("*") and of single ones, with how many bytes of logs
+    they have.""")
     async def list(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
@@ -55,9 +56,9 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         needs_body=False,
         answers={200: Retention},
     )
-    @summary("""Set how long output of {name}, or of all other pipelines ("*"), is kept: {"age_s", "bytes_max",
-    "runs_max"}. A key that is left out gets its default: 90 days, and no limit of size or number. null means no
-    limit. {"history_age_s", "history_runs_max"} limit the runs themselves, which else are kept for ever.""")
+    @summary("""Set how long the logs of {name}, or of all other pipelines ("*"), are kept: {"age_s", "bytes_max",
+    "runs_max"}. A key that is omitted gets its default: 90 days, and no limit of size or number. null means no
+    limit. {"history_age_s", "history_runs_max"} limit the runs themselves, which are otherwise kept forever.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), _name_in(request)
         sent = await bodies.read(request, RetentionBody, expected=_EXPECTED)
@@ -82,7 +83,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("DELETE", "/api/v1/runs/{id}", Permission.ADMIN, By.LEADER, answers={204: None})
-    @summary("Remove an ended run with its output; 409 if it still runs, is pinned, or a retry kept some of its tasks.")
+    @summary("""Remove a finished run with its logs; 409 if it still runs, is pinned, or a retry kept some of its
+    tasks.""")
     async def remove_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
@@ -97,12 +99,12 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("POST", "/api/v1/runs/{id}/pin", Permission.EDITOR, By.LEADER, answers={200: Run})
-    @summary("Pin a run: retention does not drop its output.")
+    @summary("Pin a run: retention does not drop its logs.")
     async def pin(self, request: web.Request) -> web.Response:
         return await self._set_pin(request, is_pinned=True)
 
     @Route("POST", "/api/v1/runs/{id}/unpin", Permission.EDITOR, By.LEADER, answers={200: Run})
-    @summary("Unpin a run: retention applies to its output again.")
+    @summary("Unpin a run: retention applies to its logs again.")
     async def unpin(self, request: web.Request) -> web.Response:
         return await self._set_pin(request, is_pinned=False)
 

@@ -97,11 +97,11 @@ class RunHandlers(Mutable, kw_only=False):
         body=DEFINITION,
         answers={201: Run | TriggersSet, 200: Run},
     )
-    @summary("""Make a run of a definition (YAML or JSON), or of {"action": name, "with": {...}}. A definition with
-    a schedule or an `after` is set up instead, and answered with {"schedules", "after", "changes"}; ?now=1 makes a
-    run of it at once. So do "untrusted": true, which marks the run as that of a stranger, and "hold_s", the
-    seconds for which a step that fails is held. With ?create_only=1, a change to existing triggers is refused with
-    409 and the "changes".""")
+    @summary("""Start a run of a pipeline (YAML or JSON), or of {"action": name, "with": {...}}. For a pipeline with
+    a schedule or an `after`, the triggers are set instead, and the answer is {"schedules", "after", "changes"}. It
+    is run immediately with ?now=1, with "untrusted": true, which marks the run as untrusted, or with "hold_s", the
+    seconds for which a failed step pauses. With ?create_only=1, a change to existing triggers is refused with 409
+    and the "changes".""")
     async def submit(self, request: web.Request) -> web.Response:
         sent = await self._read_request(request)
 
@@ -120,7 +120,8 @@ class RunHandlers(Mutable, kw_only=False):
         body=ScriptBody,
         answers={201: Run, 200: Run},
     )
-    @summary('Make a run of a script: {"script": code}, and language, file, args, stdin, requirements, env, timeout …')
+    @summary("""Create a run of a script: {"script": code}, and language, file, args, stdin, requirements, env,
+    timeout …""")
     async def submit_script(self, request: web.Request) -> web.Response:
         sent = await self._read_request(request, kind=b"script\0")
         try:
@@ -129,7 +130,8 @@ class RunHandlers(Mutable, kw_only=False):
             raise without_lines(error) from None
 
     @Route("POST", "/api/v1/schedules/{name}/run", Permission.RUNNER, By.LEADER, answers={201: Run, 200: Run})
-    @summary("Make a run of what a schedule runs, now and beside its times: neither pause nor `overlap` keep it back.")
+    @summary("""Run a schedule now, in addition to its scheduled runs. Neither a pause nor `overlap` prevents this
+    run.""")
     async def run_schedule(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         sent = await self._read_request(request, kind=f"schedule\0{name}\0".encode())
@@ -192,7 +194,8 @@ class RunHandlers(Mutable, kw_only=False):
         body=BatchBody,
         answers={201: MadeRuns, 200: MadeRuns},
     )
-    @summary('Make up to 1,000 runs, all or none: {"action": name or "definition": text, "runs": [{"with": {…}}, …]}.')
+    @summary("""Create up to 1,000 runs, all or none: {"action": name or "definition": text, "runs": [{"with": {…}},
+    …]}.""")
     async def submit_batch(self, request: web.Request) -> web.Response:
         sent = await self._read_request(request, kind=b"batch\0")
         if (earlier := await self._earlier_runs(sent)) is not None:
@@ -226,8 +229,8 @@ class RunHandlers(Mutable, kw_only=False):
         needs_body=False,
         answers={201: Run, 200: Run},
     )
-    @summary("""Retry an ended run: all of it, {"failed": true} what failed, {"from": task} everything from that
-    task on. With "hold_s", which needs an editor, a step that fails is held for so many seconds.""")
+    @summary("""Retry a finished run: all tasks, the failed ones with {"failed": true}, or a task and those after it
+    with {"from": task}. With "hold_s", which needs an editor, a failed step pauses for that many seconds.""")
     async def retry(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
@@ -325,8 +328,8 @@ class RunHandlers(Mutable, kw_only=False):
             return await page(snapshot, await last_runs(snapshot, self.callers.project_of(request), names, last))
 
     @Route("GET", "/api/v1/runs/{id}", Permission.VISITOR, By.READ, query="task", answers={200: Run, 304: None})
-    @summary("""Show a run with its tasks, attempts and steps; {id} may be a prefix of the id, or name#number. With
-    ?task= only that task, and all of its outputs: large ones are not shown with those of many others.""")
+    @summary("""Show a run with its tasks, attempts and steps; {id} may be a prefix of the id, or name#number.
+    ?task= shows only that task, with all its outputs; large outputs may otherwise be omitted.""")
     async def show(self, request: web.Request) -> web.Response:
         task_name = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
@@ -344,7 +347,7 @@ class RunHandlers(Mutable, kw_only=False):
 
     @Route("GET", "/api/v1/runs/{id}/plan", Permission.VIEWER, By.READ, query="task", answers={200: ShownPlan})
     @summary("""Show the plan that the run executes, with credentials replaced by stars. With ?task= only that task;
-    for a leg, its matrix.""")
+    for a matrix job, its matrix.""")
     async def plan(self, request: web.Request) -> web.Response:
         task = request.query.get("task")
         async with self.replica.reader.snapshot() as snapshot:
@@ -420,7 +423,7 @@ async def tasks_to_keep(snapshot: Snapshot, run_id: str, sent: RetryBody) -> tup
     if not State(ended.state).is_terminal:
         raise PistageError(
             Code.CONFLICT,
-            f"{ended.title} is {ended.state}: only a run that has ended is retried",
+            f"{ended.title} is {ended.state}: only a finished run can be retried",
             hint=f"wait for it, or cancel it first: pistage cancel '{ended.title}'",
         )
     if sent.start is not None:

@@ -64,8 +64,8 @@ class ShellHandlers(Mutable, kw_only=False):
         body=ShellBody,
         answers={201: Shell},
     )
-    @summary("""Ask for a shell beside a step that is held or runs: {"task", "step", "command", "terminal"}. That marks
-    the run for good. 403 if it could reach a secret that is not the caller's to use.""")
+    @summary("""Request a shell in a paused or running step: {"task", "step", "command", "terminal"}. This
+    permanently marks the run as debugged. 403 if the shell could reach a secret that the caller may not use.""")
     async def ask(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ShellBody, expected=_EXPECTED)
         caller = self.callers.caller_of(request)
@@ -132,8 +132,8 @@ class ShellHandlers(Mutable, kw_only=False):
         shell.is_allowed = True
 
     @Route("GET", "/api/v1/runs/{id}/shells/{shell}", Permission.EDITOR, By.THIS_MASTER, answers={101: None})
-    @summary("""The WebSocket of a shell, which starts it: once, within 30 s, and by the credential that has asked for
-    it. Its processes end with the socket.""")
+    @summary("""Open the WebSocket of a shell, which starts the shell. It can be opened once, within 30 s, with the
+    credential that requested it. The shell's processes end when the socket closes.""")
     async def connect(self, request: web.Request) -> web.WebSocketResponse:
         socket = _new_socket()
         if not socket.can_prepare(request):

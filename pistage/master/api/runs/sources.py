@@ -46,7 +46,7 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         ignored="project stale min_index",
         answers={200: PageOf(ShownExample, has_index=False), 304: None},
     )
-    @summary("List the definitions that are shipped to start from, with their texts.")
+    @summary("List the example pipelines, with their text.")
     async def examples(self, request: web.Request) -> web.Response:
         items: list[ShownExample] = [
             {"name": one.name, "file": one.file, "about": one.about, "text": one.text} for one in examples()
@@ -54,10 +54,10 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         return http.answer_cached(request, {"items": items, "next": None})
 
     @Route("GET", "/api/v1/runs/{id}/source", Permission.VIEWER, By.READ, answers={200: Source})
-    @summary("""Show what a run was made of: its definition, the parameters given to it, and its action if that is
-    the same. Each parameter is shown as text. Those that the definition does not use are not kept, nor secret ones;
-    a stored secret is there as {"from_secret": name}. That of an untrusted run has "untrusted": true, to be sent
-    with it. That of a run of a commit has its `git`, which no submission can have.""")
+    @summary("""Show the source of a run: its pipeline, its parameters as text, and its action if that is unchanged.
+    Unused and secret parameters are not stored; a stored secret appears as {"from_secret": name}. The source of an
+    untrusted run has "untrusted": true, which must be sent with it. The source of a run of a commit has `git`,
+    which cannot be submitted.""")
     async def of_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)

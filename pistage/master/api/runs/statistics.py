@@ -34,8 +34,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         query="name_part last limit cursor",
         answers={200: PageOf(PipelineStatistics)},
     )
-    @summary("""List pipelines by name, with their ?last= runs (30; of a repository those of its default branch), their
-    rate of success, usual duration and wait, and next time; &name_part= &limit= &cursor=.""")
+    @summary("""List pipelines by name, with their ?last= runs (default 30; for a repository, those of its default
+    branch), success rate, median duration and wait, and next scheduled run; &name_part= &limit= &cursor=.""")
     async def list(self, request: web.Request) -> web.Response:
         project, after = self.callers.project_of(request), request.query.get("cursor", "")
         limit = limit_in(request)

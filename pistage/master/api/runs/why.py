@@ -95,8 +95,8 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
     if row["legs_at_once"] is not None:
-        return f"waits for other legs: at most {row['legs_at_once']} run at one time"
-    return f"{row['legs_open']} of its legs have not ended" if row["legs_open"] else ""
+        return f"waits for other matrix jobs: at most {row['legs_at_once']} run at one time"
+    return f"{row['legs_open']} of its matrix jobs have not finished" if row["legs_open"] else ""
 
 
 def _is_chosen(task: Row, name: str | None) -> bool:

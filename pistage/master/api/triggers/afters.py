@@ -26,7 +26,7 @@ class AfterHandlers(ClientHandlers, kw_only=False):
         query="limit cursor",
         answers={200: PageOf(FollowingDefinition)},
     )
-    @summary("List definitions that run after others, by name; ?limit= &cursor=.")
+    @summary("List pipelines that run after others, by name; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         return await answer_page(self.replica, self.callers, request, after_queries.rules, rule_view)
 

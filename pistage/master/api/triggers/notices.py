@@ -56,8 +56,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     notifier: Notifier
 
     @Route("GET", "/api/v1/notices", Permission.VIEWER, By.READ, answers={200: PageOf(ReceiverAnswer)})
-    @summary("""List the receivers of notices. Of a URL it shows only the host, of headers the names, of secrets
-    nothing.""")
+    @summary("""List notification channels. Shows only the host of each URL and the names of headers, and no
+    secrets.""")
     async def list(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
@@ -67,14 +67,14 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     @Route(
         "PUT", "/api/v1/notices/{name}", Permission.EDITOR, By.LEADER, body=ReceiverBody, answers={200: ReceiverAnswer}
     )
-    @summary("""Set the receiver {name}: {"url", "on", "pipelines", "body", "headers", "secret", "allows_untrusted"}.
+    @summary("""Set the channel {name}: {"url", "on", "pipelines", "body", "headers", "secret", "allows_untrusted"}.
     "pipelines" null means all, [] only those whose definition names it. Replaces all earlier settings.""")
     async def put(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
         if (problem := problem_of_name(name)) is not None or "://" in name:
             raise PistageError(
-                Code.INVALID, f"the name of the receiver {problem or 'is a URL'}", hint="give it another name"
+                Code.INVALID, f"the name of the channel {problem or 'is a URL'}", hint="give it another name"
             )
         receiver = (await bodies.read(request, ReceiverBody, expected=_EXPECTED)).receiver
         self._refuse_invalid(receiver)
@@ -108,7 +108,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         query="unused",
         answers={204: None, 200: Removed},
     )
-    @summary('Remove a receiver and give up its notices. {"used_by"} lists what names it; ?unused=1 then refuses.')
+    @summary("""Remove a channel and give up its notifications. {"used_by"} lists what names it; ?unused=1 then
+    refuses.""")
     async def delete(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         users = await dependents.load_for_receiver(self.replica, project, name)
@@ -117,7 +118,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         return dependents.answer_removal(users)
 
     @Route("POST", "/api/v1/notices/{name}/test", Permission.EDITOR, By.LEADER, answers={200: NoticeTried})
-    @summary("Send the receiver a test notice, once and now, and show the result.")
+    @summary("Send the channel a test notification, once and now, and show the result.")
     async def test(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
@@ -132,7 +133,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         return http.answer(NoticeTried(is_delivered=is_delivered, status=result.status, reason=result.reason))
 
     @Route("GET", "/api/v1/runs/{id}/notices", Permission.VIEWER, By.READ, answers={200: PageOf(NoticeOfRun)})
-    @summary("List the notices of a run: receiver, number of tries, and state.")
+    @summary("List the notifications of a run: channel, number of tries, and state.")
     async def of_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)

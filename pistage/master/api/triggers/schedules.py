@@ -50,7 +50,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         query="limit cursor",
         answers={200: PageOf(ScheduleAnswer)},
     )
-    @summary("List schedules by name, each with its next time and its last fire; ?limit= &cursor=.")
+    @summary("List schedules by name, each with its next and its last scheduled run; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         return await answer_page(self.replica, self.callers, request, schedule_queries.schedules, schedule_view)
 
@@ -125,7 +125,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         if planned.plan.concurrency is not None and "overlap" in sent.schedule:
             raise PistageError(
                 Code.INVALID,
-                "schedule.overlap: the definition has a concurrency group, which already decides about overlaps",
+                "schedule.overlap: the pipeline has a concurrency group, which already handles overlapping runs",
                 hint="take out overlap here, or concurrency there",
             )
         owner = self.callers.owner_of(request)

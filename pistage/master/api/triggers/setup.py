@@ -87,7 +87,7 @@ async def _check(
     if submission.mounts:
         raise PistageError(
             Code.INVALID,
-            "this definition runs by a trigger, and mounts are for a single run",
+            "this pipeline is started by a trigger, and mounts apply only to a single run",
             hint="run it now (--now), or list the directories under 'volumes'",
         )
     if (problem := problem_of_stored(submission.parameters)) is not None:

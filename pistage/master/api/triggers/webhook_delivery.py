@@ -117,7 +117,7 @@ class Delivery(Frozen):
             raise PistageError(
                 Code.FORBIDDEN,
                 f"the delivery's {TIMESTAMP} is more than {window_ms / 1000:g} s off",
-                hint="send the seconds since 1970 in UTC, and sign anew",
+                hint="send the current Unix time in seconds, and sign the request again",
             )
 
 

@@ -75,7 +75,8 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         answers=dict.fromkeys((201, 200, 202), DeliveryTaken),
         aliases=("/hooks/{name}/",),
     )
-    @summary("Receive a delivery, signed with the webhook's secret instead of the token: makes a run, or says why not.")
+    @summary("""Receive a webhook request, signed with the webhook's secret instead of a token. Starts a run, or
+    says why not.""")
     async def receive(self, request: web.Request) -> web.StreamResponse:
         try:
             answer = await self._make_run(_project_in(request), *await self._accept(request))

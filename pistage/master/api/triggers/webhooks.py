@@ -94,8 +94,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""Set a webhook: deliveries to /hooks/{name} run {"action" or "definition", "inputs", …}. `inputs`
     maps paths in the payload to inputs, `with` has fixed inputs, `when` and `events` choose the deliveries that
-    make a run, `changes` pushes by the files that they change, and `untrusted` those of strangers. A new webhook
-    without a `secret` gets one, which only this answer shows; so does one that has `stopped`.""")
+    make a run, `changes` pushes by the files that they change, and `untrusted` those of external contributors. A
+    new webhook without a `secret` gets one, which only this answer shows; so does one that has `stopped`.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         if (problem := problem_of_name(name)) is not None:
@@ -150,8 +150,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
                 return False
             former = await self.credentials.secret_of(snapshot, row)
         if sent is not None and secrets.compare_digest(sent.encode(), (former or "").encode()):
-            message = "somebody who has lost their role knows this secret"
-            raise PistageError(Code.CONFLICT, message, hint="give another, or none to have one made")
+            message = "a user who has lost their role knows this secret"
+            raise PistageError(Code.CONFLICT, message, hint="give another secret, or omit it to have one generated")
         return sent is None
 
     async def _refuse_unless_runnable(self, sent: WebhookBody, webhook: Webhook, project: str) -> Sequence[Finding]:

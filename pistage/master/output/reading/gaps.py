@@ -25,14 +25,12 @@ def missing_of(record: FrameRecord) -> MissingOutput | None:
     if reason is None:
         return None
     if reason is GapReason.LIMIT and count is None:
-        return MissingOutput(
-            None, reason, "the step or its run has printed as much as is kept: what follows is left out"
-        )
+        return MissingOutput(None, reason, "the step or its run has reached the log limit: the rest is omitted")
     if reason is GapReason.ENGINE:
         return MissingOutput(
             count,
             reason,
-            "the agent or its engine was away or out of room: what was printed then may be missing",
+            "the agent or its engine was unavailable or out of disk space: lines from that time may be missing",
         )
     return (
         lost(count or 0) if reason is GapReason.LOST else MissingOutput(count, reason, f"{count:,} bytes were left out")
@@ -46,4 +44,4 @@ def lost(count: int) -> MissingOutput:
 
 def dropped(run: str, at: str, reason: str) -> MissingOutput:
     """Output of the run `name#42` that was dropped."""
-    return MissingOutput(None, RETENTION, f"the output of {run} was dropped at {at}: {reason}")
+    return MissingOutput(None, RETENTION, f"the logs of {run} were deleted at {at}: {reason}")

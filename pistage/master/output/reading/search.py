@@ -60,7 +60,9 @@ class SearchPool:
             async with asyncio.timeout(limits.SEARCH_WAIT_S):
                 await self._slots.acquire()
         except TimeoutError:
-            raise PistageError(Code.UNAVAILABLE, "too many others search output here now", hint="try again") from None
+            raise PistageError(
+                Code.UNAVAILABLE, "too many log searches are running on this master", hint="try again"
+            ) from None
         try:
             yield
         finally:

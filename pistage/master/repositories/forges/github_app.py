@@ -69,7 +69,7 @@ class GitHubApp:
             return (await self._http.fetch(ForgeItem, f"/repos/{path}/installation", self._jwt())).id
         except ForgeRefusalError as refusal:
             if refusal.status == 404:
-                refusal.hint = "see that the repository exists, and that the App is installed for it"
+                refusal.hint = "check that the repository exists, and that the App is installed for it"
             raise
 
     def _jwt(self) -> str:
@@ -83,6 +83,6 @@ def _key_in(text: str) -> RSAPrivateKey:
     except (ValueError, TypeError, UnsupportedAlgorithm):
         key = None
     if not isinstance(key, RSAPrivateKey) or key.key_size < _KEY_BITS_MIN:
-        hint = "it is the .pem file that the App's page makes under Private keys"
-        raise PistageError(Code.INVALID, "the key of the App is no private RSA key in PEM", hint=hint)
+        hint = "use the .pem file that the App's page generates under Private keys"
+        raise PistageError(Code.INVALID, "the key of the App is not a private RSA key in PEM format", hint=hint)
     return key

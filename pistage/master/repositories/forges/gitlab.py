@@ -29,8 +29,8 @@ _EVENTS: Final = ("push_events", "tag_push_events", "merge_requests_events")
 _DEVELOPER: Final = 30  # the least access level that sets statuses
 _MAINTAINER: Final = 40  # the least one that may push to a protected branch by default, which its statuses need
 _OF_DEVELOPER: Final = (
-    "the forge's token has the role Developer, so GitLab refuses statuses on protected branches that Developers may"
-    " neither push nor merge to; give it the role Maintainer"
+    "the Git provider's token has the role Developer, so GitLab refuses statuses on protected "
+    "branches that Developers may neither push nor merge to; give it the role Maintainer"
 )
 _CHARS_MAX: Final = 255  # of each text of a status
 

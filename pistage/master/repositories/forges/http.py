@@ -83,7 +83,7 @@ def trusting(authority: str) -> ssl.SSLContext | bool:
     try:
         return ssl.create_default_context(cadata=authority) if authority else True
     except (ssl.SSLError, ValueError, TypeError):
-        message = "the certificate authority is no certificate in PEM"
+        message = "the CA certificate is not in PEM format"
         raise PistageError(Code.INVALID, message, hint="it begins with -----BEGIN CERTIFICATE-----") from None
 
 
@@ -195,8 +195,8 @@ class ForgeHttp:
         except InvalidValueError as problem:
             raise PistageError(
                 Code.UNAVAILABLE,
-                f"{self._origin} did not answer {_named(path)} as this kind of forge does: {problem}",
-                hint="see that the address is the forge's front page, and that no login page stands before it",
+                f"{self._origin} did not answer {_named(path)} as this kind of Git provider does: {problem}",
+                hint="check that the address is the Git provider's home page, and that no login page is in front of it",
             ) from None
 
     def _limited(self, wait_s: float) -> RateLimitedError:
@@ -206,7 +206,7 @@ class ForgeHttp:
         """The text of the error itself may name a proxy, or quote the answer."""
         reason, hint = "the connection broke, or what came was no HTTP", None
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
-            reason, hint = "its certificate is not trusted", "name its authority: pistage forge add --ca-file FILE"
+            reason, hint = "its certificate is not trusted", "give its CA certificate: pistage forge add --ca-file FILE"
         elif isinstance(error, aiohttp.ClientConnectorError):
             reason, hint = "its host could not be connected to", "the masters must reach it at this address"
         elif isinstance(error, TimeoutError):
@@ -221,11 +221,11 @@ def _named(path: str) -> str:
 def _meaning_of(status: int) -> tuple[Code, str | None]:
     """Never `unauthenticated` or `forbidden`: a client would take these to be about its own token."""
     if status < 400:
-        return Code.CONFLICT, "redirects are not followed: has the forge or the repository another address now?"
+        return Code.CONFLICT, "redirects are not followed: has the Git provider or the repository moved?"
     if status == 401:
         return Code.CONFLICT, "the credentials are wrong or have expired: give new ones with pistage forge add"
     if status in {403, 404}:
-        hint = "see that it exists, and that the forge's token has the rights for it"
+        hint = "check that it exists, and that the Git provider's token has access to it"
         return Code.NOT_FOUND if status == 404 else Code.CONFLICT, hint
     # GitLab answers 409 while another status of the commit is being set.
     return Code.UNAVAILABLE if status >= 500 or status in {408, 409} else Code.CONFLICT, None

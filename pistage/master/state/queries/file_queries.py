@@ -56,7 +56,7 @@ class MissingArtifactError(PistageError):
     """A task cannot begin: an artifact in its `files` was stored, and has been removed since."""
 
     def __init__(self, task: str, artifact: str) -> None:
-        hint = "pistage retry --failed makes it again"
+        hint = "pistage retry --failed creates it again"
         super().__init__(Code.NOT_FOUND, f"the artifact {artifact} of {task} has been removed", hint=hint)
 
 

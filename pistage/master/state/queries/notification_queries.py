@@ -202,7 +202,7 @@ async def receiver(snapshot: Snapshot, project: str, name: str) -> Row:
     """One receiver. PistageError `not_found`."""
     row = await snapshot.row(f"{_RECEIVERS} AND name = ?", (project, name))
     if row is None:
-        raise PistageError(Code.NOT_FOUND, f"no receiver {name[:100]!r}", hint="pistage notice ls lists them")
+        raise PistageError(Code.NOT_FOUND, f"no receiver {name[:100]!r}", hint="pistage notification ls lists them")
     return row
 
 

@@ -137,7 +137,9 @@ async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywh
         hint = "pistage ps lists the runs" if newest is None else f"the newest of that name is {reference}#{newest}"
         raise PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
     if len(rows) > 1:
-        raise PistageError(Code.CONFLICT, f"{reference!r} begins the id of several runs", hint="give more of the id")
+        raise PistageError(
+            Code.CONFLICT, f"{reference!r} is a prefix of the ids of several runs", hint="give more of the id"
+        )
     return rows[0]["id"], rows[0]["project"]
 
 

@@ -138,7 +138,7 @@ async def test_an_output_that_holds_a_secret_is_refused_by_its_name(
     await attempt.begin()
     result = await attempt.run()
     assert result.state is State.FAILED
-    assert "the output 'told' has a secret in it ('one', or a part of that)" in result.reason
+    assert "the output 'told' contains a secret ('one', or a part of it)" in result.reason
     for file in tmp_path.rglob("*"):
         assert file.is_dir() or b"hunter2" not in file.read_bytes()
 

@@ -110,4 +110,4 @@ async def test_a_shell_goes_through_any_master_and_ends_with_the_leadership(tmp_
             async with client.open_shell(run_id, "main", ["cat"]) as shell:
                 assert await shell.communicate(b"there and back") == (b"there and back", b"")
             ended = await end_of(client, run_id, masters.stop((await masters.leader()).url))
-            assert "is gone, or leads no longer" in ended.message
+            assert "the leader has changed" in ended.message

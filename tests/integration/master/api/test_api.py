@@ -408,6 +408,6 @@ async def test_directories_are_mounted_into_every_container_of_the_run(tmp_path:
         assert (status, said["detail"]) == (422, "the definition already mounts something at /src")
         nightly = HELLO_YAML + "schedule: '@daily'\n"
         status, said = await api.call("POST", "/api/v1/runs", json={"definition": nightly, "mounts": [mine]})
-        assert (status, "mounts are for a single run" in said["detail"]) == (422, True)
+        assert (status, "mounts apply only to a single run" in said["detail"]) == (422, True)
         status, _ = await api.call("POST", "/api/v1/runs?now=1", json={"definition": nightly, "mounts": [mine]})
         assert status == 201

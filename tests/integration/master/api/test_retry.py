@@ -129,7 +129,7 @@ async def test_a_live_run_cannot_be_retried(tmp_path: Path) -> None:
         run = await api.submit()
         for body in ({}, {"failed": True}):
             status, refused = await retry(api, run["id"], body)
-            assert status == 409 and "Hello#1 is queued: only a run that has ended" in refused["detail"]
+            assert status == 409 and "Hello#1 is queued: only a finished run" in refused["detail"]
         assert (await retry(api, "Hello#7"))[0] == 404
 
 

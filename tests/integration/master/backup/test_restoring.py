@@ -179,8 +179,8 @@ async def test_a_restore_lists_what_it_undoes_and_cannot_read(
         "cannot read the output of Hello#1",
         "cannot read the artifact Hello#1 main/out",
     ]
-    assert "may do again what they have done since: Hello#2\n" in said
-    assert f"revoke again those that were revoked since: {joins['agent_id']}\n" in said
+    assert "may repeat work that they did since: Hello#2\n" in said
+    assert f"revoke any that you revoked since: {joins['agent_id']}\n" in said
     assert "schedules skip their times until now" in said
     assert "pistage cluster confirm" in said
     assert await restored_by_verb(tmp_path / "trial", tmp_path / "snapshot", "--trial") == 7
@@ -272,7 +272,7 @@ async def test_a_run_does_not_go_on_with_volumes_that_may_be_gone(
         await agent.finish(assign)
         await back_up(api, tmp_path / "backups")
     assert await restored_by_verb(tmp_path / "new", tmp_path / "backups") == 0
-    assert "had not ended, and are cancelled: Shares#1\n" in capsys.readouterr().err
+    assert "had not finished, and are cancelled: Shares#1\n" in capsys.readouterr().err
     async with a_master(tmp_path / "new") as api, an_agent(api, agent.id):
         assert (await api.ended(run["id"]))["state"] in {"cancelled", "lost"}  # lost if `ship` was assigned already
 

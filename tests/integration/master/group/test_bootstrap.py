@@ -67,7 +67,7 @@ async def test_an_empty_master_that_may_rejoin_becomes_a_new_member_of_the_group
     joining = {"listen": second, "peers": (f"http://{first}", f"http://{second}")}
     async with a_master(tmp_path / "first", listen=first) as founder:
         run = await founder.submit()
-        with pytest.raises(PistageError, match="belongs to a group already"):
+        with pytest.raises(PistageError, match="already belongs to a cluster"):
             async with a_master(tmp_path / "second", **joining):
                 pytest.fail("it has started")
         async with a_master(tmp_path / "second", rejoin=True, **joining) as joined:

@@ -123,7 +123,7 @@ def test_closing_on_a_full_disk_leaves_later_check_sums_alone(tmp_path: Path, mo
 
 def test_entries_of_another_version_are_not_reported_as_damage(killed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "EntryKind", StrEnum("EntryKind", ["other"]))
-    with pytest.raises(PistageError, match="what this version does not know") as refusal:
+    with pytest.raises(PistageError, match="data that this version cannot read") as refusal:
         reopened(killed)
     assert not isinstance(refusal.value, DamagedError)
 

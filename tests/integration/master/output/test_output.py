@@ -65,7 +65,7 @@ async def test_a_gap_is_reported_at_its_position_in_every_format_but_raw_bytes(t
         await gap(agent, assign, 11, 0, "limit")
         await gap(agent, assign, 11, 4321, "limit")
         await frame(agent, assign, b"off\ntail", 4332)
-        full = "the step or its run has printed as much as is kept: what follows is left out"
+        full = "the step or its run has reached the log limit: the rest is omitted"
         assert await read(api, run_id) == f"head\nbroken\n[{full}]\n[4,321 bytes were left out]\noff\ntail"
         assert await read(api, run_id, headers=BYTES) == "head\nbrokenoff\ntail"
         pieces = await objects(api, f"runs/{run_id}/logs")

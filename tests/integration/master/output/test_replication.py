@@ -98,7 +98,7 @@ async def test_a_new_leader_waits_until_enough_masters_report_what_they_have(tmp
         leader = await group.elect("m3")
         with pytest.raises(PistageError, match="must say how much they have"):
             await put_once(leader, b"", 0)
-        with pytest.raises(PistageError, match="may lack some of this output"):
+        with pytest.raises(PistageError, match="may lack part of this log"):
             await leader.replication.readable(RUN)
         group.away = {"m1"}
         assert await put(leader, b"", 0) == 5

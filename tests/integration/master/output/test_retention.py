@@ -170,7 +170,7 @@ async def test_reading_dropped_output_says_when_and_why_it_was_dropped(tmp_path:
                 continue  # events have no lines
             assert (status, refused["code"]) == (404, "not_found")
             told = refused["detail"]
-            assert told.startswith("the output of Hello#1 was dropped at 20") and told.endswith("1 run is kept")
+            assert told.startswith("the logs of Hello#1 were deleted at 20") and told.endswith("1 run is kept")
 
 
 async def test_a_retry_reports_the_dropped_output_of_its_kept_tasks_in_its_place(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ async def test_a_retry_reports_the_dropped_output_of_its_kept_tasks_in_its_place
         await keep(api, "Chain", runs_max=1)
         await until(lambda: not has_output(tmp_path, old))
         url = f"/api/v1/runs/{again['id']}/logs"
-        sentence = "the output of Chain#1 was dropped at 20"
+        sentence = "the logs of Chain#1 were deleted at 20"
         _, text = await api.call("GET", url)
         gap, *rest = text.splitlines()
         assert gap.startswith(f"[{sentence}") and rest == ["built", "shipped"]

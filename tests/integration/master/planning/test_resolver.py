@@ -113,7 +113,7 @@ async def test_a_task_that_reads_too_much_fails_and_others_go_on(
         await end(agent, last)
         failed = task_of(await api.ended(run["id"]), "use")
     assert failed["state"] == "failed"
-    assert failed["reason"].startswith("the tasks whose outputs it reads left ")
+    assert failed["reason"].startswith("the tasks whose outputs it reads produced ")
 
 
 async def test_large_outputs_are_shown_with_their_task_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,8 +165,8 @@ async def test_legs_are_made_by_the_next_leader_if_the_last_one_was_killed(
         assert (task_of(shown, "each:c")["leg_of"], task_of(shown, "each:c")["matrix"]) == ("each", {"name": "c"})
         _, why = await api.call("GET", f"/api/v1/runs/{run['id']}/why")
         reasons = {task["name"]: task["reason"] for task in why["tasks"]}
-        assert reasons["each:c"] == "waits for other legs: at most 1 run at one time"
-        assert reasons["each"] == "2 of its legs have not ended"
+        assert reasons["each:c"] == "waits for other matrix jobs: at most 1 run at one time"
+        assert reasons["each"] == "2 of its matrix jobs have not finished"
         await end(agent, first)
         await end(agent, await agent.receive(wire.Assign))
         assert (await api.ended(run["id"]))["state"] == "succeeded"

@@ -168,7 +168,7 @@ async def test_a_delivery_that_moves_nothing_says_so(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         watched.api.master.context.watcher.wake(watched.id, "delivery 1")
         ((cause, reason),) = await until(lambda: watched.rows("SELECT cause, reason FROM repository_event"), 60)
-        assert (cause, "has moved" in reason) == ("delivery 1", True)
+        assert (cause, "has changed" in reason) == ("delivery 1", True)
 
 
 async def test_a_poll_finds_a_push_beside_a_silent_server_and_a_start_finds_one_of_the_outage(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ async def test_a_mirror_does_not_fill_the_disk_and_the_push_runs_once_there_is_r
         commit = watched.tree.commit()
         with monkeypatch.context() as full:
             full.setattr(shutil, "disk_usage", small_disk)
-            with pytest.raises(PistageError, match="no room for its mirror"):
+            with pytest.raises(PistageError, match="no space for its mirror"):
                 await watched.look()
             assert await watched.rows("SELECT id FROM run") == []
         assert [(plan.git.commit, plan.refusal) for plan in await watched.look()] == [(commit, "")]

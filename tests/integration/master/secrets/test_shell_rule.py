@@ -207,4 +207,4 @@ async def test_a_refusal_says_what_is_missing(api: Api) -> None:
         assert await shell(api, assign) == "409 several steps are held or run"
         assert (await shell(api, assign, command=["a\0"])).startswith("422")
         assert [await shell(api, assign, step=step) for step in ["1", "second"] * 5] == [""] * 10
-        assert await shell(api, assign, step="1") == "409 this task has 10 shells, which is the most"
+        assert await shell(api, assign, step="1") == "409 this task already has the maximum of 10 shells"

@@ -118,9 +118,9 @@ async def test_files_and_variables(tmp_path: Path, sources: SecretSources, monke
         ("vault:team/app", Code.NOT_FOUND, "names no field"),
         ("vault:team/app#pasword", Code.NOT_FOUND, "names no field"),
         ("vault:team/none#password", Code.NOT_FOUND, "nothing in Vault"),
-        ("vault:team/../sys/seal#x", Code.INVALID, "no place in Vault"),
-        ("vault:team", Code.INVALID, "no place in Vault"),
-        ("password", Code.INVALID, "no place of a secret"),
+        ("vault:team/../sys/seal#x", Code.INVALID, "not a valid Vault path"),
+        ("vault:team", Code.INVALID, "not a valid Vault path"),
+        ("password", Code.INVALID, "not a valid source of a secret"),
     ],
 )
 async def test_a_place_without_a_secret_says_what_is_wrong(

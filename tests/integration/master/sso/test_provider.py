@@ -213,7 +213,7 @@ async def test_discovery_must_name_the_issuer_and_protected_endpoints(provider: 
     await assert_refused(browser, 503, f"calls itself '{provider.issuer}/'")
     for endpoint in ("authorization_endpoint", "token_endpoint", "jwks_uri", "userinfo_endpoint"):
         provider.metadata = {endpoint: provider.issuer.replace("http", "ftp")}
-        await assert_refused(browser, 503, "no https:// URL")
+        await assert_refused(browser, 503, "not an https:// URL")
 
 
 async def test_a_provider_that_hangs_is_given_up(
@@ -254,7 +254,7 @@ async def test_a_provider_with_tls_is_trusted_by_its_authority_and_names_no_plai
             assert "sso.ca" in (await log_in(api))[1]["hint"]
         async with a_master_for(provider, tmp_path, ca=tmp_path / "ca.pem") as api, a_browser(api.url) as browser:
             provider.metadata = {"token_endpoint": provider.issuer.replace("https", "http") + "/token"}
-            await assert_refused(browser, 503, "no https:// URL")
+            await assert_refused(browser, 503, "not an https:// URL")
             provider.behave()
             trusting = ssl.create_default_context(cafile=tmp_path / "ca.pem")
             assert (await browser.call("GET", f"/api/v1/sso/login?next={SESSION}", ssl=trusting))[1]["owner"] == "ada"

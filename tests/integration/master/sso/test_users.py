@@ -52,7 +52,7 @@ async def test_a_stranger_gets_no_account_and_is_told_whom_to_ask(
 ) -> None:
     refusal = await log_in_as(provider, browser, sub="a|1; b", groups=["Shop", "shop:", 7, ["shop"]])
     assert (refusal["status"], "(your groups: Shop, shop:)" in refusal["detail"]) == (403, True)
-    assert "ask an operator" in refusal["hint"]
+    assert "ask a cluster administrator" in refusal["hint"]
     assert "`pistage user add ada --sso 'a|1; b'`" in refusal["hint"]
     directory = api.master.context.directory
     assert (directory.accounts, directory.sessions) == ({}, {})
@@ -108,7 +108,7 @@ async def test_a_name_that_is_or_was_taken_is_refused_with_the_way_out(
     await propose(api, c.RemoveUser(name="bob"))
     for name in ("ada", "ADA", "deploy", "bob"):
         refusal = await log_in_as(provider, browser, preferred_username=name)
-        assert (refusal["status"], "that of another user" in refusal["detail"]) == (403, True)
+        assert (refusal["status"], "to another user" in refusal["detail"]) == (403, True)
         assert "`pistage user link NAME --sso 1`" in refusal["hint"]
     assert sorted(api.master.context.directory.accounts) == ["ada", "deploy"]
     assert (await api.call("POST", "/api/v1/users/ada/link", json={"subject": "1"}))[0] == 200
@@ -166,7 +166,7 @@ async def test_all_groups_are_kept_or_the_login_is_refused(api: Api, provider: F
 
 async def test_groups_that_the_provider_withholds_are_not_taken_for_none(provider: FakeProvider, browser: Api) -> None:
     await log_in_as(provider, browser)
-    assert "no list of strings" in (await log_in_as(provider, browser, groups={"shop": 1}))["detail"]
+    assert "not a list of strings" in (await log_in_as(provider, browser, groups={"shop": 1}))["detail"]
     del provider.user["groups"]
     assert "too many" in (await log_in_as(provider, browser, _claim_names={"groups": "src1"}))["detail"]
     assert roles_in((await browser.call("GET", SESSION))[1]) == {"default": "viewer"}

@@ -125,7 +125,7 @@ notify:
         (warning,) = submitted["warnings"]
         assert (warning["code"], warning["message"]) == (
             "no-receiver",
-            "there is no receiver 'nobody' for the notice of its end",
+            "there is no receiver 'nobody'",
         )
         unattended = f"{HELLO_YAML}\nnotify: nobody\n"
         for method, path, body in (

@@ -266,7 +266,7 @@ async def test_each_of_a_hundred_deliveries_at_once_makes_its_run(tmp_path: Path
 async def test_a_delivery_that_is_no_json_object_is_refused(api: Api, body: bytes) -> None:
     await put(api)
     status, problem = await send(api, body)
-    assert (status, problem["detail"]) == (422, "the body is no JSON object")
+    assert (status, problem["detail"]) == (422, "the body is not a JSON object")
 
 
 @pytest.mark.parametrize(
@@ -329,7 +329,7 @@ async def test_all_fields_missing_in_a_payload_are_reported_together(tmp_path: P
             "inputs.note": "no-value",
         }
         told = " ".join(one["message"] for one in problem["findings"])
-        assert "the payload has no head.name, which the input 'ref' is made of" in told
+        assert "the payload has no head.name, which the input 'ref' needs" in told
 
 
 async def test_a_delivery_that_cannot_run_makes_one_failed_run_and_one_notice(tmp_path: Path) -> None:
@@ -476,7 +476,7 @@ async def test_the_secret_of_a_webhook_is_shown_only_once(tmp_path: Path, caplog
         ({"with": {"count": "many"}}, "the input 'count' is both in 'inputs' and in 'with'"),
         ({"inputs": {"ref": "a"}, "with": {"count": "many"}}, "must be an integer, not the text 'many'"),
         ({"when": {"a b": "c"}}, "where a dot, or a number in brackets is expected"),
-        ({"when": {"a": {"b": "c"}}}, "is a text, a number, a boolean or null"),
+        ({"when": {"a": {"b": "c"}}}, "must be a string, a number, a boolean, null"),
         ({"window_s": 1}, "window_s must be 60 to 604800 s, not 1"),
         ({"events": [""]}, "'events' is at most 100 names"),
         ({"definition": "name: x"}, "run"),

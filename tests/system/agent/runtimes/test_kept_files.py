@@ -158,7 +158,7 @@ async def test_reports_are_read_after_a_failure_too_and_have_no_secrets(master: 
     assert summary["failures"] == [{"name": "sends", "message": "no ***", "text": "x"}]
     assert summary["coverage"] == {"percent": 50.0, "covered": 1, "lines": 2, "is_incomplete": True}
     assert end.notes == (
-        "a task: the report out/b.xml is no XML from line 1 on: syntax error",
+        "a task: the report out/b.xml is not valid XML at line 1: syntax error",
         "a task: there is no report at no.xml",
     )
     end = await master.run(keeping("true", reports=reports))

@@ -94,7 +94,7 @@ run: echo "I am $(id -u)"
     environ["PISTAGE_IMAGE_ARCHIVES"] = archives
     done = subprocess.run(words, env=environ, input=text, capture_output=True, text=True, timeout=240, check=False)
     assert (done.returncode, "I am 0" in done.stdout) == (0, True), done.stderr
-    for said in ("(runtime oci)", "NOT enforced", "whatever user an image names", "external networks and drivers"):
+    for said in ("(runtime oci)", "NOT enforced", "regardless of the image's user", "external networks and drivers"):
         assert said in done.stderr
 
 
@@ -107,7 +107,7 @@ def test_a_full_disk_is_named_as_the_reason_why_oci_does_not_start(tmp_path: Pat
     text = "{name: Any, run: 'true'}"
     done = subprocess.run(words, env=environ, input=text, capture_output=True, text=True, timeout=240, check=False)
     assert f"the disk of {agent}/oci is full" in done.stderr
-    assert "hint: make room there" in done.stderr
+    assert "hint: free space there" in done.stderr
 
 
 def test_doctor_tells_a_user_what_oci_lacks_and_leaves_nothing(tmp_path: Path) -> None:
@@ -118,5 +118,5 @@ def test_doctor_tells_a_user_what_oci_lacks_and_leaves_nothing(tmp_path: Path) -
     checks = json.loads(done.stdout)
     assert [check["verdict"] for check in checks if check["name"] == "oci"] == ["fine"], checks
     lacks = " ".join(check["text"] for check in checks if check["name"] == "oci lacks")
-    assert all(missing in lacks for missing in ("/etc/subuid", "/dev/net/tun", "control group")), lacks
+    assert all(missing in lacks for missing in ("/etc/subuid", "/dev/net/tun", "cgroup")), lacks
     assert not list(home.iterdir())

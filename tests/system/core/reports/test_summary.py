@@ -33,7 +33,7 @@ def test_a_summary_has_the_counts_and_the_coverage() -> None:
     assert made["failures"] == [{"name": "t1x", "message": "x", "text": "x"}]
     assert made["coverage"] == {"percent": 66.6, "covered": 2, "lines": 3}
     assert summary() == {}
-    assert summary_of(JUnitResults(), CoverageReport(), ["a is no XML"]) == '{"notes": ["a is no XML"]}'
+    assert summary_of(JUnitResults(), CoverageReport(), ["a is not valid XML"]) == '{"notes": ["a is not valid XML"]}'
 
 
 @pytest.mark.parametrize("text", ["a" * 10_000, "日" * 10_000, "\\" * 10_000, "\n" * 10_000 + "x"])

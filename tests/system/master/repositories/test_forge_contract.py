@@ -67,7 +67,7 @@ async def refuses_what_is_wrong(site: Site, api: Api) -> None:
     status, said = await api.call("PUT", "/api/v1/forges/git", json=site.body | wrong)
     assert (status, "answered 401" in said["detail"], "not-the-token" in str(said)) == (409, True, False)
     status, said = await api.call("PUT", route_of("shop/none"), json={"forge": "git", "path": "shop/none"})
-    assert (status, "see that" in said["hint"]) == (404, True)
+    assert (status, "check that" in said["hint"]) == (404, True)
 
 
 async def knows_an_empty_repository(site: Site, forge: ForgeApi) -> None:

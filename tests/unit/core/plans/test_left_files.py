@@ -42,7 +42,7 @@ def test_only_the_last_newline_does_not_count() -> None:
         ("APPROVED_BY", b"", "is reserved"),
         ("APPROVAL_REASON", b"", "is reserved"),
         ("A", b"a\0b", "has a zero byte"),
-        ("A", b"\xff", "is no text in UTF-8"),
+        ("A", b"\xff", "is not UTF-8 text"),
         ("A", b"x" * 65_538, "has more than 65536 bytes"),
     ],
 )

@@ -69,7 +69,7 @@ def test_a_line_is_covered_if_one_report_says_so() -> None:
         ("mode: set\n", "is about no line of code"),
         (LCOV.removesuffix("end_of_record\n"), "breaks off"),
         (JACOCO[:-20], "breaks off"),
-        ("mode: set\nok\n", "a line that no profile of Go has: 'ok'"),
+        ("mode: set\nok\n", "a line that does not belong in a Go coverage profile: 'ok'"),
         ("SF:" + "a" * 100_000, "a line of more than 64 KiB"),
         ("SF:a\n" + "".join(f"SF:{n}\nDA:9999999,1\n" for n in range(10)), "too many lines"),
     ],

@@ -41,7 +41,7 @@ def test_names_that_git_would_take_for_something_else_are_left_out() -> None:
 
 
 def test_a_page_for_people_is_refused_with_a_hint() -> None:
-    with pytest.raises(PistageError, match="no whole list") as refused:
+    with pytest.raises(PistageError, match="not a complete list") as refused:
         read_advertisement(b"<!DOCTYPE html>")
     assert "git clone" in refused.value.hint
 

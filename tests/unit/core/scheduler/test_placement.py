@@ -286,7 +286,7 @@ def test_an_agent_is_kept_free_for_a_large_task_that_small_ones_passed_for_long(
     desk.end("small0")
     desk.task("next")
     assert desk.places() == {}
-    assert desk.explain("next").agents[0].reasons == ("kept free for a task that has waited longer",)
+    assert desk.explain("next").agents[0].reasons == ("reserved for a task that has waited longer",)
     for name in ("small1", "small2", "cpu"):
         desk.end(name)
     assert desk.places() == {"large": "a1"}

@@ -129,7 +129,7 @@ def test_the_size_of_a_webhook_is_limited(said: dict[str, Any], code: str) -> No
 
 
 def test_a_pattern_of_changed_files_is_no_exception() -> None:
-    with pytest.raises(PistageError, match="says which files are not meant"):
+    with pytest.raises(PistageError, match="excludes files"):
         parse_webhook(inputs={}, parameters={}, when={}, events=[], window_s=None, changes=["web/", "!web/*.md"])
 
 

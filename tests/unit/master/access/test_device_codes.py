@@ -16,7 +16,7 @@ def test_a_code_is_found_however_it_is_typed_but_is_no_secret() -> None:
     for typed in (made.code, made.code.lower(), made.code.replace("-", " "), made.code.replace("-", "")):
         assert codes.unconfirmed(typed) is made
     assert codes.of_secret(secret) is made
-    with pytest.raises(PistageError, match="the code has ended"):
+    with pytest.raises(PistageError, match="the code has expired"):
         codes.of_secret(made.code)
 
 
@@ -29,7 +29,7 @@ def test_a_code_ends_after_ten_minutes() -> None:
     times.append(600.0)
     with pytest.raises(PistageError, match="no terminal waits"):
         codes.unconfirmed(made.code)
-    with pytest.raises(PistageError, match="the code has ended"):
+    with pytest.raises(PistageError, match="the code has expired"):
         codes.of_secret(secret)
 
 

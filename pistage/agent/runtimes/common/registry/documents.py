@@ -119,14 +119,14 @@ class ImageManifest(Model):
         if found := [one for one, is_exact in fitting if is_exact] or [one for one, _ in fitting if not wanted.variant]:
             return found[0]
         others = ", ".join(sorted({str(has) for _, has in listed if has.os != "unknown"}))  # those are attestations
-        raise RegistryError(f"it is not made for {wanted}, but for {beginning_of(others, 300) or 'nothing'}")
+        raise RegistryError(f"the image is not built for {wanted}, only for {beginning_of(others, 300) or 'nothing'}")
 
     def configuration(self) -> BlobDescriptor:
         """Where the image's configuration is."""
         if self.config is None:
             raise RegistryError("its manifest names no configuration; one of schema 1 must be pushed again")
         if self.config.media_type not in _CONFIGURATION_TYPES:
-            raise RegistryError(f"it is no image of a container, but {beginning_of(self.config.media_type, 100)!r}")
+            raise RegistryError(f"it is not a container image, but {beginning_of(self.config.media_type, 100)!r}")
         return self.config
 
 

@@ -40,7 +40,7 @@ class AttemptLogins:
         """The failure of a pull, with the masters' refusal if there was one."""
         if not self.refusal or failure.failure is not FailureClass.PULL:
             return failure
-        reason = f"{failure.reason}; the login that the masters keep was not used: {self.refusal}"
+        reason = f"{failure.reason}; the stored registry login was not used: {self.refusal}"
         return ExecutionError(failure.failure, reason)
 
     async def _with_password(self, auth: RegistryAuth) -> RegistryAuth:

@@ -131,7 +131,7 @@ class ImageRepository:
             if host and url.port and is_protected and url.user is None and url.password is None:
                 return url
         shown = beginning_of(text.partition("?")[0], 200)
-        raise RegistryError(f"{source.host} refers to {shown!r}, which is no https:// URL")
+        raise RegistryError(f"{source.host} refers to {shown!r}, which is not an https:// URL")
 
     async def _ask(self, url: URL, request: _Request, headers: dict[str, str]) -> _Answer:
         body, download, timeout = bytearray(), request.download, self._session.timeout

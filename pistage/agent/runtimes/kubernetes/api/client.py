@@ -172,7 +172,7 @@ class KubernetesApi:
                 async for chunk in response.content.iter_any():
                     *lines, rest = (rest + chunk).split(b"\n")
                     if len(rest) > _EVENT_BYTES_MAX:
-                        raise KubernetesGoneError("it sends an event without an end")
+                        raise KubernetesGoneError("it sent an incomplete event")
                     for event in map(_manifest_in, lines):
                         if event["type"] == "ERROR":  # in an answer that began with 200
                             raise _refusal(event["object"].get("code", 0), event["object"])

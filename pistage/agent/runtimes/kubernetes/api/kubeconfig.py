@@ -100,7 +100,9 @@ def read_yaml(file: Path, what: str) -> dict[str, Any]:
         raise PistageError(Code.USAGE, f"{what} {file} cannot be read: {error.strerror}") from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
-        raise PistageError(Code.USAGE, f"{what} {file} is no YAML{f', line {mark.line + 1}' if mark else ''}") from None
+        raise PistageError(
+            Code.USAGE, f"{what} {file} is not valid YAML{(f', line {mark.line + 1}' if mark else '')}"
+        ) from None
     if not isinstance(found or {}, dict):
         raise PistageError(Code.USAGE, f"{what} {file} is no mapping")
     return found or {}

@@ -145,7 +145,7 @@ def _members_of(path: Path) -> dict[str, tuple[int, int]]:
         with tarfile.open(path, "r:") as archive:
             members = {posixpath.normpath(member.name): member for member in archive}
     except (tarfile.TarError, ValueError):
-        raise RegistryError("it is no complete tar; if it is compressed, decompress it") from None
+        raise RegistryError("it is not a complete tar archive; if it is compressed, decompress it") from None
     places = {name: (member.offset_data, member.size) for name, member in members.items() if member.isreg()}
     for name, member in members.items():
         target = posixpath.normpath(posixpath.join(posixpath.dirname(name) if member.issym() else "", member.linkname))

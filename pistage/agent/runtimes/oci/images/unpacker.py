@@ -360,7 +360,7 @@ class _Tree:
             self._link(member, parent, name)
             return
         else:
-            raise _refused(member, "which is no file, directory or link")
+            raise _refused(member, "which is not a file, directory or link")
         try:
             for piece in content if member.isreg() else ():
                 written = 0
@@ -382,7 +382,7 @@ class _Tree:
                 raise FileNotFoundError
             os.link(target, name, src_dir_fd=fd, dst_dir_fd=parent, follow_symlinks=False)
         except (FileNotFoundError, NotADirectoryError):
-            raise _refused(member, "a hard link to what is no file of this layer") from None
+            raise _refused(member, "a hard link to something that is not a file of this layer") from None
         finally:
             os.close(fd)
 

@@ -76,7 +76,7 @@ class Networks:
         except (ToolError, OSError) as error:
             raise PistageError(
                 Code.USAGE,
-                f"no network can be made for containers ({error})",
+                f"no network can be created for containers ({error})",
                 hint="install iproute2 and util-linux; in a container, the agent needs to be privileged",
             ) from None
         self._wanted.set()
@@ -99,7 +99,7 @@ class Networks:
             router = await self._ready()
             member = self._members.get(container) or await self._join(router, container, attempt_id, hostname, aliases)
         except (ToolError, OSError) as error:
-            raise ExecutionError(FailureClass.LOST, f"the container's network could not be made: {error}") from None
+            raise ExecutionError(FailureClass.LOST, f"the container's network could not be created: {error}") from None
         groups = min(self._privileges.gids, 2**31) - 1
         return ContainerEndpoint(
             namespace=router.namespace_of(member.number),
@@ -227,7 +227,7 @@ class Networks:
         """The router, started anew if somebody has killed it or its way out."""
         if self._router is None or not self._router.is_alive:
             if self._router is not None:
-                log.warning("the router of containers has ended: those that run have lost their network")
+                log.warning("the router for containers has stopped: running containers have lost their network")
                 await self._router.stop()
             self._spares.clear()
             self._ended.clear()

@@ -151,7 +151,7 @@ def test_each_role_has_its_verbs_and_is_told_what_the_others_need(served: Served
     refused = verb("run Hello --detach", tokens["viewer"])
     assert refused.code == 4
     assert "pistage member add viewer --role runner --project data" in refused.err
-    assert "this is for operators" in verb("agent ls", tokens["editor"]).err
+    assert "this requires a cluster administrator" in verb("agent ls", tokens["editor"]).err
     assert "leader" in verb("cluster status", tokens["viewer"]).out
 
 

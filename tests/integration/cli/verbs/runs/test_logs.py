@@ -191,7 +191,7 @@ def test_options_that_make_no_sense_are_2_and_nothing_is_asked(
     ("refusal", "code"),
     [
         (PistageError(Code.USAGE, "grep: missing ): at character 4", hint="RE2 has no look-around"), 2),
-        (PistageError(Code.NOT_FOUND, "the output of demo#1 was dropped: older than 90 days"), 5),
+        (PistageError(Code.NOT_FOUND, "the logs of demo#1 were deleted: older than 90 days"), 5),
         (PistageError(Code.FORBIDDEN, "this token may not read"), 4),
     ],
 )

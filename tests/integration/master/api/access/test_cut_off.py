@@ -19,7 +19,7 @@ async def test_a_master_without_a_leader_for_a_lease_answers_only_those_who_repa
                 await masters.stop(url)
         await until(lambda: leader.master.context.replica.is_cut_off(leader.master.context.settings.lease))
         status, refusal = await ada.call("GET", "/api/v1/runs?stale=1")
-        assert (status, "cannot tell who may still read" in refusal["detail"]) == (503, True)
+        assert (status, "cannot check permissions" in refusal["detail"]) == (503, True)
         assert (await root.call("GET", "/api/v1/runs?stale=1"))[0] == 503
         for path in ("cluster", "agents?stale=1"):
             assert (await root.call("GET", f"/api/v1/{path}"))[0] == 200

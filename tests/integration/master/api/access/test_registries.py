@@ -57,7 +57,7 @@ async def test_a_login_is_kept_sealed_and_its_password_is_in_no_answer(tmp_path:
         assert (await api.call("GET", "/api/v1/secrets"))[1]["items"] == []
         assert (await api.call("DELETE", "/api/v1/registries/docker.io"))[0] == 204
         status, problem = await api.call("DELETE", "/api/v1/registries/docker.io")
-        assert (status, problem["detail"]) == (404, "no login is kept for docker.io")
+        assert (status, problem["detail"]) == (404, "no login is stored for docker.io")
     for file in (tmp_path / "m").rglob("*"):
         assert file.is_dir() or PASSWORD.encode() not in file.read_bytes(), file
     async with a_master(tmp_path / "m") as api:  # the cluster key is lost

@@ -15,8 +15,8 @@ LOOSE = "name: Loose\nimage: busybox\nwith: {command: date}\nrun: '{{ .command }
 MORE_THAN_A_RUNNER_MAY = {
     "a definition": {"definition": DEPLOY},
     "the predefined action": {"action": "Clone Repository"},
-    "no declared input of 'Loose'": {"action": "Loose", "with": {"command": "id"}},
-    "no declared input of 'Deploy'": {"action": "Deploy", "with": {"image": "mine"}},
+    "not a declared input of 'Loose'": {"action": "Loose", "with": {"command": "id"}},
+    "not a declared input of 'Deploy'": {"action": "Deploy", "with": {"image": "mine"}},
     "a stored secret": {"action": "Deploy", "with": {"to": {"from_secret": "key"}}},
     "a start node": {"action": "Deploy", "start_node": "main"},
 }

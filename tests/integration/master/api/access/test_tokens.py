@@ -129,7 +129,7 @@ async def test_an_admin_gets_the_rights_of_her_service_accounts_in_her_project_a
     others = [{"user": name, "project": "data"} for name in ("robot", "stranger", "bob", "sam", "nobody", "cluster")]
     elsewhere = [{"project": "default"}, {"project": "nowhere"}, {"all_projects": True}]
     for body in [*others, *({"user": "ci"} | one for one in elsewhere)]:
-        assert await refusal(ada, **body) == (403, "you may not make this token"), body
+        assert await refusal(ada, **body) == (403, "you may not create this token"), body
     assert (await refusal(await a_token(api, "ada", role="editor"), user="ci", project="data"))[0] == 403
 
 

@@ -144,7 +144,7 @@ async def test_a_repository_is_removed_although_its_forge_hangs(
     monkeypatch.setattr(setup, "_REMOVAL_S", 0.01)
     status, removed = await api.call("DELETE", ROUTE)
     released.set()
-    assert (status, "its hook is left" in removed["warnings"][0], await stored(api)) == (200, True, None)
+    assert (status, "its webhook is still" in removed["warnings"][0], await stored(api)) == (200, True, None)
 
 
 async def test_a_forge_that_is_down_is_no_reason_for_a_client_to_try_on(forge: FakeGitHub, api: Api) -> None:
@@ -195,14 +195,14 @@ async def test_what_is_wrong_is_refused_before_anything_is_asked(forge: FakeGitH
         ({"token": fakes.TOKEN}, "your token for this cluster"),
         ({"token": "hunter2\r\nHost: x"}, "token"),
         ({"authority": "no certificate"}, "PEM"),
-        (app, "no private RSA key"),
+        (app, "not a private RSA key"),
         (app | {"kind": "gitea"}, "only GitHub"),
     ]
     repositories = [
         ({}, "either a forge"),
         (AT_FORGE | {"url": url}, "either a forge"),
         (AT_FORGE | {"path": "shop/../user"}, "OWNER/REPOSITORY"),
-        (AT_FORGE | {"password": "hunter2"}, "the forge's credentials"),
+        (AT_FORGE | {"password": "hunter2"}, "the provider's credentials"),
         ({"url": url, "password": "hunter2"}, "a login has"),
         ({"url": url, "poll_s": 0.1}, "poll_s"),
         ({"url": "git@example.org:tools.git"}, "must be https://"),

@@ -122,7 +122,7 @@ async def test_a_kill_for_memory_is_noticed_behind_a_build_tool(master: FakeMast
     steps = [script(f"sh -c '{EAT_QUOTED}' || exit 2"), *([script("exit 4", id="2")] if is_shared else [])]
     end = await master.run(with_contexts(task(*steps), resources=Resources(memory_bytes=64 * 1024**2)))
     assert (end.result.failure, end.result.exit_code) == (FailureClass.OOM, 2)
-    said = "ended with exit code 2 after a process of it was killed for using more memory than its limit of 64 MiB"
+    said = "ended with exit code 2 after one of its processes was killed for using more memory than its limit of 64 MiB"
     assert end.result.reason == f"step 1: {said}"
 
 

@@ -118,7 +118,7 @@ async def test_a_command_killed_by_a_signal_names_it(master: FakeMaster) -> None
     assert "signal 11 (SIGSEGV)" in end.result.reason
 
 
-@pytest.mark.parametrize(("code", "more"), [(129, ", which may stand for signal 1 (SIGHUP)"), (147, "")])
+@pytest.mark.parametrize(("code", "more"), [(129, ", which may mean signal 1 (SIGHUP)"), (147, "")])
 async def test_an_exit_code_that_a_program_chose_is_told_as_one(master: FakeMaster, code: int, more: str) -> None:
     end = await master.run(task(script(f"exit {code}")))
     assert end.result.reason.endswith(f"the command ended with exit code {code}{more}")
@@ -497,4 +497,4 @@ async def test_output_that_no_master_may_keep_fails_the_step_with_the_reason(mas
     master.log_refusal = refusal
     end = await master.finished(assign)
     assert end.result.failure is FailureClass.FAILURE
-    assert end.result.reason == "step 1: its output could not be kept: the run printed more than 1 GiB"
+    assert end.result.reason == "step 1: its log could not be stored: the run printed more than 1 GiB"

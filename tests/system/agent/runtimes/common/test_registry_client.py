@@ -117,7 +117,7 @@ async def test_an_image_says_how_it_is_run(registry: Stocked) -> None:
         for name in ("tool", f"tool:moved@{expected.digest}", f"{registry.address}/team/tool"):
             assert await client.configuration(name, AMD64) == expected
         assert "404, 'manifest unknown'; check its name and its tag" in await refusal(client, "tool:missing")
-        assert "no image of a container" in await refusal(client, "team/chart")
+        assert "not a container image" in await refusal(client, "team/chart")
 
 
 @pytest.mark.parametrize("tag", ["oci", "docker"])
@@ -215,9 +215,17 @@ MANIFEST = json.dumps({"config": {"mediaType": CONFIG, "digest": f"sha256:{0:064
         ("tool", {"status": 403, "text": ECHO}, "answered 403, 'not *** nor Basic ***"),
         ("tool", {"status": 400, "text": PASSWORD[:8]}, "answered 400"),
         ("tool", {"status": 302, "headers": {"Location": "/again"}}, "redirects more than 5 times"),
-        ("tool", {"status": 302, "headers": {"Location": "http://store.invalid/a?key"}}, "/a', which is no https://"),
-        ("tool", {"status": 302, "headers": {"Location": "https://[/"}}, "no https://"),
-        ("tool", {"status": 401, "headers": {"WWW-Authenticate": 'Bearer realm="http://a.invalid"'}}, "no https://"),
+        (
+            "tool",
+            {"status": 302, "headers": {"Location": "http://store.invalid/a?key"}},
+            "/a', which is not an https://",
+        ),
+        ("tool", {"status": 302, "headers": {"Location": "https://[/"}}, "not an https://"),
+        (
+            "tool",
+            {"status": 401, "headers": {"WWW-Authenticate": 'Bearer realm="http://a.invalid"'}},
+            "not an https://",
+        ),
     ],
 )
 async def test_a_wrong_answer_is_a_failed_pull(image: str, answer: dict[str, Any], said: str) -> None:

@@ -129,7 +129,7 @@ async def test_restricted_pods_have_one_user_no_token_and_nothing_of_other_conta
     attempt = succeeded(await master.run(steps))
     assert master.stdout(attempt) == b"1234\nno token\nCapEff:\t0000000000000000\n"
     assert master.stdout(attempt, "2") == b"7\n8\n/dev/shm:\n"
-    assert "runs as user 1234" in master.events[0].notes[0]
+    assert "run as user 1234" in master.events[0].notes[0]
 
 
 async def test_what_the_steps_of_a_container_leave_running_ends_with_the_last_of_them(

@@ -65,7 +65,7 @@ async def test_a_pod_ends_its_steps_when_its_agent_is_away_and_keeps_what_they_p
     assert "sleep" not in await in_pod(restricted, assign, "ps")
     await start_agent(**settings_in(restricted, kubernetes_lease=20))
     result = (await master.finished(assign)).result
-    assert (result.state, "heard nothing from the agent" in result.reason) == (State.LOST, True), result.reason
+    assert (result.state, "lost contact with the agent" in result.reason) == (State.LOST, True), result.reason
     assert master.stdout(assign.attempt_id) == b"on\nlater\n"
 
 
@@ -76,7 +76,7 @@ async def test_a_command_without_a_trailer_has_no_result_and_takes_all_of_its_po
     deaf = script("trap '' TERM; touch on; sleep 1000", id="2", context="c2")
     killer = script("until [ -e on ]; do sleep 0.1; done; kill -9 $PPID")
     end = await master.run(task(Block(kind="parallel", children=(killer, deaf)), shares_workspace=True))
-    assert end.result.reason.startswith("what ran it has ended without its result")
+    assert end.result.reason.startswith("its supervisor ended without a result")
     assert {one.result.state for one in master.steps_of(end.attempt_id).values()} == {State.LOST}
 
 

@@ -198,7 +198,7 @@ async def test_a_pod_without_a_node_or_a_claim_waits_until_its_queue_timeout_and
     assert result.failure is FailureClass.TIMEOUT
     assert result.reason.startswith("it waited for a place for longer than its queue_timeout of 1 s")
     last = await master.assign(task(script("true")))
-    await waits_for(master, last, "2 pods of its agent are pending")
+    await waits_for(master, last, "already has 2 pending pods")
     assert len(of_agent(await restricted.listed("pods"), agent.agent_id)) == 2
     for assign in (huge, claiming):
         await master.send(Cancel(attempt_id=assign.attempt_id, reason="enough"))
@@ -225,7 +225,7 @@ async def test_a_quota_is_the_capacity_counts_a_reservation_once_and_is_waited_f
         str(64 * MIB),
     )
     second = await master.assign(task(script("true"), resources=size))
-    assert (await waits_for(master, second, "exceeded quota")).startswith("Kubernetes does not take its pod yet: ")
+    assert (await waits_for(master, second, "exceeded quota")).startswith("Kubernetes has not accepted its pod yet: ")
     await in_pod(namespace, first, "touch /workspace/go")
     assert [(await master.finished(one)).result.state for one in (first, second)] == [State.SUCCEEDED] * 2
 

@@ -223,7 +223,7 @@ async def test_output_that_ends_at_a_full_disk_has_a_gap_there(master: FakeMaste
         await until(lambda: not containers_in(tmp_path / "agent"))
     finally:
         await call_tool(["umount", "--lazy", str(disk)])
-    assert end.result.state is State.LOST and "disk has no room" in end.result.reason
+    assert end.result.state is State.LOST and "disk has no space" in end.result.reason
     assert master.stderr(end.attempt_id) == b"half"
     assert master.gaps(end.attempt_id) == [(GapReason.ENGINE, len(master.stdout(end.attempt_id)), 0)]
     master.check_output(end.attempt_id)
@@ -347,6 +347,9 @@ async def test_a_user_without_subordinate_ids_runs_what_is_roots_and_refuses_the
         assert "may" not in await said_by(master, task(script(RIGHTS)))
         assert set(info_of(master).refuses) == {Trait.LIMITS, Trait.OTHER_USERS}
         limited = with_contexts(task(script("true")), resources=Resources(cpus_milli=100))
-        for work, word in ((task(script("true"), image="nonroot:1"), "no user but root"), (limited, "no limits")):
+        for work, word in (
+            (task(script("true"), image="nonroot:1"), "no user but root"),
+            (limited, "no CPU and memory limits"),
+        ):
             end = await master.run(work)
             assert end.result.failure is FailureClass.REFUSED and word in end.result.reason

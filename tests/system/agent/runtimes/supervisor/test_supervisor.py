@@ -58,7 +58,7 @@ def test_the_supervisor_exists_for_each_architecture_and_is_static(architecture:
 
 
 def test_an_architecture_that_it_was_not_built_for_is_named() -> None:
-    with pytest.raises(ExecutionError, match="machines of type mips64le"):
+    with pytest.raises(ExecutionError, match="the architecture mips64le"):
         supervisor.archive("mips64le")
 
 

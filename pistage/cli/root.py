@@ -7,8 +7,8 @@ import gc
 import importlib
 import os
 import sys
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
@@ -16,8 +16,14 @@ from pistage import __version__
 from pistage.cli.screen import terminal
 from pistage.errors import Code, PistageError, closest_match
 
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
 INTERRUPTED: Final = 130
 CLOSED_PIPE: Final = 141  # the shell's exit code for a program that SIGPIPE ended
+#: A group that has one word of a row accepts all of them.
+_SYNONYMS: Final = (("add", "create"), ("rm", "delete", "remove"), ("ls", "list"))
+_SUMMARY_MAX: Final = 120
 
 
 class Verb(NamedTuple):
@@ -26,69 +32,72 @@ class Verb(NamedTuple):
     module: str
     summary: str
     family: str
+    first_name: str = ""  # the name it was released with: an alias, and the name in its module
 
 
-_RUN, _LOOK, _CLUSTER, _SETUP = (
-    "Run pipelines",
-    "Inspect and control runs",
-    "Run and maintain a cluster",
-    "Set up",
-)
-_ACCESS: Final = "Who may do what"
+_START: Final = "Get started"
+_WRITE: Final = "Write pipelines"
+_INSPECT: Final = "Inspect runs"
+_CONTROL: Final = "Control runs"
+_AUTOMATE: Final = "Automate"
+_DATA: Final = "Secrets and stored data"
+_ACCESS: Final = "Users and access"
+_CLUSTER: Final = "Operate a cluster"
+_SETUP: Final = "Set up this machine"
 
 VERBS: Final[dict[str, Verb]] = {
-    "init": Verb("examples", "Write a first pipeline to run and change.", _RUN),
-    "example": Verb("examples", "List, show and copy example definitions.", _RUN),
-    "run": Verb("runs.run", "Run a definition or a registered action and follow it.", _RUN),
-    "script": Verb("runs.script", "Run a Python, Node or shell script and exit with its code.", _RUN),
-    "lint": Verb("definitions", "Check definitions; needs no server.", _RUN),
-    "plan": Verb("definitions", "Show what would run: tasks, steps, images, commands.", _RUN),
-    "schema": Verb("definitions", "Print the JSON Schema of definitions, for editors.", _RUN),
-    "action": Verb("actions", "List, register, accept, show and remove actions.", _RUN),
-    "forge": Verb("repositories.forges", "Connect Gitea, Forgejo, GitHub or GitLab.", _RUN),
-    "cron": Verb("triggers.schedules", "Run definitions and actions on a schedule.", _RUN),
-    "after": Verb("triggers.afters", "List and remove definitions that run after others.", _RUN),
-    "webhook": Verb("triggers.webhooks", "Run definitions and actions on requests from outside.", _RUN),
-    "repo": Verb("repositories.repos", "Run the pipelines of Git repositories on their events.", _RUN),
-    "notice": Verb("triggers.notices", "Notify receivers when runs end.", _RUN),
-    "secret": Verb("secrets", "Store encrypted secrets for steps.", _RUN),
-    "registry": Verb("registries", "Store logins of registries, for pulling images.", _RUN),
-    "open": Verb("open", "Open the web console, logged in.", _LOOK),
-    "ps": Verb("runs.control", "List runs, newest first.", _LOOK),
-    "show": Verb("runs.control", "Show a run: its tasks, attempts and steps.", _LOOK),
-    "logs": Verb("runs.logs", "Print the output of a run, a task or a step.", _LOOK),
-    "stats": Verb("runs.stats", "Show how pipelines fare: success, durations, flaky tests.", _LOOK),
-    "artifact": Verb("runs.artifacts", "List, download and remove files that tasks left.", _LOOK),
-    "cache": Verb("runs.caches", "List and remove the caches of pipelines.", _LOOK),
-    "why": Verb("runs.why", "Explain what a run's tasks wait for, agent by agent.", _LOOK),
-    "debug": Verb("runs.debug", "Open a shell beside a step that is held or runs.", _LOOK),
-    "watch": Verb("runs.watch", "Follow a run until it is over.", _LOOK),
-    "wait": Verb("runs.watch", "Wait until a run is over and exit with its code.", _LOOK),
-    "approve": Verb("runs.approve", "Approve or reject a task that waits for a person.", _LOOK),
-    "resume": Verb("runs.resume", "Run the failed step of a held task again, and go on.", _LOOK),
-    "retry": Verb("runs.retry", "Run an ended run again, all of it or what failed.", _LOOK),
-    "cancel": Verb("runs.control", "Cancel a run or one of its tasks.", _LOOK),
-    "priority": Verb("runs.control", "Change the priority of a waiting run.", _LOOK),
-    "rm": Verb("runs.retention", "Remove ended runs with their output.", _LOOK),
-    "pin": Verb("runs.retention", "Keep the output of a run regardless of retention.", _LOOK),
-    "unpin": Verb("runs.retention", "Let retention remove the output of a run again.", _LOOK),
-    "retention": Verb("runs.retention", "Set how long output is kept.", _LOOK),
-    "queue": Verb("cluster.queues", "List and configure queues.", _LOOK),
-    "login": Verb("access.login", "Log in to a cluster, and keep a token of your own.", _ACCESS),
-    "logout": Verb("access.login", "Revoke the token of your login, and forget it.", _ACCESS),
-    "whoami": Verb("access.whoami", "Show who you are, and what you may do.", _ACCESS),
-    "user": Verb("access.users", "Add, list and remove people and service accounts.", _ACCESS),
-    "member": Verb("access.members", "Give, list and take away roles in a project.", _ACCESS),
-    "token": Verb("access.tokens", "Make, list and revoke tokens of users.", _ACCESS),
-    "audit": Verb("access.audit", "List who changed what, logged in or was refused.", _ACCESS),
-    "dev": Verb("cluster.dev", "Start a master and an agent in one process.", _CLUSTER),
+    "init": Verb("examples", "Create a starter pipeline file.", _START),
+    "run": Verb("runs.run", "Run a pipeline file or an action, and follow the run.", _START),
+    "ps": Verb("runs.control", "List runs, newest first.", _START),
+    "logs": Verb("runs.logs", "Print or search the logs of a run, task or step.", _START),
+    "dev": Verb("cluster.dev", "Start a local server with an agent and the web console.", _START),
+    "open": Verb("open", "Open the web console in a browser.", _START),
+    "lint": Verb("definitions", "Check pipeline files without a server.", _WRITE),
+    "plan": Verb("definitions", "Preview the tasks, steps, images and commands of a run.", _WRITE),
+    "example": Verb("examples", "List, show and copy example pipelines.", _WRITE),
+    "action": Verb("actions", "Manage actions (reusable pipelines).", _WRITE),
+    "script": Verb("runs.script", "Run a Python, Node or shell script without a pipeline file.", _WRITE),
+    "schema": Verb("definitions", "Print the JSON Schema of pipeline files, for editors.", _WRITE),
+    "show": Verb("runs.control", "Show the tasks, attempts and steps of a run.", _INSPECT),
+    "why": Verb("runs.why", "Explain why a task is waiting, retried or skipped.", _INSPECT),
+    "watch": Verb("runs.watch", "Follow a run until it finishes.", _INSPECT),
+    "wait": Verb("runs.watch", "Wait for a run to finish and exit with its result.", _INSPECT),
+    "debug": Verb("runs.debug", "Open a shell in a running or paused step.", _INSPECT),
+    "stats": Verb("runs.stats", "Show success rates, durations and flaky tests.", _INSPECT),
+    "cancel": Verb("runs.control", "Cancel a run or one of its tasks.", _CONTROL),
+    "retry": Verb("runs.retry", "Rerun a finished run, or only its failed tasks.", _CONTROL),
+    "resume": Verb("runs.resume", "Rerun the failed step of a paused task and continue.", _CONTROL),
+    "approve": Verb("runs.approve", "Approve or reject a task that needs manual approval.", _CONTROL),
+    "priority": Verb("runs.control", "Change the priority of a waiting run.", _CONTROL),
+    "rm": Verb("runs.retention", "Delete finished runs and their logs.", _CONTROL),
+    "forge": Verb("repositories.forges", "Connect a Git provider: GitHub, GitLab, Gitea or Forgejo.", _AUTOMATE),
+    "repo": Verb("repositories.repos", "Run a repository's pipelines on pushes and pull requests.", _AUTOMATE),
+    "schedule": Verb("triggers.schedules", "Run pipelines on a cron schedule.", _AUTOMATE, "cron"),
+    "webhook": Verb("triggers.webhooks", "Start runs from HTTP requests.", _AUTOMATE),
+    "after": Verb("triggers.afters", "Manage pipelines that run after other pipelines.", _AUTOMATE),
+    "notification": Verb("triggers.notices", "Send notifications about runs.", _AUTOMATE, "notice"),
+    "secret": Verb("secrets", "Manage encrypted secrets.", _DATA),
+    "registry": Verb("registries", "Manage credentials for container registries.", _DATA),
+    "artifact": Verb("runs.artifacts", "List, download and delete artifacts.", _DATA),
+    "cache": Verb("runs.caches", "List and delete pipeline caches.", _DATA),
+    "retention": Verb("runs.retention", "Set how long logs are kept.", _DATA),
+    "pin": Verb("runs.retention", "Exempt the logs of a run from retention.", _DATA),
+    "unpin": Verb("runs.retention", "Apply retention to a pinned run again.", _DATA),
+    "login": Verb("access.login", "Log in to a cluster and save a personal token.", _ACCESS),
+    "logout": Verb("access.login", "Revoke and delete the saved token.", _ACCESS),
+    "whoami": Verb("access.whoami", "Show the current user and their roles.", _ACCESS),
+    "user": Verb("access.users", "Manage users and service accounts.", _ACCESS),
+    "project": Verb("cluster.projects", "Manage projects and their quotas.", _ACCESS),
+    "member": Verb("access.members", "Manage the members and roles of a project.", _ACCESS),
+    "token": Verb("access.tokens", "Create, list and revoke API tokens.", _ACCESS),
+    "audit": Verb("access.audit", "Show the audit log.", _ACCESS),
     "serve": Verb("cluster.serve", "Start a master or an agent.", _CLUSTER),
-    "agent": Verb("cluster.agents", "List, show, drain, assign, remove, invite and revoke agents.", _CLUSTER),
-    "project": Verb("cluster.projects", "List, add and remove projects, and set their quotas.", _CLUSTER),
-    "invitation": Verb("cluster.invitations", "List and revoke invitations and their join tokens.", _CLUSTER),
-    "cluster": Verb("cluster.masters", "Show, extend, repair, back up and restore the masters.", _CLUSTER),
-    "config": Verb("setup", "Show configuration keys, their values and origins.", _SETUP),
-    "doctor": Verb("doctor", "Find problems on this machine and how to fix them.", _SETUP),
+    "cluster": Verb("cluster.masters", "Set up, inspect, back up and restore the masters.", _CLUSTER),
+    "agent": Verb("cluster.agents", "Manage agents and create join tokens.", _CLUSTER),
+    "invitation": Verb("cluster.invitations", "List and revoke the join tokens of agents.", _CLUSTER),
+    "queue": Verb("cluster.queues", "List and configure queues.", _CLUSTER),
+    "doctor": Verb("doctor", "Check this machine for problems and suggest fixes.", _SETUP),
+    "config": Verb("setup", "Show configuration values and where they come from.", _SETUP),
     "completion": Verb("setup", "Print the completion script for a shell.", _SETUP),
     "systemd": Verb("setup", "Print the systemd unit of a master or an agent.", _SETUP),
     "version": Verb("setup", "Print the version.", _SETUP),
@@ -99,42 +108,101 @@ _ALIASES_ELSEWHERE: Final = {
     "show": ("get", "describe", "inspect"),
     "run": ("submit", "start", "exec", "apply"),
     "cancel": ("stop", "kill"),
-    "rm": ("delete", "remove"),
     "logs": ("log", "tail"),
     "serve": ("server",),
     "dev": ("up",),
     "lint": ("validate", "check"),
     "retry": ("rerun",),
     "approve": ("reject", "unblock"),
-    "cron": ("schedule",),
+    "notification": ("notify",),
 }
 
 
-class LazyGroup(click.Group):
+class CommandGroup(click.Group):
+    """A group whose commands have aliases: those given, and the `_SYNONYMS` of each name or given alias."""
+
+    def __init__(self, *args: Any, aliases: Mapping[str, str] | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._given_aliases = aliases or {}
+
+    @property
+    def aliases(self) -> dict[str, str]:
+        """Each alias, with the name of its command."""
+        known = {**{name: name for name in self._summaries()}, **self._given_aliases}
+        synonyms = {word: known[name] for words in _SYNONYMS for name in words if name in known for word in words}
+        return {word: name for word, name in (synonyms | known).items() if word != name}
+
+    def aliases_of(self, name: str) -> list[str]:
+        """The other spellings of a command."""
+        return [alias for alias, meant in self.aliases.items() if meant == name]
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = args[0] if args else ""
+        if name and not (name.startswith("-") or ctx.resilient_parsing or self.get_command(ctx, name)):
+            near = self._nearest(name)
+            advice = f"did you mean {near}?" if near else f"see {ctx.command_path} --help"
+            raise click.UsageError(f"unknown command {name!r}; {advice}", ctx)
+        return super().resolve_command(ctx, args)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Offer aliases only if no name matches, so that the list has each command once."""
+        from click.shell_completion import CompletionItem
+
+        return super().shell_complete(ctx, incomplete) or [
+            CompletionItem(alias, help=f"Same as {name}.")
+            for alias, name in self.aliases.items()
+            if alias.startswith(incomplete)
+        ]
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self._write_section(formatter, "Commands", self._summaries())
+
+    def _write_section(self, formatter: click.HelpFormatter, title: str, summaries: Mapping[str, str]) -> None:
+        rows = []
+        for name, summary in summaries.items():
+            aliases = ", ".join(self.aliases_of(name))
+            rows.append((name, f"{summary} (also: {aliases})" if aliases else summary))
+        with formatter.section(title):
+            formatter.write_dl(rows)
+
+    def _summaries(self) -> dict[str, str]:
+        return {name: command.get_short_help_str(_SUMMARY_MAX) for name, command in self.commands.items()}
+
+    def _nearest(self, name: str) -> str | None:
+        return closest_match(name, [*self._summaries(), *self.aliases])
+
+
+class LazyGroup(CommandGroup):
     """The root command. Imports the module of a verb only when it is needed, so that the overview is instant."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(VERBS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return declared(cmd_name) if cmd_name in VERBS else None
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        name = args[0] if args else ""
-        if name and not name.startswith("-") and name not in VERBS:
-            raise click.UsageError(f"no verb {name!r}{_nearest(name)}", ctx)
-        return super().resolve_command(ctx, args)
+        name = self.aliases.get(cmd_name, cmd_name)
+        return declared(name) if name in VERBS else None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for family in dict.fromkeys(verb.family for verb in VERBS.values()):
-            with formatter.section(family):
-                formatter.write_dl([(name, verb.summary) for name, verb in VERBS.items() if verb.family == family])
+            summaries = {name: verb.summary for name, verb in VERBS.items() if verb.family == family}
+            self._write_section(formatter, family, summaries)
+
+    def _summaries(self) -> dict[str, str]:
+        return {name: verb.summary for name, verb in VERBS.items()}
+
+    def _nearest(self, name: str) -> str | None:
+        elsewhere = (verb for verb, aliases in _ALIASES_ELSEWHERE.items() if name in aliases)
+        return next(elsewhere, None) or super()._nearest(name)
 
 
 @click.group(
     cls=LazyGroup,
+    aliases={verb.first_name: name for name, verb in VERBS.items() if verb.first_name},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     help="""Pipelines of containers on many machines.
 
@@ -150,7 +218,7 @@ def cli() -> None:
 def declared(name: str) -> click.Command:
     """The command of a verb; imports its module."""
     module = importlib.import_module(f"pistage.cli.verbs.{VERBS[name].module}")
-    command: click.Command = getattr(module, f"{name}_verb")
+    command: click.Command = getattr(module, f"{VERBS[name].first_name or name}_verb")
     command.short_help = VERBS[name].summary  # shells show it beside the verb
     return command
 
@@ -197,12 +265,6 @@ def _call_verb(words: list[str]) -> Any:
     # Not by `cli.main`, which has its own messages and exit codes for Ctrl-C, an EOFError and a closed pipe.
     with cli.make_context("pistage", words) as context:
         return cli.invoke(context)
-
-
-def _nearest(name: str) -> str:
-    elsewhere = (verb for verb, aliases in _ALIASES_ELSEWHERE.items() if name in aliases)
-    near = next(elsewhere, None) or closest_match(name, VERBS)
-    return f"; did you mean {near}?" if near else "; see pistage --help"
 
 
 def _report_error(error: BaseException) -> int:

@@ -91,7 +91,7 @@ def options() -> str:
 def _described(command: click.Command) -> Iterator[str]:
     yield from map(prose, re.split(r"\n\s*\n", inspect.cleandoc(command.help or "")))
     services = {"masters": _keys_in(command, MasterConfig), "agents": _keys_in(command, AgentConfig)}
-    keys = {"config_file", "fmt", *_keys_in(command, ClientConfig)}.union(*services.values())
+    keys = {"config_file", "fmt", "is_json", *_keys_in(command, ClientConfig)}.union(*services.values())
     shown = [one for one in command.params if isinstance(one, click.Option)]
     if own := [one for one in shown if one.name not in keys]:
         yield table(("option", "does"), *((code(_spelt(one)), _help(one)) for one in own))

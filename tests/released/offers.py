@@ -30,7 +30,7 @@ def commands() -> dict[str, Any]:
     def look(command: click.Command, path: str) -> None:
         context = click.Context(command)
         if isinstance(command, click.Group):
-            for name in command.list_commands(context):
+            for name in [*command.list_commands(context), *getattr(command, "aliases", ())]:
                 inner = command.get_command(context, name)
                 assert inner is not None
                 look(inner, f"{path} {name}".strip())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -32,11 +33,22 @@ STATE_COLOURS: Final = {
 
 
 def format_option(*formats: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add the option `-o`; the first of `formats` is the default."""
+    """Add the options `-o` and `--json`, which arrive as `fmt`; the first of `formats` is the default."""
     chosen = formats or FORMATS
-    return click.option(
-        "-o", "--output", "fmt", type=click.Choice(chosen), default=chosen[0], help="Format of what is printed."
-    )
+    output = click.option("-o", "--output", "fmt", type=click.Choice(chosen), default=chosen[0], help="Output format.")
+    shorthand = click.option("--json", "is_json", is_flag=True, help="Same as -o json.")
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def resolved(*args: Any, fmt: str, is_json: bool, **kwargs: Any) -> Any:
+            source = click.get_current_context().get_parameter_source("fmt")
+            if is_json and fmt != "json" and source is click.core.ParameterSource.COMMANDLINE:
+                raise click.UsageError(f"--json and -o {fmt} cannot be used together")
+            return function(*args, fmt="json" if is_json else fmt, **kwargs)
+
+        return output(shorthand(resolved))
+
+    return decorate
 
 
 def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str, name: str = "id") -> None:

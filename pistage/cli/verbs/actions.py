@@ -10,6 +10,7 @@ import click
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -17,8 +18,10 @@ from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
 
-action_verb = click.Group(
-    "action", help="List, register, accept, show and remove actions: definitions that other definitions use with `dep`."
+action_verb = CommandGroup(
+    "action",
+    aliases={"add": "put"},
+    help="List, register, accept, show and remove actions: definitions that other definitions use with `dep`.",
 )
 
 

@@ -10,6 +10,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.local.tree_paths import DIRECTORY, top_above
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.errors import Code, PistageError
 from pistage.predefined import example, examples
@@ -71,7 +72,7 @@ def _begin_tree(top: Path) -> dict[str, str]:
     }
 
 
-example_verb = click.Group("example", help="List, show and copy example definitions.")
+example_verb = CommandGroup("example", help="List, show and copy example definitions.")
 
 
 @example_verb.command("ls", help="List examples and what each shows.")

@@ -9,6 +9,7 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -20,8 +21,10 @@ from pistage.files import read_text
 _UNKNOWN_USER: Final = "?"
 
 
-registry_verb = click.Group(
-    "registry", help="Store logins of registries, encrypted. Agents pull the images of all steps with them."
+registry_verb = CommandGroup(
+    "registry",
+    aliases={"add": "login", "rm": "logout"},
+    help="Store logins of registries, encrypted. Agents pull the images of all steps with them.",
 )
 
 

@@ -11,6 +11,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -28,8 +29,10 @@ _NO_TEXT: Final = (
 )
 
 
-secret_verb = click.Group(
-    "secret", help="Store encrypted secrets for steps. A definition names them in `secrets`; nobody can read them back."
+secret_verb = CommandGroup(
+    "secret",
+    aliases={"add": "set"},
+    help="Store encrypted secrets for steps. A definition names them in `secrets`; nobody can read them back.",
 )
 
 

@@ -50,3 +50,9 @@ def test_a_state_is_completed_after_its_option(complete) -> None:
 def test_what_a_cluster_has_is_completed_by_its_name(complete) -> None:
     assert complete("agent", "drain", "b") == ["plain,box"]
     assert complete("webhook", "rm", "") == []  # the master refuses
+
+
+def test_an_alias_is_completed_if_no_name_matches(complete) -> None:
+    assert complete("noti") == ["plain,notification"]
+    assert complete("cro") == ["plain,cron"]
+    assert complete("cron", "del") == ["plain,delete"]

@@ -111,4 +111,4 @@ def test_help_is_a_verb_too(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith("Usage: pistage ps")
     assert execute(["help", "help"]) == 0
     told = capsys.readouterr().out
-    assert "pistage help VERB" in told and "Inspect and control runs" in told
+    assert "pistage help VERB" in told and "Inspect runs" in told

@@ -6,6 +6,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
@@ -13,7 +14,7 @@ from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 
-member_verb = click.Group("member", help="Give, list and take away roles in a project.")
+member_verb = CommandGroup("member", help="Give, list and take away roles in a project.")
 
 
 @member_verb.command(

@@ -10,6 +10,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
 from pistage.client import Client, all_items
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 _DAY_S: Final = 24 * 3_600
 
-token_verb = click.Group("token", help="Make, list and revoke tokens of users.")
+token_verb = CommandGroup("token", aliases={"revoke": "rm"}, help="Make, list and revoke tokens of users.")
 
 
 @token_verb.command(

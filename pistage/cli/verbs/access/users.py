@@ -8,6 +8,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
 from pistage.cli.verbs.access.requests import ask
@@ -27,7 +28,7 @@ _ID: Final = click.option("--id", "account_id", default="", metavar="ID", help="
 _LOGIN: Final = click.option("--login", default="", metavar="LOGIN", help="The login of the account.")
 _SSO: Final = click.option("--sso", "subject", default="", metavar="SUBJECT", help="The subject of single sign-on.")
 
-user_verb = click.Group("user", help="Add, list and remove people and service accounts. For operators.")
+user_verb = CommandGroup("user", help="Add, list and remove people and service accounts. For operators.")
 
 
 @user_verb.command(

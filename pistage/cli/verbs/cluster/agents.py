@@ -13,6 +13,7 @@ import click
 from pistage.cli import completion, group_status
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -26,7 +27,7 @@ _LOOK_EVERY_S: Final = 1.0
 _NAMED_MAX: Final = 10  # agents in a message
 
 
-agent_verb = click.Group(
+agent_verb = CommandGroup(
     "agent",
     help="""List, show, drain, assign, remove, invite and revoke agents.
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from pistage.cli.connection import connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.cli.verbs.cluster.agents import projects_of
 from pistage.client import Client
@@ -14,8 +15,10 @@ from pistage.client import Client
 _NAMED_MAX: Final = 5  # agents in a row
 
 
-invitation_verb = click.Group(
-    "invitation", help="List and revoke invitations and their join tokens. `pistage agent token` makes one."
+invitation_verb = CommandGroup(
+    "invitation",
+    aliases={"revoke": "rm"},
+    help="List and revoke invitations and their join tokens. `pistage agent token` makes one.",
 )
 
 

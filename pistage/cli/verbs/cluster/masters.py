@@ -16,6 +16,7 @@ from pistage.cli import group_status
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
 from pistage.cli.process import signals
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 _BACKUPS_SINCE: Final = 4  # the version of commands; earlier masters give only snapshots
 
 
-cluster_verb = click.Group(
+cluster_verb = CommandGroup(
     "cluster",
     help="""Show, extend, repair, back up and restore the group of masters.
 

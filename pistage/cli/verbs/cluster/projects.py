@@ -13,6 +13,7 @@ from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
 from pistage.cli.connection import ask, connected
 from pistage.cli.open_defaults import lines_of
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -100,7 +101,7 @@ def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-project_verb = click.Group("project", help="List, add and remove projects, and set their quotas.")
+project_verb = CommandGroup("project", help="List, add and remove projects, and set their quotas.")
 
 
 @project_verb.command("ls", help="List your projects, with what each uses of its quota.")

@@ -10,6 +10,7 @@ from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -22,8 +23,10 @@ if TYPE_CHECKING:
 _DEFAULTS: Queue = {"priority": 0, "limit": None, "placing": "spread"}
 
 
-queue_verb = click.Group(
-    "queue", help="List and configure queues. A run waits in the `queue` of its definition, by default in `default`."
+queue_verb = CommandGroup(
+    "queue",
+    aliases={"add": "set"},
+    help="List and configure queues. A run waits in the `queue` of its definition, by default in `default`.",
 )
 
 

@@ -10,6 +10,7 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -19,7 +20,7 @@ from pistage.files import read_secret, read_token_file
 
 FILE: Final = click.Path(dir_okay=False, allow_dash=True, path_type=Path)
 
-forge_verb = click.Group("forge", help="Connect Gitea, Forgejo, GitHub or GitLab, whose repositories start runs.")
+forge_verb = CommandGroup("forge", help="Connect Gitea, Forgejo, GitHub or GitLab, whose repositories start runs.")
 
 
 @forge_verb.command("ls", help="List forges, without their credentials.")

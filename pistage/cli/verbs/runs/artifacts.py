@@ -10,6 +10,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.connection import connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.errors import Code, PistageError
@@ -18,7 +19,7 @@ _NAMED_MAX: Final = 10
 _LAST_YEAR: Final = "9999"
 
 
-artifact_verb = click.Group(
+artifact_verb = CommandGroup(
     "artifact",
     help="""List, download and remove the files that tasks left under a name ('artifacts').
 

@@ -10,6 +10,7 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import all_items
 from pistage.config.client import ClientConfig
@@ -17,7 +18,7 @@ from pistage.config.layers import Config
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.ref_rules import ref_text
 
-cache_verb = click.Group(
+cache_verb = CommandGroup(
     "cache", help="List and remove the files that steps keep for later runs of their pipeline ('cache')."
 )
 

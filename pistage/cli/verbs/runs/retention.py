@@ -10,6 +10,7 @@ from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.arguments.parsed import Parsed
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -24,7 +25,7 @@ _NONE = -1  # `none` as given in an option
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
-retention_verb = click.Group(
+retention_verb = CommandGroup(
     "retention",
     help="""Set how long output of ended runs is kept, by age, size and number of runs.
 

@@ -11,11 +11,12 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments.moments import second_of
 from pistage.cli.connection import connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client, all_items
 from pistage.core.repositories.ref_rules import refs_text
 
-after_verb = click.Group(
+after_verb = CommandGroup(
     "after", help="List and remove definitions that run after other runs. `pistage run FILE` sets one that has `after`."
 )
 

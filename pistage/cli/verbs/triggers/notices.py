@@ -10,6 +10,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -20,8 +21,8 @@ from pistage.files import read_secret, read_text
 _ENDS = ("succeeded", "failed", "cancelled", "lost", "always", "approval")
 
 
-notice_verb = click.Group(
-    "notice",
+notice_verb = CommandGroup(
+    "notification",
     help="""Notify receivers when runs end: a signed POST to a URL, retried until it is accepted.
 
     `pistage show RUN` shows what became of the notices of a run.

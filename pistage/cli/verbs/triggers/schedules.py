@@ -15,6 +15,7 @@ from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.arguments.moments import second_of
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.trigger_changes import print_changes
 from pistage.client import Client, all_items
@@ -31,8 +32,8 @@ _FIELDS = range(5, 8)  # numbers of fields in a cron expression
 _NO_TIME = ": it has no future time"
 
 
-cron_verb = click.Group(
-    "cron",
+cron_verb = CommandGroup(
+    "schedule",
     help="""Run definitions and actions on a schedule.
 
     `pistage run FILE` registers a definition with a `schedule` or a `crontab`; use `pistage cron add` for anything

@@ -14,6 +14,7 @@ import click
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
+from pistage.cli.root import CommandGroup
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from pistage.client import Webhook
 
 
-webhook_verb = click.Group(
+webhook_verb = CommandGroup(
     "webhook", help="Run definitions and actions on requests from outside, signed with a secret as GitHub does."
 )
 

@@ -1,7 +1,7 @@
 # Files that survive their task: a cache for the next run, a report of tests, and an artifact for the next task.
 name: Artifacts
 image: alpine
-uses:
+tasks:
   build:
     artifacts:
       site: public/

@@ -1,6 +1,6 @@
 # Clones a repository twice and works on both clones at once, each in a container of its own.
 name: Build and Test
-uses:
+tasks:
   build:
     - dep: Clone Repository
       image: golang:1.23-bookworm

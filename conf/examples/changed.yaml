@@ -8,7 +8,7 @@ with:
   repo: https://github.com/golang/example.git
   before: ''                     # the commit before the push; without one every part counts as changed
   commit: ''
-uses:
+tasks:
   look:
     outputs: {parts: {type: list}}
     steps:

@@ -1,6 +1,6 @@
 # Four groups: two in the middle run at once, between a first and a last one. Needs nothing but a shell.
 name: Demo
-uses:
+tasks:
   prepare:
     - name: say hello
       image: alpine

@@ -4,7 +4,7 @@ env:
   DAY: '{{ .day }}'
 volumes:
   - name: lake
-uses:
+tasks:
   extract:
     image: alpine
     retry:

@@ -2,7 +2,7 @@
 name: Hello
 with:
   who: world                        # a parameter; another value: --with who=you
-uses:
+tasks:
   greet:                            # a group: its steps run in order, in one container
     - name: say hello
       image: alpine

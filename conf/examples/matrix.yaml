@@ -1,7 +1,7 @@
 # A task for each of many values: some are written here, others are found out by a task while the run goes on.
 name: Matrix
 image: alpine
-uses:
+tasks:
   list:
     outputs: {tables: {type: list, max_items: 100}}
     steps:

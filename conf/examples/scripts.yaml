@@ -2,7 +2,7 @@
 # environment. A script without an image runs in the container of the step before it, else in its language's own.
 name: Scripts
 with: {count: 3}
-uses:
+tasks:
   main:
     - name: write numbers
       language: python

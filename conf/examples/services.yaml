@@ -1,6 +1,6 @@
 # A step with a database beside it: the step starts once the database says it is ready.
 name: With a Database
-uses:
+tasks:
   main:
     services:
       db:

@@ -75,7 +75,7 @@ _ANY: Final = FirstTask("test", "", "alpine", ("ls", 'echo "write the commands t
 _TOP: Final = """\
 name: CI
 on: {push: true, pull_request: true}
-uses:
+tasks:
 """
 
 

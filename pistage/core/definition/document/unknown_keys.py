@@ -95,11 +95,13 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
     called, hint = advice.called, advice.hint
     if level.is_pipeline:
         called = _IN_JSON.get(called, called)
-        hint = f'write "{called}"' if called in level.keys else f"a definition with 'uses' can say it: {hint}"
+        hint = f'write "{called}"' if called in level.keys else f"a pipeline file with 'tasks' supports it: {hint}"
     where = level.what if called in level.keys else homes.get(called, KeyHome()).level
     code, message = "unknown-key", f"'{shortened(key)}' is called '{called}' here"
     if where is None or (level.is_pipeline and where != level.what):
         message = f"'{shortened(key)}' means nothing in {level.what}"
+    elif called == key and where == level.what:  # `tasks` in a definition that is one step
+        message, hint = f"'{key}' cannot be combined with a top-level command", "move the command into a task"
     elif called == key:
         code, message = "misplaced-key", f"'{key}' has no effect in {level.what}: it belongs to {where}"
     elif where != level.what:
@@ -120,7 +122,7 @@ _IN_JSON: Final[Mapping[str, str]] = {
     "workdir": "workingDir",
     "entrypoint": "entryPoint",
     "run": "command",
-    "uses": "pipelineTasks",
+    "tasks": "pipelineTasks",
     "schedule": "crontab",
     "may_fail": "mayFail",
 }
@@ -173,8 +175,8 @@ _TABLE: Final = (
         "'image' says what it runs in; for a choice of machines write for example agent: gpu=true, with their labels",
     ),
     ("agent", "tags labels", "for an agent with a label write agent: gpu=true; a note of your own begins with 'x-'"),
-    ("uses", "jobs tasks pipelines workflows", "write uses: {build: […]}, with groups of steps by name"),
-    ("steps", "steps", "write uses: {main: […]}, with the steps in it"),
+    ("tasks", "jobs tasks pipelines workflows", "write tasks: {build: […]}, with the steps of each task"),
+    ("steps", "steps", "write tasks: {main: […]}, with the steps in it"),
     ("dep", "extends", "for keys that stand in this file write <<: *NAME; for steps of another dep: NAME"),
     (
         "dep",

@@ -16,11 +16,13 @@ from pistage.core.definition.document.schemas import (
     absent_or,
     any_of,
     list_of,
+    map_of,
     mapping,
     none_of,
     one_present,
     refer,
 )
+from pistage.core.definition.document.tasks_key import TASKS_KEYS
 from pistage.core.definition.inputs.parsing import input_schema
 from pistage.core.definition.keys.levels import (
     DEFINITION,
@@ -49,24 +51,28 @@ def definition_schema() -> Schema:
     is_pipeline = {"anyOf": [{"required": ["pipelineTasks"]}, {"required": ["pipeline"]}]}
     starts = {"anyOf": [{"required": ["crontab"]}, {"required": ["after"]}]}
     named = {"if": starts, "then": {"required": ["name"]}}
-    with_uses: Schema = {"if": {"required": ["uses"]}, "then": refer("definition"), "else": refer("alone")}
-    with_uses["allOf"] = [one_present("name", "on")]  # the file of a repository has a name of its own
-    definition = mapping(DEFINITION, "uses")
-    definition["properties"]["uses"]["additionalProperties"] = _steps_or_group()
+    has_tasks = [{"required": [key]} for key in TASKS_KEYS]
+    with_tasks: Schema = {"if": {"anyOf": has_tasks}, "then": refer("definition"), "else": refer("alone")}
+    with_tasks["allOf"] = [one_present("name", "on")]  # the file of a repository has a name of its own
+    definition = mapping(DEFINITION) | {"oneOf": has_tasks}
+    for key in TASKS_KEYS:
+        described = definition["properties"][key]["description"]
+        definition["properties"][key] = map_of(refer("steps-or-task"), least=1) | {"description": described}
     return {
         "$schema": _DIALECT,
         "title": "Pistage",
         "description": "A pipeline, or an action that others use with `dep`.",
         "type": "object",
         "properties": {
-            "uses": {"description": "Groups of steps by name. They run in parallel, except for `needs`."},
+            **{key: {"description": definition["properties"][key]["description"]} for key in TASKS_KEYS},
             "pipelineTasks": {"description": "The JSON dialect: tasks with dependencies."},
         },
         "if": is_pipeline,
         "then": refer("pipeline"),
-        "else": with_uses,
+        "else": with_tasks,
         "$defs": {
             "definition": definition,
+            "steps-or-task": _steps_or_group(),
             "alone": _with_work(mapping(LEAF)),
             "step": _with_work(mapping(STEP)),
             "pipeline": mapping(PIPELINE) | {"allOf": [one_present("pipelineTasks", "pipeline"), named]},

@@ -7,6 +7,7 @@ from typing import Final
 
 from pistage.core.definition.document.declaration import KeySpec, Level, Where, level_of, spellings_of
 from pistage.core.definition.document.findings import KeyHome
+from pistage.core.definition.document.tasks_key import TASKS_KEYS
 from pistage.core.definition.keys.table import JSON, KEYS, ROOTS, STEPS, TASKS, WHOLE_DEFINITION
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.plans.plan import Plan
@@ -51,7 +52,7 @@ STEP: Final = level_of("a step", *_keys_at(Where.STEP), has_work=True)
 LEAF: Final = level_of(
     "a definition",
     *_keys_at(Where.STEP, but=("from", "may_fail")),
-    *_keys_at(Where.DEFINITION, but=("uses",)),
+    *_keys_at(Where.DEFINITION, but=TASKS_KEYS),
     *(key for key in GROUP.declared if key.name in {"artifacts", "reports", "approve"}),
     KeySpec("on", "The events that start it, and the retries of its step.", events_schema(is_of_step_too=True)),
     has_work=True,

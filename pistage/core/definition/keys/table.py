@@ -70,7 +70,7 @@ JSON: Final = Where.JSON_PIPELINE | Where.JSON_TASK | Where.JSON_STEP
 EVERYWHERE: Final = PISTAGES | JSON
 
 WHOLE_DEFINITION: Final = "the whole definition"
-_SCRIPT_STEP: Final = "a step of the dialect with 'run' and 'uses', or a definition that is one"
+_SCRIPT_STEP: Final = "a step of the dialect with 'run' and 'tasks', or a definition that is one"
 _IMAGE: Final = text(r"^\s*[^\s/-]\S*\s*$")
 
 _OF_STRUCTURE: Final = (
@@ -80,11 +80,12 @@ _OF_STRUCTURE: Final = (
     KeySpec("name", "The name.", name(), STEPS | Where.JSON_TASK),
     KeySpec("description", "A text for people.", {}, PISTAGES | Where.JSON_PIPELINE),
     KeySpec(
-        "uses",
-        "Groups of steps by name. They run in parallel, except for `needs`.",
+        "tasks",
+        "The tasks, by name. They run in parallel unless `needs` orders them.",
         map_of({}, least=1),  # `json_schema` fills in that of a group, which is made of this table
         Where.DEFINITION,
     ),
+    KeySpec("uses", "The older name of `tasks`. A file cannot have both.", map_of({}, least=1), Where.DEFINITION),
     KeySpec("steps", "Its steps, in order.", list_of(refer("step"), least=1), Where.TASK),
     KeySpec("needs", "Groups that must end before this one starts.", any_of(text(), list_of(text())), Where.TASK),
     KeySpec(

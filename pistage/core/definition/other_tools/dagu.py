@@ -37,10 +37,10 @@ def _steps(key: ForeignKey) -> Entries:
     key.report.warn(key.at, "no-image", "steps use the programs and files of the machine there, and here none", hint)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [ported_step(one, _STEP, key.report) for one in written])
-    hint = "write uses: {main: […]}, with the steps in it"
+    hint = "write tasks: {main: […]}, with the steps in it"
     if any(isinstance(one, MapNode) and one.entries.keys() & {"depends", "output"} for one in written):
-        hint = "write uses: {NAME: {needs: …, run: …}}, with a group for each step; groups share files by 'volumes'"
-    return key.is_called("uses", hint, map_node(key.value, {"main": steps}))
+        hint = "write tasks: {NAME: {needs: …, run: …}}, with a task for each step; tasks share files by 'volumes'"
+    return key.is_called("tasks", hint, map_node(key.value, {"main": steps}))
 
 
 def _command(key: ForeignKey) -> Entries:

@@ -9,7 +9,7 @@ from typing import Final
 from pistage.core.definition.document.declaration import NOTE
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.levels import DEFINITION, LEAF
-from pistage.core.values.nodes import ListNode, MapNode, shortened
+from pistage.core.values.nodes import ListNode, MapNode, ScalarNode, shortened
 
 # --- files that are no YAML, or hold no mapping --------------------------------------------------------------
 
@@ -27,7 +27,7 @@ _FILES: Final = (
     (
         "Python code",
         re.compile(r"(?m)^(?:from [\w.]+ import |import [\w., ]+$|def \w+\()"),
-        "run it with pistage script FILE; a task of Airflow is a group here: {needs: extract, run: …}",
+        "run it with pistage script FILE; an Airflow task is a task here, too: {needs: extract, run: …}",
     ),
     (
         "a crontab",
@@ -43,7 +43,7 @@ _FILES: Final = (
     (
         "a Jenkinsfile",
         re.compile(r"(?m)^(?:pipeline|node)\s*+(?:\([^)\n]*\)\s*+)?\{"),
-        "write each stage as a group: uses: {test: {needs: build, run: make test}}",
+        "write each stage as a task: tasks: {test: {needs: build, run: make test}}",
     ),
     (
         "an Ansible playbook",
@@ -99,6 +99,7 @@ GITLAB_SETTINGS: Final = frozenset(
         "after_script",
     }
 )
+_OF_GITLAB_JOB: Final = ("script", "trigger", "extends")
 #: Keys under which other tools have their jobs or steps.
 WORK_KEYS: Final = ("jobs", "steps", "pipeline", "tasks", "pipelines", "workflows")
 
@@ -109,10 +110,22 @@ def tool_of(root: MapNode) -> OtherTool | None:
     is_step = any(one is not None and not isinstance(one, MapNode) for one in runs) or root.get("settings") is not None
     if is_step or root.entries.keys() & {"uses", "pipelineTasks"} or isinstance(root.get("pipeline"), ListNode):
         return None
+    if _has_tasks_of_here(root):
+        return None
     if jobs_at_the_top(root) is not None:
         return OtherTool.GITLAB
     key = work_key_of(root)
     return None if key is None else _tool_with(key, root)
+
+
+def _has_tasks_of_here(root: MapNode) -> bool:
+    """Whether `tasks` is the key of a definition. Other tools have a list there, and GitLab a job of that name."""
+    tasks = root.get("tasks")
+    if not isinstance(tasks, MapNode):
+        return False
+    marks = (tasks.get(key) for key in _OF_GITLAB_JOB)
+    values = (one for mark in marks for one in (mark.items if isinstance(mark, ListNode) else (mark,)))
+    return not any(isinstance(one, ScalarNode) for one in values)
 
 
 def _tool_with(key: str, root: MapNode) -> OtherTool | None:
@@ -143,7 +156,7 @@ def jobs_at_the_top(root: MapNode) -> MapNode | None:
         for key, node in root.entries.items()
         if isinstance(node, MapNode) and key not in GITLAB_SETTINGS and not re.match(NOTE, key)
     }
-    marks = (node.get(key) for node in jobs.values() for key in ("script", "trigger", "extends"))
+    marks = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
     is_marked = root.entries.keys() & {"include", "stages"} and work_key_of(root) is None
     # A group or a step may be called `script`, too.
     if all(isinstance(mark, MapNode | None) for mark in marks) and not (jobs and is_marked):
@@ -164,6 +177,6 @@ def note_resource(root: MapNode, report: DocumentReport) -> bool:
     if not {"apiVersion", "kind"} <= root.entries.keys():
         return False
     kind = shortened(getattr(root.entries["kind"], "text", ""), 40)
-    hint = "write uses: {test: {image: …, needs: …, run: …}}, with a group for each template or task"
+    hint = "write tasks: {test: {image: …, needs: …, run: …}}, with a task for each template or task"
     report.error(root.keys["kind"], "no-dialect", f"this is a resource of Kubernetes ({kind}), and no definition", hint)
     return True

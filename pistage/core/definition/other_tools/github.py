@@ -132,7 +132,7 @@ def _jobs(key: ForeignKey) -> Entries:
     groups = {name: _job(job, key.report) for name, job in jobs.items()}
     for job in jobs.values():
         _check_skipped_needs(job, jobs, key.report)
-    return key.is_called("uses", "write uses: {build: […]}, with groups of steps by name", _beside(key.value, groups))
+    return key.is_called("tasks", "write tasks: {build: […]}, with the steps of each task", _beside(key.value, groups))
 
 
 def _check_skipped_needs(job: Node, jobs: Mapping[str, Node], report: DocumentReport) -> None:

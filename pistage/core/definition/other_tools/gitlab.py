@@ -72,8 +72,8 @@ def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
     first = root.keys[next(iter(jobs or found.entries))]
     has_merges = any("merge_request" in text_at(one).lower() for one in below(root))
     ask_for_events(first, f"push: true, tag: true{', pull_request: true' if has_merges else ''}", report)
-    message = f"'{shortened(first.text, 40)}' has no effect in a definition: jobs are groups of 'uses'"
-    report.error(first, "no-dialect", message, "write uses: {test: {steps: […]}}, with a group for each job")
+    message = f"'{shortened(first.text, 40)}' has no effect in a definition: jobs go under 'tasks'"
+    report.error(first, "no-dialect", message, "write tasks: {test: {steps: […]}}, with a task for each job")
     hidden = [name for name in root.entries if name.startswith(".")]
     for name in hidden:
         hint = f"call it 'x-{shortened(name[1:])}', above the groups that use it"

@@ -24,6 +24,7 @@ from pistage.value import replace
 
 #: Keys whose texts must be there for the rest of their step to be checked.
 _NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "name", "description"})
+_LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the list is called 'pipelineTasks'"
 
 
 def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
@@ -45,7 +46,8 @@ def _ported_work(root: MapNode, report: DocumentReport) -> Node:
 
     def work(key: ForeignKey) -> Entries:
         said = explain_unknown_key(key.at.text, DEFINITION, homes=HOMES)
-        report.error(key.at, "no-dialect", said.message, said.hint)
+        message = "'tasks' must be a mapping of tasks by name, not a list" if key.at.text == "tasks" else said.message
+        report.error(key.at, "no-dialect", message, _LISTED_TASKS if key.at.text == "tasks" else said.hint)
         return {"uses": map_node(key.value, {"main": key.value}) if isinstance(key.value, ListNode) else key.value}
 
     return ported(root, {work_key_of(root) or "": work}, report)

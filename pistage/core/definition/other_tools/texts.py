@@ -48,7 +48,7 @@ _USES: Final = {
     for key in keys.split()
 }
 #: Mappings whose keys are names that an author chose.
-_OF_NAMES: Final = frozenset({"uses", "jobs", "steps", "pipeline", "services"})
+_OF_NAMES: Final = frozenset({"tasks", "uses", "jobs", "steps", "pipeline", "services"})
 _SETTING: Final = ("env", "environment", "variables", "secrets", "id_tokens")
 _VARIABLE: Final = re.compile(
     r"(?:\$\{?|\benviron(?:\.get)?[\[(][\"']|\bgetenv\([\"']|\bprocess\.env\.)([A-Z][A-Z0-9_]*)\b"

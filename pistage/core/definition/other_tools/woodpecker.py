@@ -60,8 +60,8 @@ def _steps(key: ForeignKey) -> Entries:
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [_step(one, key.report) for one in written])
     group: Entries = {"steps": steps} | ({"matrix": matrix} if (matrix := key.owner.get("matrix")) else {})
-    hint = "write uses: {main: […]}, with the steps in it" + (" as a list, each with its 'name'" if is_named else "")
-    return key.is_called("uses", hint, map_node(key.value, {"main": map_node(key.value, group)}))
+    hint = "write tasks: {main: […]}, with the steps in it" + (" as a list, each with its 'name'" if is_named else "")
+    return key.is_called("tasks", hint, map_node(key.value, {"main": map_node(key.value, group)}))
 
 
 def _step(node: Node, report: DocumentReport) -> Node:

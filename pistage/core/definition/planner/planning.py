@@ -17,6 +17,7 @@ from pistage.core.definition.document.findings import (
     StopError,
 )
 from pistage.core.definition.document.names import with_plain_spaces
+from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.keys.levels import HOMES, OF_PLAN
 from pistage.core.definition.other_tools.documents import OtherTool, tool_of
 from pistage.core.definition.other_tools.texts import check_texts
@@ -300,7 +301,7 @@ class _Planner:
             report.error(root.keys["after"], "after-in-repository", "a repository's file cannot have 'after'", hint)
         if self.dialect == "pipeline":
             message = "a repository's file cannot be pipeline JSON"
-            report.error(root, "pipeline-in-repository", message, "write its tasks as groups of 'uses'")
+            report.error(root, "pipeline-in-repository", message, "write its tasks under 'tasks'")
 
     def _given(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
         entries = {}
@@ -386,7 +387,7 @@ class _Planner:
         return plan
 
     def _check_legs(self, tasks: Sequence[Task], root: MapNode, report: DocumentReport) -> None:
-        groups = root.get("uses")
+        groups = root.get(tasks_key_of(root) or "uses")
         is_all_known = not self.renderer.is_strict and not self.renderer.needed
         check_legs(tasks, groups.keys if isinstance(groups, MapNode) else {}, report, tries_values=is_all_known)
 

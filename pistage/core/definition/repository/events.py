@@ -9,6 +9,7 @@ from typing import Final
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import NOTE, KeySpec, Schema, level_of
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.readers.reactions import ON
 from pistage.core.definition.repository.filters import (
     ChangedFiles,
@@ -94,7 +95,7 @@ def events_schema(*, is_of_step_too: bool = False) -> Schema:
 def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
     """What the `on` at the top of a document says of events, and what it says of the step that the document is."""
     node = root.get("on")
-    if root.get("uses") is not None or not isinstance(node, MapNode):
+    if root.get("uses") is not None or tasks_key_of(root) == "tasks" or not isinstance(node, MapNode):
         return node, None
     if not any(map(_is_of_events, node.entries.keys() - ON.keys)):
         return None, node

@@ -8,6 +8,7 @@ from hashlib import sha256
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_action
+from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.document.unknown_keys import LATER, explain_unknown_key
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.other_tools.documents import note_resource
@@ -56,12 +57,17 @@ _COMPARED_MAX = 10  # missing actions that get a suggestion: each is compared wi
 _PISTAGES = ("uses", "run", "script")
 _PIPELINE = ("pipelineTasks", "pipeline")
 _RUNS = ("command", "entrypoint", "dep", "settings")
-_GROUPS = frozenset({"uses", "steps"})
+_GROUPS = frozenset({"tasks", "uses", "steps"})
 _WORK = _GROUPS | {"run", "dep"}
 
 
 def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
     """`pistages` or `pipeline`, recognised by the document's keys; None after an error."""
+    if tasks_key_of(root) == "tasks":
+        return "pistages"
+    if root.entries.keys() >= {"tasks", "uses"}:
+        message = "'tasks' cannot be combined with 'uses', its older name"
+        report.slip(root.keys["tasks"], "two-dialects", message, "move all tasks under 'tasks', and remove 'uses'")
     keys = [key for key in (*_PISTAGES, *_PIPELINE) if key in root.entries]
     present = [key for key in keys if root.get(key) is not None] or keys[:1]
     if len(present) > 1:
@@ -69,7 +75,7 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
             root.keys[present[1]],
             "two-dialects",
             f"a definition has one of {', '.join(_PISTAGES + _PIPELINE)}, not both '{present[0]}' and '{present[1]}'",
-            f"take one of them out, or put the '{present[1]}' into a group of 'uses'"
+            f"remove one of them, or move '{present[1]}' into a task"
             if present[0] == "uses" and present[1] in _PISTAGES
             else "keep one of them",
         )
@@ -84,7 +90,7 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
 
 def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     """Report that the document has no work in it, with the key that other tools have for that, if it is there."""
-    if (loud := next((key for key in root.keys if key.lower() in _PISTAGES), None)) is not None:
+    if (loud := next((key for key in root.keys if key.lower() in {"tasks", *_PISTAGES}), None)) is not None:
         hint = f"did you mean '{loud.lower()}'?"
         report.error(root.keys[loud], "no-dialect", f"'{loud}' means nothing in a definition", hint)
         return
@@ -100,8 +106,8 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     report.error(
         root,
         "no-dialect",
-        "a definition needs 'run' or 'uses', or 'pipelineTasks' (pipeline JSON)",
-        "write 'run: …' with a command, or 'uses:' with groups of steps",
+        "a definition needs 'run' or 'tasks', or 'pipelineTasks' (pipeline JSON)",
+        "write 'run: …' with a command, or 'tasks:' with the steps of each task",
     )
 
 
@@ -187,7 +193,7 @@ class Library(Mutable, kw_only=False):
             report.error(
                 dep,
                 "dep-on-pipeline",
-                f"'{shortened(name)}' is a pipeline with tasks; a 'dep' names an action with 'run' or 'uses'",
+                f"'{shortened(name)}' is pipeline JSON; 'dep' must name an action with 'run' or 'tasks'",
                 "run that pipeline by itself",
             )
         if dialect != "pistages":

@@ -17,6 +17,7 @@ from pistage.core.definition.document.fields import (
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.names import HINT, normalised_reference, problem_of_name, with_plain_spaces
+from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import STARTS, explain_unknown_key
 from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
@@ -33,7 +34,7 @@ from pistage.value import Frozen, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a definition that is one step these keys are for the whole.
-_NOT_OF_ONLY_STEP = DEFINITION.keys - {"uses", "image", "description"} | {"artifacts", "reports", "approve"}
+_NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {"artifacts", "reports", "approve"}
 
 
 class StepSource(Frozen):
@@ -100,15 +101,15 @@ def parse_pistages(
     name = default_name
     if root.get("name") is not None or name is None:
         name = name_field(report, root.entries.get("name"), root)
-    has_uses = root.get("uses") is not None or ("uses" in root.entries and not root.entries.keys() & {"run", "script"})
-    check_keys(report, root, DEFINITION if has_uses else LEAF)
+    tasks_key = tasks_key_of(root)
+    check_keys(report, root, DEFINITION if tasks_key else LEAF)
     is_async = boolean_field(report, root.get("async"), "async")
     with_ = map_field(report, root.get("with"), "with")
     inputs = inputs_field(report, root.get("inputs"), with_)
     of_events, of_step = parts_of_on(root)
     events = events_field(report, of_events)
     check_events(report, of_events, events)
-    groups = _groups(root, report) if has_uses else _leaf(root, of_step, report)
+    groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, of_step, report)
     if name is None or not groups:
         return None
     return Definition(
@@ -119,7 +120,7 @@ def parse_pistages(
         inputs=inputs,
         with_=with_,
         is_async=is_async,
-        image=root.get("image") if has_uses else None,
+        image=root.get("image") if tasks_key else None,
         when=root.get("when"),
         settings=_settings(root),
         node_count=sum(1 for _ in below(root)),
@@ -147,16 +148,16 @@ def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[Group
     return (GroupSource(name="main", node=root, steps=(step,), artifacts=artifacts, reports=reports, approve=approve),)
 
 
-def _groups(root: MapNode, report: DocumentReport) -> tuple[GroupSource, ...]:
-    node = root.entries["uses"]
+def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[GroupSource, ...]:
+    node = root.entries[key]
     if is_null(node):
-        report.error(root.keys["uses"], "empty", "uses is empty", "give it a group: 'main:' with a list of steps")
+        report.error(root.keys[key], "empty", f"{key} is empty", "give it a group: 'main:' with a list of steps")
         return ()
-    uses = map_field(report, node, "uses", "a mapping of groups")
+    uses = map_field(report, node, key, "a mapping of groups")
     if uses is None:
         return ()
     if not uses.entries:
-        report.error(uses, "empty", "uses is empty", "give it a group: 'main:' with a list of steps")
+        report.error(uses, "empty", f"{key} is empty", "give it a group: 'main:' with a list of steps")
     groups = [group for name in uses.entries if (group := _group(name, uses, report)) is not None]
     named = {group.name: group for group in reversed(groups)}
     for group in groups:

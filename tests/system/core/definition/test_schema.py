@@ -190,3 +190,11 @@ def test_the_schema_agrees_with_lint_after_random_edits(seed: int) -> None:
         is_valid = VALIDATOR.is_valid(document)
         assert is_valid or found.findings, text
         assert not (is_valid and is_misshapen(found)), (text, list(map(str, found.errors)))
+
+
+def test_the_schema_takes_tasks_or_uses_but_not_both() -> None:
+    tasks = {"a": {"run": "x"}}
+    assert VALIDATOR.is_valid({"name": "a", "tasks": tasks})
+    assert VALIDATOR.is_valid({"name": "a", "uses": tasks})
+    for wrong in ({"uses": tasks}, {"run": "x"}, {"tasks": {}}, {"tasks": {"a": {"rnu": "x"}}}, {"tasks": [tasks]}):
+        assert not VALIDATOR.is_valid({"name": "a", "tasks": tasks} | wrong)

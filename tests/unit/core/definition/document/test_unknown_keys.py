@@ -96,14 +96,14 @@ def test_a_key_of_another_tool_is_refused_with_its_equivalent(key: str, here: st
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("name: a\njobs:\n  b:\n    steps: [{run: x}]\n", "'jobs' is called 'uses' here"),
-        ("name: a\nsteps: [{run: x}]\n", "write uses: {main: […]}"),
+        ("name: a\njobs:\n  b:\n    steps: [{run: x}]\n", "'jobs' is called 'tasks' here"),
+        ("name: a\nsteps: [{run: x}]\n", "write tasks: {main: […]}"),
         ("name: a\nuses: {main: [{image: i, run: x, on: push}]}\n", "pistage webhook add"),
         (f"{LEAF}on: {{push: {{branches: [main]}}}}\n", "write push: ['main']"),
         (f"{LEAF}concurrency: {{group: a, cancel-in-progress: true}}\n", "overflow: cancel-old"),
         (in_group("run", "make"), "belongs to a step"),
         (in_task("depends_on"), 'write "dependencies"'),
-        (in_task("when"), "a definition with 'uses' can say it"),
+        (in_task("when"), "a pipeline file with 'tasks' supports it"),
         (in_task("env"), "env: {NAME: value}"),
         (in_group("after", "build"), "a task waits for others by 'needs'"),
         (f"{LEAF}schedule: '0 3 * * *'\ntimezone: Asia/Tokyo\n", "schedule: {cron: '30 2 * * *', timezone:"),
@@ -112,7 +112,7 @@ def test_a_key_of_another_tool_is_refused_with_its_equivalent(key: str, here: st
         (f"{LEAF}schedule: {{cron: '0 3 * * *', if: x}}\n", "'when' of the definition"),
         (f"{LEAF}after: {{pipeline: Build, status: failed}}\n", "'status' is called 'state' here"),
         (f"{LEAF}after: {{pipeline: Build, branches: [main]}}\n", "'when' of the definition"),
-        (in_task("if"), "a definition with 'uses' can say it"),
+        (in_task("if"), "a pipeline file with 'tasks' supports it"),
     ],
 )
 def test_a_misplaced_key_is_reported_with_its_right_place(text: str, expected: str) -> None:

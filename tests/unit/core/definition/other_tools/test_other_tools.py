@@ -55,7 +55,7 @@ def findings_in(text: str) -> dict[str, str]:
 
 def test_all_that_a_workflow_of_github_has_to_change_is_said_at_once() -> None:
     said = findings_in(GITHUB)
-    assert "'jobs' is called 'uses' here" in said["jobs"]
+    assert "'jobs' is called 'tasks' here" in said["jobs"]
     assert "on: {push: true, tag: true}" in said["on"] and "pistage repo add" in said["on"]
     assert "'image' says what it runs in" in said["jobs.test.runs-on"]
     assert "matrix: {" in said["jobs.test.strategy"]
@@ -70,7 +70,7 @@ def test_all_that_a_workflow_of_github_has_to_change_is_said_at_once() -> None:
 
 def test_all_that_a_pipeline_of_gitlab_has_to_change_is_said_at_once() -> None:
     said = findings_in(GITLAB)
-    assert "write uses: {" in said["test"]
+    assert "write tasks: {" in said["test"]
     assert "write 'run'" in said["test.script"]
     assert "may_fail: true" in said["test.allow_failure"]
     assert {"stages", "variables", "test.stage"} < said.keys()
@@ -78,7 +78,7 @@ def test_all_that_a_pipeline_of_gitlab_has_to_change_is_said_at_once() -> None:
 
 def test_steps_at_the_top_are_read_as_those_of_one_group() -> None:
     said = findings_in(WOODPECKER)
-    assert "write uses: {main: […]}" in said["steps"]
+    assert "write tasks: {main: […]}" in said["steps"]
     assert "'run'" in said["steps[0].commands"] and "'needs'" in said["steps[1].depends_on"]
 
 

@@ -38,7 +38,8 @@ def test_a_run_over_the_quota_waits_and_holds_up_no_other_project(desk: Desk) ->
         desk.task(name, project=project)
     assert desk.places().keys() == {"r1", "r3"}
     assert desk.explain("r2").brief == (
-        "project web: 1 of 1 runs running (r1; a cluster administrator changes the quota: `pistage project set web --runs N`)"
+        "project web: 1 of 1 runs running (r1; a cluster administrator "
+        "changes the quota: `pistage project set web --runs N`)"
     )
     desk.end("r1")
     assert desk.places().keys() == {"r2"}
@@ -63,7 +64,8 @@ def test_a_run_that_has_begun_goes_on_under_a_quota_that_came_later(desk: Desk, 
         (
             {"cpus_milli": 5000},
             cores(2),
-            "4 of its 5 CPUs, and the task asks for 2 (a cluster administrator changes the quota: `pistage project set web",
+            "4 of its 5 CPUs, and the task asks for 2 (a cluster administrator "
+            "changes the quota: `pistage project set web",
         ),
         ({"memory_bytes": 2 * GIB}, Resources(memory_bytes=GIB), "2.0 GiB of its 2.0 GiB of memory"),
         ({"gpus": 2}, Resources(gpus=1), "2 of its 2 GPUs"),
@@ -186,8 +188,8 @@ def test_a_given_agent_takes_only_its_projects_and_is_preferred_by_them() -> Non
     told = desk.explain("other")
     assert (told.agents, told.is_placeable) == ((), False)
     assert (
-        told.brief
-        == "no agent takes tasks of project api (a cluster administrator can assign one: `pistage agent assign AGENT api`)"
+        told.brief == "no agent takes tasks of project api (a cluster administrator "
+        "can assign one: `pistage agent assign AGENT api`)"
     )
     desk.agent("a-shared", slots=9)
     for name in "abc":

@@ -340,4 +340,4 @@ async def test_the_step_that_the_readme_debugs_fails_and_is_fixed(tmp_path: Path
         if run.returncode is None:
             run.kill()
             await run.wait()
-    assert (run.returncode, b"fixed" in printed) == (0, True), said
+    assert (run.returncode, printed.endswith(b"ready.txt\n")) == (0, True), said

@@ -112,7 +112,7 @@ def test_new_runs_wait_while_a_project_stores_too_much(desk: Desk) -> None:
     desk.take(ch.StoredChanged("web", 2 * GIB))
     desk.task("r1", project="web")
     assert desk.places() == {}
-    assert desk.explain("r1").brief.startswith("project web stores 2.0 GiB of its 1.0 GiB, so no run of it begins (")
+    assert desk.explain("r1").brief.startswith("project web stores 2.0 GiB of its 1.0 GiB, so its runs cannot start (")
     desk.take(ch.StoredChanged("web", GIB - 1))
     assert desk.places().keys() == {"r1"}
 

@@ -126,7 +126,7 @@ async def test_a_list_gives_the_image_of_the_platform(registry: Stocked, tag: st
         for architecture in ("amd64", "arm64"):
             found = await client.configuration(f"team/both:{tag}", ImagePlatform(architecture=architecture))
             assert (found.command, found.digest) == ((architecture,), registry.digests[tag])
-        with pytest.raises(ExecutionError, match="not made for linux/s390x, but for linux/amd64, linux/arm64"):
+        with pytest.raises(ExecutionError, match="not built for linux/s390x, only for linux/amd64, linux/arm64"):
             await client.configuration(f"team/both:{tag}", ImagePlatform(architecture="s390x"))
 
 

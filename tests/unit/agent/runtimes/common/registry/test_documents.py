@@ -32,7 +32,7 @@ def test_the_plain_variant_is_preferred_and_a_named_one_must_be_there() -> None:
     assert chosen("linux/arm64", "linux/amd64", "linux/arm64/v8") == "linux/arm64/v8"
     assert chosen("linux/arm", "linux/arm/v6", "linux/arm/v7") == "linux/arm/v7"
     assert chosen("linux/arm", "linux/arm/v6") == "linux/arm/v6"
-    with pytest.raises(RegistryError, match=r"not made for linux/arm/v6, but for linux/arm/v7$"):
+    with pytest.raises(RegistryError, match=r"not built for linux/arm/v6, only for linux/arm/v7$"):
         chosen("linux/arm/v6", "linux/arm/v7", "unknown/unknown")
 
 

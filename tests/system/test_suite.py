@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import yaml
+
 from tests.support.order import places_of
 from tests.support.paths import ROOT
 
@@ -38,6 +40,14 @@ def test_cases_that_are_left_out_by_day_run_by_night_and_no_test_loses_all(tmp_p
     assert collected(tmp_path) == by_day
     assert collected(tmp_path, nightly="1") == by_day | by_night
     assert collected(tmp_path, "-mnightly", nightly="1") == by_night
+
+
+def test_a_workflow_runs_the_nightly_tests_with_the_history_that_they_need() -> None:
+    workflow = yaml.load((ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8"), yaml.BaseLoader)
+    steps = workflow["jobs"]["test"]["steps"]
+    assert workflow["on"]["schedule"]
+    assert "github.event_name == 'schedule' && '--nightly'" in steps[-1]["run"]
+    assert [step["with"]["fetch-depth"] for step in steps if "checkout" in step.get("uses", "")] == ["0"]
 
 
 def test_folders_take_turns_with_their_largest_files_first_and_short_tests_come_last() -> None:

@@ -8,23 +8,26 @@ from pistage.master.api.routes import declared_routes
 from pistage.master.web.permissions import INTERNAL, OPEN, Permission
 from scripts.reference.markdown import code, table
 
-#: The row of each permission: who has it, and what its routes come to.
+#: For each permission, the roles that have it and a summary of its routes.
 _ROWS: Final = {
-    Permission.USER: ("every user", "see who they are; manage their own login and tokens"),
-    Permission.VISITOR: ("`viewer`; anybody, if the project is public", "read runs and their output"),
-    Permission.VIEWER: ("`viewer`", "read all else that the project has, but no value of a secret"),
-    Permission.RUNNER: ("`runner`", "cancel, retry and [approve](../guides/approvals.md) runs, and run a schedule now"),
+    Permission.USER: ("Any user", "View their account, and manage their own login and tokens"),
+    Permission.VISITOR: ("`viewer`, or anyone in a public project", "Read runs and logs"),
+    Permission.VIEWER: ("`viewer`", "Read the project's pipelines and settings, but no secret values"),
+    Permission.RUNNER: ("`runner`", "Cancel, retry and [approve](../guides/approvals.md) runs, and start schedules"),
     Permission.SUBMITTER: (
         "`runner` or `editor`",
-        "start runs: a runner those of registered actions, with their declared inputs; an editor any definition",
+        "Start runs. The `runner` role can start only registered actions, with their declared inputs",
     ),
-    Permission.EDITOR: ("`editor`", "run any code, and set up actions and triggers"),
+    Permission.EDITOR: ("`editor`", "Run any code, and manage actions and triggers"),
     Permission.KEEPER: (
         "`editor` or `admin`",
-        "set and remove secrets and logins of registries: an editor their values; an admin also who may use them",
+        "Set and remove secrets and registry logins. Only admins can change their restrictions",
     ),
-    Permission.ADMIN: ("`admin`", "manage members, and what the project keeps"),
-    Permission.OPERATOR: ("`operator`", "manage users, projects, agents and masters; be an admin of every project"),
+    Permission.ADMIN: ("`admin`", "Manage members, repositories and retention, and read the audit log"),
+    Permission.OPERATOR: (
+        "Cluster administrator (`operator`)",
+        "Manage users, projects, agents and masters, and act as an admin of every project",
+    ),
 }
 
 
@@ -39,4 +42,4 @@ def roles() -> str:
         for permission, paths in methods.items()
         if paths
     ]
-    return table(("role", "may", "by the routes"), *rows)
+    return table(("Role", "Can", "Routes"), *rows)

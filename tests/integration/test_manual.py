@@ -95,7 +95,7 @@ def test_the_classes_and_functions_it_names_are_in_their_files() -> None:
 
 
 def test_the_tests_that_it_names_are_there() -> None:
-    named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/concepts/security.md").read_text(encoding="utf-8")))
+    named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/concepts/threat-model.md").read_text(encoding="utf-8")))
     texts = (file.read_text(encoding="utf-8") for file in (ROOT / "tests").rglob("test_*.py"))
     assert len(named) > 20
     assert named - {name for text in texts for name in re.findall(r"def (test_\w+)\(", text)} == set()

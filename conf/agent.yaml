@@ -1,40 +1,41 @@
 # pistage serve --role agent --config conf/agent.yaml
-# Every key can also be given as an environment variable (PISTAGE_MASTERS=...) or as a flag (--masters ...).
+# Every setting is also an environment variable (PISTAGE_MASTERS=...) and an option (--masters ...).
+# See docs/reference/configuration.md.
 
-# Where the agent's id and the journal of what it runs live.
+# Directory for the agent's ID and its journal of running tasks.
 data_dir: ./data/agent
 
-# Masters to talk to; one that answers is enough.
+# URLs of the masters. One reachable master is enough.
 masters:
   - http://127.0.0.1:8470
 
-# The cluster token, by file; the environment variable PISTAGE_TOKEN does as well.
+# File that contains the cluster token. Alternatively, set PISTAGE_TOKEN.
 # token_file: /etc/pistage/token
 
-# docker: containers on a Docker-compatible engine. oci: containers without an engine, by runc. kubernetes: pods of a
-# cluster. sandbox: processes in namespaces. host: plain processes.
+# docker: Docker containers. oci: containers with runc, without a daemon. kubernetes: pods.
+# sandbox: processes in namespaces. host: plain processes.
 runtime: docker
 
-# The engine's socket; DOCKER_HOST or unix:///var/run/docker.sock unless set.
+# Address of the Docker daemon. Default: DOCKER_HOST, then unix:///var/run/docker.sock.
 # engine: unix:///var/run/docker.sock
 
-# With oci: whether containers reach servers outside their networks, and their addresses, which nothing else may have.
+# Runtime oci: allow outbound connections, and choose an unused subnet for containers.
 # oci_outbound: true
 # oci_subnet: 10.213.0.0/20
-# Whether a task runs without what the machine cannot give, such as limits, instead of going to another agent.
+# Run tasks without features that the machine lacks, such as limits, instead of leaving them to other agents.
 # oci_best_effort: false
 
-# Labels that tasks may ask for, beside os, arch, host, and gpu and gpu_vendor where there are GPUs.
+# Labels that tasks can request, in addition to os, arch, host, gpu and gpu_vendor.
 labels: {}
 
-# After SIGTERM the agent takes no more work and waits this long for what it has; a second signal ends that.
+# How long the agent waits for running tasks after SIGTERM. A second signal stops it immediately.
 # drain_timeout: 30s
 
-# Directories of this host that tasks may mount. None unless listed.
+# Host directories that tasks may mount.
 bind_paths: []
 
-# For scripts: interpreters of the machine's own, where no image brings one (python, node, sh and bash are found by
-# themselves), and where requirements come from: an index, or a directory of wheels or of what `npm pack` makes.
+# For scripts: local interpreters (python, node, sh and bash are detected), and package sources. A source is an index, or
+# a directory of wheels or `npm pack` tarballs.
 # languages:
 #   ruby: {command: [ruby]}
 #   python: {packages: /srv/wheels}

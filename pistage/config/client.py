@@ -31,15 +31,15 @@ class ClientConfig:
 
     __slots__ = ("data_dir", "project", "server", "tls_ca", "token", "token_file")
     model_fields: ClassVar[Mapping[str, Key]] = {
-        "server": Key(description="URLs of masters; unless set, your own `pistage dev` is used"),
-        "token": Key(description="a user's token or the cluster's; prefer token_file"),
-        "token_file": Key(description="file that holds the token"),
-        "project": Key(description="the project to work in; unless set, that of the token, else `default`"),
+        "server": Key(description="URLs of the masters (default: your local `pistage dev`)"),
+        "token": Key(description="a user's token or the cluster token; prefer token_file"),
+        "token_file": Key(description="file that contains the token"),
+        "project": Key(description="project to work in (default: the token's project, then `default`)"),
         "tls_ca": Key(
-            description="authority of the masters' certificates, as `pistage cluster authority` prints it, or a file"
-            " with it; those that the system trusts unless set"
+            description="CA certificate of the masters: a file, or the output of `pistage cluster authority`"
+            " (default: the system's CAs)"
         ),
-        "data_dir": Key(description="where `dev` and a one-command `run` keep data"),
+        "data_dir": Key(description="data directory of `pistage dev` and of runs without a server"),
     }
 
     def __init__(

@@ -183,310 +183,306 @@ class SingleSignOn(_Section):
 class MasterConfig(_Section):
     """The settings of `pistage serve --role master`. Descriptions appear in the manual."""
 
-    data_dir: Annotated[DataPath, "where raft.db, the state and the logs live"] = Path("/var/lib/pistage/master")
-    listen: Annotated[str, "address and port of the one HTTP port"] = f"127.0.0.1:{DEFAULT_PORT}"
-    peers: Annotated[Strings, "URLs of the masters that bootstrap the cluster; a single master unless set"] = ()
+    data_dir: Annotated[DataPath, "directory for the Raft log, the state, logs and artifacts"] = Path(
+        "/var/lib/pistage/master"
+    )
+    listen: Annotated[str, "address and port to listen on"] = f"127.0.0.1:{DEFAULT_PORT}"
+    peers: Annotated[Strings, "URLs of the masters that form the cluster (default: a single master)"] = ()
     bootstrap_expect: Annotated[
         int | None,
         Meta(ge=1, le=9),
-        "how many masters bootstrap the cluster; unless set, as many as peers has",
+        "number of masters needed to bootstrap the cluster (default: the number of peers)",
     ] = None
     rejoin: Annotated[
         bool,
-        "with an empty data_dir and peers that have a group, join that as after `pistage cluster join`,"
-        " instead of refusing to start",
+        "if data_dir is empty and the peers already form a cluster, join it instead of refusing to start",
     ] = False
-    advertise: Annotated[str, "URL at which the other masters reach this one; that of LISTEN unless set"] = ""
+    advertise: Annotated[
+        str, "URL at which other masters and agents reach this master (default: derived from listen)"
+    ] = ""
     public_url: Annotated[
         str,
         AfterValidator(_checked_public_url),
         Meta(max_length=500),
-        "URL at which people reach the cluster, for links and single sign-on; it may have a path; the same"
-        " on every master",
+        "URL at which users reach the cluster, for links and single sign-on; may include a path; same on every master",
     ] = ""
     election_timeout: Annotated[
         Seconds,
-        "masters elect a new leader after one to two times this without contact to the old one",
+        "masters elect a new leader after one to two times this duration without contact to the leader",
     ] = 0.6
     log_entries_kept: Annotated[
         int,
         Meta(ge=0),
-        "entries of the Raft log that masters keep, in memory too, for lagging masters; fewer if they have"
-        " over 2 KiB on average. A master that lags further is sent a snapshot",
+        "number of Raft log entries kept on disk and in memory (fewer if they average over 2 KiB); a master that"
+        " lags further behind receives a snapshot",
     ] = 10_000
     token: Hidden[Annotated[str | None, "the cluster token; prefer token_file"]] = None
-    token_file: Annotated[FilePath | None, "file that holds the cluster token"] = None
+    token_file: Annotated[FilePath | None, "file that contains the cluster token"] = None
     cluster_key_file: Annotated[
         FilePath | None,
-        "file with the cluster key, which encrypts secrets; `pistage cluster key FILE` writes one; the same"
-        " on every master, and on no agent",
+        "file that contains the cluster key, which encrypts secrets; create it with `pistage cluster key FILE`"
+        " and never give it to agents; same on every master",
     ] = None
     lost_cluster_keys: Annotated[
         Strings,
-        "fingerprints of cluster keys that are lost: the master starts without what they encrypted",
+        "fingerprints of lost cluster keys; the master starts without the data that they encrypted",
     ] = ()
     secret_files: Annotated[
         FilePath | None,
-        "directory with files that secrets may be taken from, by `pistage secret set --from file:NAME`",
+        "directory of files that `pistage secret set --from file:NAME` may read",
     ] = None
     secret_variables: Annotated[
-        Strings, "variables of this process that secrets may be taken from, by `--from env:NAME`"
+        Strings, "environment variables of the master that `pistage secret set --from env:NAME` may read"
     ] = ()
     vault: Annotated[
         str,
         AfterValidator(_checked_url_if_set),
-        "URL of a Vault or OpenBao that secrets may be taken from, by `--from vault:MOUNT/PATH#FIELD`",
+        "URL of the Vault or OpenBao server for `pistage secret set --from vault:MOUNT/PATH#FIELD`",
     ] = ""
     vault_token_file: Annotated[
         FilePath | None,
-        "file with the token for it, which the master renews; the file may be replaced at any time",
+        "file that contains the Vault token, which the master renews; may be replaced at any time",
     ] = None
     vault_ca: Annotated[
         FilePath | None,
-        "file with the authority of its certificate; those that the system trusts unless set",
+        "file that contains the CA certificate of Vault (default: the system's CAs)",
     ] = None
     tls: Annotated[
         Literal["off", "migrate", "on"],
-        "`on`: the port speaks TLS, with certificates that the masters make from the cluster key;"
-        " `migrate`: TLS and plain HTTP",
+        "`on` serves HTTPS with certificates derived from the cluster key; `migrate` serves both HTTPS and HTTP",
     ] = "off"
     tls_cert: Annotated[
         FilePath | None,
-        "certificate for browsers, with its chain, in PEM; read again when it changes",
+        "PEM file with a certificate and its chain, for browsers and webhooks; reloaded when it changes",
     ] = None
-    tls_key: Annotated[FilePath | None, "the key of tls_cert"] = None
+    tls_key: Annotated[FilePath | None, "private key file for tls_cert"] = None
     issuer: Annotated[
         str,
-        "https:// URL at which clouds reach the masters to check the identity tokens of steps; the same on"
-        " every master",
+        "HTTPS URL at which cloud providers reach the masters to verify the OIDC identity tokens of steps; same"
+        " on every master",
     ] = ""
     issuer_algorithm: Annotated[
         Literal["ES256", "RS256"],
-        "how identity tokens are signed; Microsoft Entra needs RS256; the same on every master",
+        "signing algorithm for identity tokens; Microsoft Entra needs RS256; same on every master",
     ] = "ES256"
     sso: Annotated[
         SingleSignOn | None,
         BeforeValidator(_as_document),
-        "single sign-on by OpenID Connect, with issuer, client_id, client_secret_file, groups, operators,"
-        " label, scopes, name_claim, groups_claim and ca; the same on every master",
+        "single sign-on with OpenID Connect (OIDC); keys: issuer, client_id, client_secret_file, groups,"
+        " operators, label, scopes, name_claim, groups_claim, userinfo and ca; same on every master",
     ] = None
-    heartbeat: Annotated[Seconds, "how often agents send a heartbeat"] = 2.0
+    heartbeat: Annotated[Seconds, "interval between an agent's heartbeats"] = 2.0
     lease: Annotated[
         Seconds,
-        "after this long without contact to a master an agent stops its work, and soon counts as lost;"
-        " the same on every master",
+        "time without contact to a master after which an agent stops its tasks and is soon marked as lost; same"
+        " on every master",
     ] = 20.0
     lost_agents_kept: Annotated[
         Wait,
-        "how long a lost agent stays in the list, unless it is drained; the same on every master",
+        "how long a lost agent stays listed, unless it is drained; same on every master",
     ] = 7 * 86400.0
-    audit_kept: Annotated[Seconds, "how long rows of the audit trail are kept; the same on every master"] = (
-        400 * 86400.0
+    audit_kept: Annotated[Seconds, "how long audit log entries are kept; same on every master"] = 400 * 86400.0
+    disk_free_min: Annotated[Bytes, "free disk space below which new logs and runs are rejected"] = 256 * 1024**2
+    run_log_max: Annotated[Bytes, "maximum size of a run's logs; above it, only the end of each step's log is kept"] = (
+        1024**3
     )
-    disk_free_min: Annotated[Bytes, "with less free disk space than this, output and submissions are refused"] = (
-        256 * 1024**2
-    )
-    run_log_max: Annotated[
-        Bytes, "output kept of one run; beyond that, only the end of what each step prints is kept"
-    ] = 1024**3
-    step_log_max: Annotated[Bytes, "output kept of one step; beyond that, only the end is kept"] = 1024**3
-    repository_max: Annotated[Bytes, "the largest Git repository that a master reads, packed"] = 2 * 1024**3
+    step_log_max: Annotated[Bytes, "maximum size of a step's log; above it, only the end is kept"] = 1024**3
+    repository_max: Annotated[Bytes, "maximum packed size of a Git repository"] = 2 * 1024**3
     log_replicas: Annotated[
         int,
         Meta(ge=1, le=9),
-        "how many masters have output before it is acknowledged; the same on every master",
+        "number of masters that must store logs before they are acknowledged; same on every master",
     ] = 2
     archive: Annotated[
         str,
-        "object store for output and artifacts, for example s3://bucket/prefix; the same on every master",
+        "object store for logs and artifacts, such as s3://bucket/prefix; same on every master",
     ] = ""
     archive_after: Annotated[
         Seconds,
-        "how long masters also keep archived output on their own disks after the end of a run",
+        "how long after the end of a run masters keep a local copy of archived logs",
     ] = 7 * 86400.0
     run_artifacts_max: Annotated[
         Bytes,
-        "size of all artifacts of one run; a task that would store more fails; the same on every master",
+        "maximum total size of a run's artifacts; a task that exceeds it fails; same on every master",
     ] = 10 * 1024**3
     cache_share: Annotated[
         float,
         Meta(gt=0, le=1),
-        "share of the masters' disks for caches; beyond it, the least recently used ones are removed; the"
-        " same on every master",
+        "fraction of the masters' disks for caches; above it, the least recently used caches are deleted; same on"
+        " every master",
     ] = 0.2
     upload_grace: Annotated[
         Wait,
-        "how long an upload of files may take; after that, parts that belong to nothing are removed",
+        "maximum duration of a file upload; unreferenced parts are deleted afterwards",
     ] = 6 * 3600.0
     notice_allow: Annotated[
         Strings,
-        "ranges of addresses that notices may be sent to besides the open internet, such as 10.0.0.0/8; the"
-        " same on every master",
+        "private address ranges that notifications may be sent to, such as 10.0.0.0/8; same on every master",
     ] = ()
     trusted_proxies: Annotated[
         Strings,
-        "addresses or networks of proxies whose X-Forwarded-For names the client of a request",
+        "addresses or networks of proxies whose X-Forwarded-For header is trusted",
     ] = ()
-    projects: Annotated[Strings, "projects that exist besides those of `pistage project add`"] = ("default",)
+    projects: Annotated[Strings, "projects that exist in addition to those from `pistage project add`"] = ("default",)
     default_image: Annotated[
         str,
         Meta(max_length=500),
-        "image of steps that start a container without naming one; unless set, agents without containers"
-        " run them; the same on every master",
+        "image for steps that do not name one (default: such steps run on agents without containers); same on"
+        " every master",
     ] = ""
     languages: Annotated[
         dict[str, Interpretation],
         BeforeValidator(_as_document),
-        "languages of scripts by name, each with image, command, endings of files and installer (pip, npm"
-        " or none); python, node, sh and bash are known; the same on every master",
+        "script languages by name, each with image, command, endings (file extensions) and installer (pip, npm or"
+        " none); python, node, sh and bash are built in; same on every master",
     ] = field(default_factory=dict)
 
 
 class AgentConfig(_Section):
     """The settings of `pistage serve --role agent`. Descriptions appear in the manual."""
 
-    data_dir: Annotated[DataPath, "where the agent's id and journal live"] = Path("/var/lib/pistage/agent")
-    masters: Annotated[Strings, "URLs of masters; one that answers is enough"] = (DEFAULT_SERVER,)
+    data_dir: Annotated[DataPath, "directory for the agent's ID and journal"] = Path("/var/lib/pistage/agent")
+    masters: Annotated[Strings, "URLs of the masters; one reachable master is enough"] = (DEFAULT_SERVER,)
     token: Hidden[Annotated[str | None, "the cluster token; prefer token_file"]] = None
-    token_file: Annotated[FilePath | None, "file that holds the cluster token"] = None
+    token_file: Annotated[FilePath | None, "file that contains the cluster token"] = None
     tls_ca: Annotated[
         str,
-        "authority of the masters' certificates, as `pistage cluster authority` prints it, or a file with"
-        " it; those that the system trusts unless set",
+        "CA certificate of the masters: a file, or the output of `pistage cluster authority` (default: the"
+        " system's CAs)",
     ] = ""
     join: Hidden[
         Annotated[
             str,
-            "a join token from `pistage agent token`: at its first start the agent joins that cluster, and"
-            " needs no other token, masters and tls_ca",
+            "join token from `pistage agent token`, used at the first start; replaces token, masters and tls_ca",
         ]
     ] = ""
-    name: Annotated[str, "name shown to people; the host's name unless set"] = ""
+    name: Annotated[str, "display name of the agent (default: the host name)"] = ""
     labels: Annotated[
         Labels,
-        "labels that tasks may ask for, besides os, arch, host, gpu and gpu_vendor; with join, those of"
-        " the invitation count instead",
+        "labels that tasks can request, in addition to os, arch, host, gpu and gpu_vendor; with join, the join"
+        " token's labels apply instead",
     ] = field(default_factory=dict)
-    runtime: Annotated[RuntimeName, "how steps are run"] = "docker"
-    ephemeral: Annotated[bool, "the machine will not come back: the masters remove the agent as soon as it is lost"] = (
-        False
-    )
-    allow_host_runtime: Annotated[bool, "let steps run as plain processes of the agent's user"] = False
-    allow_shells: Annotated[bool, "let editors open shells beside its steps, by `pistage debug`"] = True
-    allow_host_shells: Annotated[bool, "also on the `host` runtime for tasks of strict projects"] = False
-    allow_untrusted: Annotated[bool, "take tasks of untrusted runs, such as those of forks"] = True
-    ignore_images: Annotated[bool, "sandbox and host only: run steps that name an image without it"] = False
-    engine: Annotated[str, "engine socket; DOCKER_HOST, else unix:///var/run/docker.sock unless set"] = ""
+    runtime: Annotated[RuntimeName, "runtime for steps: docker, oci, kubernetes, sandbox or host"] = "docker"
+    ephemeral: Annotated[bool, "remove the agent from the cluster as soon as it is lost"] = False
+    allow_host_runtime: Annotated[bool, "allow steps to run as plain processes of the agent's user"] = False
+    allow_shells: Annotated[bool, "allow editors to open shells in tasks with `pistage debug`"] = True
+    allow_host_shells: Annotated[bool, "allow shells on the `host` runtime even for tasks of strict projects"] = False
+    allow_untrusted: Annotated[bool, "accept tasks of untrusted runs, such as pull requests from forks"] = True
+    ignore_images: Annotated[
+        bool, "runtimes `sandbox` and `host` only: accept steps that name an image, and ignore the image"
+    ] = False
+    engine: Annotated[str, "address of the Docker daemon (default: DOCKER_HOST, then unix:///var/run/docker.sock)"] = ""
     oci_best_effort: Annotated[
         bool,
-        "oci only: run tasks without the limits, the image's user and the drivers that the machine cannot"
-        " give, with a note, instead of refusing them",
+        "runtime `oci` only: if the machine cannot provide a task's limits, image user or drivers, run the task"
+        " without them and add a note",
     ] = False
     oci_outbound: Annotated[
         bool,
-        "oci only: let containers reach servers outside their networks, but for the machine's loopback",
+        "runtime `oci` only: allow outbound connections from containers, except to the host's loopback",
     ] = True
     oci_subnet: Annotated[
         str,
         AfterValidator(_checked_subnet),
-        "oci only: the addresses of containers; they cannot reach other servers that have these",
+        "runtime `oci` only: subnet for containers; other servers in this subnet are unreachable from them",
     ] = "10.213.0.0/20"
     kubeconfig: Annotated[
         FilePath | None,
-        "how Kubernetes is reached; unless set, by KUBECONFIG, the agent's own pod, or ~/.kube/config",
+        "kubeconfig file (default: KUBECONFIG, then the pod's service account, then ~/.kube/config)",
     ] = None
-    kubernetes_context: Annotated[str, "context of the kubeconfig; its current one unless set"] = ""
+    kubernetes_context: Annotated[str, "kubeconfig context (default: the current context)"] = ""
     kubernetes_namespace: Annotated[
         str,
         Meta(pattern=r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$"),
-        "namespace of the pods of tasks; unless set, that of the context or of the agent's own pod",
+        "namespace for task pods (default: the namespace of the context or of the agent's pod)",
     ] = ""
     kubernetes_template: Annotated[
         FilePath | None,
-        "file with what all pods have, and what those have whose tasks ask for a label",
+        "file with the pod template, for all pods and per label",
     ] = None
     kubernetes_security: Annotated[
         Literal["restricted", "baseline"],
-        "the level of Pod Security that pods keep to; only `baseline` has root",
+        "Pod Security level of task pods; only `baseline` allows root",
     ] = "restricted"
     kubernetes_user: Annotated[
-        int, Meta(gt=0, lt=2**31), "with `restricted`, the user and group of steps that name none"
+        int, Meta(gt=0, lt=2**31), "user and group ID for steps without `user`, at the level `restricted`"
     ] = 1000
     kubernetes_lease: Annotated[
         Seconds,
         Meta(ge=5, le=LEASE_MAX_S),
-        "a pod that does not hear from its agent for this long ends its steps",
+        "time without contact to the agent after which a pod stops its steps",
     ] = 60.0
     kubernetes_abandon_after: Annotated[
         Seconds,
         Meta(ge=10),
-        "Kubernetes removes the pods and volumes of an agent that is away for this long",
+        "downtime of the agent after which Kubernetes deletes its pods and volumes",
     ] = 900.0
-    kubernetes_pending_max: Annotated[int, Meta(gt=0), "pods that may wait for a node or an image at one time"] = 100
-    kubernetes_volume_class: Annotated[str, "storage class of the volumes of runs; the default unless set"] = ""
-    kubernetes_volume_size: Annotated[Bytes, Meta(gt=0), "size of each volume of a run"] = 10 * 1024**3
+    kubernetes_pending_max: Annotated[int, Meta(gt=0), "maximum number of pods waiting for a node or an image"] = 100
+    kubernetes_volume_class: Annotated[str, "storage class for run volumes (default: the default storage class)"] = ""
+    kubernetes_volume_size: Annotated[Bytes, Meta(gt=0), "size of each run volume"] = 10 * 1024**3
     kubernetes_volume_access: Annotated[
         Literal["ReadWriteOnce", "ReadWriteMany"],
-        "with ReadWriteOnce, tasks that have a volume at the same time share a node",
+        "access mode of run volumes; with ReadWriteOnce, tasks that use a volume at the same time share a node",
     ] = "ReadWriteOnce"
-    kubernetes_gpu_resource: Annotated[str, Meta(min_length=1), "what Kubernetes calls a GPU"] = "nvidia.com/gpu"
+    kubernetes_gpu_resource: Annotated[str, Meta(min_length=1), "name of the Kubernetes resource for GPUs"] = (
+        "nvidia.com/gpu"
+    )
     cpus: Annotated[
         float | None,
         Meta(gt=0),
-        "cores offered to tasks; unless set, the available ones minus reserve_cpus",
+        "CPUs offered to tasks (default: all available CPUs minus reserve_cpus)",
     ] = None
-    reserve_cpus: Annotated[float, Meta(ge=0), "cores reserved for the agent and the engine"] = 0.0
-    memory: Annotated[Bytes | None, "memory offered to tasks; unless set, the machine's minus a reserve"] = None
-    gpus: Annotated[int | None, Meta(ge=0), "GPUs offered to tasks; unless set, all that are found"] = None
-    slots: Annotated[int | None, Meta(gt=0), "tasks at one time; unless set, four for each core"] = None
+    reserve_cpus: Annotated[float, Meta(ge=0), "CPUs reserved for the agent and Docker"] = 0.0
+    memory: Annotated[Bytes | None, "memory offered to tasks (default: the machine's memory minus a reserve)"] = None
+    gpus: Annotated[int | None, Meta(ge=0), "GPUs offered to tasks (default: all detected GPUs)"] = None
+    slots: Annotated[int | None, Meta(gt=0), "maximum number of concurrent tasks (default: four per CPU)"] = None
     bind_paths: Annotated[
         Strings,
         AfterValidator(_of_home_each),
-        "directories of this host that tasks may mount; none unless set",
+        "host directories that tasks may mount (default: none)",
     ] = ()
-    stop_grace: Annotated[Seconds, "time between the stop signal and the kill"] = 10.0
+    stop_grace: Annotated[Seconds, "time between a step's stop signal and SIGKILL"] = 10.0
     drain_timeout: Annotated[
-        Wait, "how long an agent waits for its running tasks after SIGTERM; it takes no new ones"
+        Wait, "how long the agent waits for running tasks after SIGTERM; it accepts no new tasks meanwhile"
     ] = 30.0
-    pull_timeout: Annotated[Seconds, "how long the pull of an image, or a fetch for a checkout, may take"] = 1800.0
+    pull_timeout: Annotated[Seconds, "timeout for pulling an image or fetching a checkout"] = 1800.0
     registry_mirrors: Annotated[
         Labels,
         AfterValidator(_checked_mirrors),
-        "URLs at which the agent itself asks for images, instead of their registries and with their"
-        " logins, such as docker.io=https://mirror.example.org; engines and nodes pull by their own settings",
+        "mirrors that the agent contacts instead of registries, with the registries' logins, such as"
+        " docker.io=https://mirror.example.org; Docker and Kubernetes nodes use their own settings",
     ] = field(default_factory=dict)
     image_archives: Annotated[
         tuple[DataPath, ...],
         BeforeValidator(as_list),
-        "oci only: files of `docker save`, or OCI layouts, whose images are taken instead of pulled",
+        "runtime `oci` only: `docker save` files or OCI layouts to load images from instead of pulling them",
     ] = ()
     images_dir: Annotated[
         DataPath | None,
-        "oci only: where images are kept; agents of one user may share it; in data_dir unless set",
+        "runtime `oci` only: directory for images, which agents of one user on one machine may share (default:"
+        " inside data_dir)",
     ] = None
     images_max: Annotated[
-        Bytes, Meta(gt=0), "oci only: disk space for images that are not in use; no image may be larger"
+        Bytes, Meta(gt=0), "runtime `oci` only: disk space for unused images, and the maximum size of one image"
     ] = 20 * 1024**3
-    images_keep: Annotated[Seconds, "oci only: an image that is unused for this long is removed"] = 14 * 86400.0
+    images_keep: Annotated[Seconds, "runtime `oci` only: how long an unused image is kept"] = 14 * 86400.0
     languages: Annotated[
         dict[str, Interpreter],
         BeforeValidator(_as_document),
-        "languages of scripts by name, each with command (the interpreter for scripts without an image),"
-        " packages (a directory with requirements) and index (a URL to get requirements from)",
+        "script languages by name, each with command (the interpreter for scripts without an image), packages (a"
+        " directory of packages) and index (the URL of a package index)",
     ] = field(default_factory=dict)
     output_wait: Annotated[
         Seconds,
-        "how long a step may be blocked because no master can store its output; then it fails",
+        "how long a step may be blocked because no master can store its logs, before it fails",
     ] = 120.0
-    cache_max: Annotated[
-        Bytes, "disk space for caches of tasks that stay on this machine, so that they come quickly"
-    ] = 10 * 1024**3
-    mirror_max: Annotated[Bytes, Meta(gt=0), "disk space for mirrors of repositories; no checkout may be larger"] = (
-        20 * 1024**3
-    )
+    cache_max: Annotated[Bytes, "disk space for local copies of task caches"] = 10 * 1024**3
+    mirror_max: Annotated[
+        Bytes, Meta(gt=0), "disk space for repository mirrors, and the maximum size of one checkout"
+    ] = 20 * 1024**3
     output_codec: Annotated[
         Literal["none", "zlib", "zstd"],
-        "compression of output on its way to the masters, for agents with slow connections",
+        "compression of logs sent to the masters, for slow connections",
     ] = "none"
 
 

@@ -26,6 +26,7 @@ from scripts.reference.actions import actions
 from scripts.reference.definition_keys import keys_of_definitions, keys_of_pipeline_json
 from scripts.reference.limits import limits_by_subject
 from scripts.reference.markdown import cell, code, prose, sentence, table
+from scripts.reference.metrics import metrics
 from scripts.reference.roles import roles
 
 ROOT: Final = Path(__file__).parents[2]
@@ -206,6 +207,7 @@ PARTS: Final[dict[str, Callable[[], str]]] = {
     "keys of masters": keys_of(MasterConfig, "master"),
     "keys of agents": keys_of(AgentConfig, "agent"),
     "keys of commands": keys_of(ClientConfig, "client"),
+    "metrics": metrics,
     "routes": routes,
     "roles": roles,
     "limits": limits_by_subject,

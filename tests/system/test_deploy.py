@@ -89,8 +89,9 @@ def test_the_proxy_lets_through_what_a_master_takes() -> None:
 
 
 def configurations() -> Iterator[str]:
-    text = (ROOT / "docs/operations/deployment.md").read_text(encoding="utf-8")
-    yield from re.findall(r"^```yaml\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    for page in ("operations/deployment", "operations/high-availability", "operations/tls", "start/team-cluster"):
+        text = (ROOT / f"docs/{page}.md").read_text(encoding="utf-8")
+        yield from re.findall(r"^```yaml\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 
 
 @pytest.mark.parametrize("text", list(configurations()))
@@ -119,7 +120,7 @@ async def test_what_is_watched_is_what_a_master_serves(tmp_path: Path) -> None:
     asked = " ".join([*expressions(rules), *expressions(board)])
     assert names_in(asked) <= names
     assert {state for found in re.findall(r'state=~?"([\w|]+)"', asked) for state in found.split("|")} <= states
-    page = (ROOT / "docs/operations/monitoring.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     assert set(re.findall(r"^\| `(pistage_\w+)` \|", page, re.MULTILINE)) == names
 
 

@@ -1,38 +1,38 @@
-# docs/operations/helm.md says how to use these.
+# See docs/operations/helm.md.
 
-# The image of a release, loaded and pushed to your registry, or one that you build:
+# Required. Push a release's image to your registry, or build your own:
 #   scripts/binary && docker build -t registry.example.org/pistage:0.4.0 -f conf/deploy/Dockerfile .
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# A Secret of your own with the keys `token` and `cluster-key`. Unless set, the first install makes one.
+# An existing Secret with the keys `token` and `cluster-key`. By default, the first install generates one.
 existingSecret: ""
 
 master:
   replicas: 3 # 1, 3 or 5
-  # Keys of a master's configuration. The chart sets its directory, addresses, TLS, token and cluster key.
+  # Master settings. The chart sets the data directory, addresses, TLS, token and cluster key.
   settings:
     election_timeout: 2s
-    lease: 60s # a restart of the agent's pod, or of a single master's, should fit into it
-  storage: {size: 20Gi, class: ""} # with fast syncs
+    lease: 60s # must cover a restart of the agent's pod, or of a single master's pod
+  storage: {size: 20Gi, class: ""} # needs fast fsync
   resources: {requests: {cpu: 250m, memory: 256Mi}}
   env: []
   volumes: []
   volumeMounts: []
   podAnnotations: {}
-  # More of the pod's `spec`, such as nodeSelector, tolerations, affinity or priorityClassName.
+  # Extra fields for the pod's `spec`, such as nodeSelector, tolerations, affinity or priorityClassName.
   pod: {}
 
 agent:
   replicas: 1 # 0 for none
-  # Where the pods of tasks run; RELEASE_NAMESPACE-tasks unless set. Never the namespace of the masters.
+  # Namespace for task pods (default: RELEASE_NAMESPACE-tasks). Must differ from the masters' namespace.
   namespace: ""
   createNamespace: true
-  # Keys of an agent's configuration. The chart sets its directory, runtime, namespace, masters and token.
+  # Agent settings. The chart sets the data directory, runtime, namespace, masters and token.
   settings:
-    drain_timeout: 0s # pods run on, and the next agent adopts them
-  # The file of kubernetes_template: `pod` and `labels`.
+    drain_timeout: 0s # pods keep running, and the agent reattaches after a restart
+  # Template for task pods (kubernetes_template), with the keys `pod` and `labels`.
   template: {}
   storage: {size: 40Gi, class: ""}
   resources: {requests: {cpu: 250m, memory: 256Mi}}
@@ -47,10 +47,10 @@ service:
   annotations: {}
 
 ingress:
-  host: "" # none unless set
+  host: "" # no Ingress if empty
   className: ""
-  tlsSecret: "" # the certificate for the host; the controller's own unless set
-  # The masters speak TLS, hold WebSockets, and send streams that rest. These tell ingress-nginx so.
+  tlsSecret: "" # certificate for the host (default: the controller's certificate)
+  # Configures ingress-nginx for TLS to the masters, WebSockets and idle streams.
   annotations:
     nginx.ingress.kubernetes.io/backend-protocol: HTTPS
     nginx.ingress.kubernetes.io/proxy-body-size: 40m

@@ -57,7 +57,7 @@ class Site(Processes):
 
     def of_manual(self, command: str, master: str = "master-1") -> list[str]:
         """The first command of the manual's section on backups that matches, for this site."""
-        section = (ROOT / "docs/operations/backup.md").read_text(encoding="utf-8").partition("## Backup")[2]
+        section = (ROOT / "docs/operations/backup.md").read_text(encoding="utf-8").partition("## Back up")[2]
         found = re.search(rf"pistage ({command}[^&#\n`]*)", "".join(re.findall(r"```.*?```", section, re.DOTALL)))
         assert found is not None, command
         places = {

@@ -1,4 +1,4 @@
-{{/* The name of the Service for clients, with which all other names begin. */}}
+{{/* The name of the client Service, and the prefix of all other names. */}}
 {{- define "pistage.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-pistage" .Release.Name) (contains "pistage" .Release.Name) -}}
 {{- if gt (len $name) 45 }}{{ fail (printf "%s is over 45 characters: give the release a shorter name" $name) }}{{ end -}}
@@ -16,7 +16,7 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* The URLs of the masters, as a list in JSON. */}}
+{{/* The URLs of the masters, as a JSON list. */}}
 {{- define "pistage.masters" -}}
 {{- $urls := list -}}
 {{- range until (int .Values.master.replicas) -}}
@@ -25,7 +25,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- toJson $urls -}}
 {{- end }}
 
-{{/* A configuration file. Takes (list ROLE SETTINGS_OF_THE_USER THOSE_OF_THE_CHART). */}}
+{{/* A configuration file. Takes (list ROLE USER_SETTINGS CHART_SETTINGS). */}}
 {{- define "pistage.settings" -}}
 {{- range $key, $_ := last . -}}
 {{- if hasKey (index $ 1) $key }}{{ fail (printf "%s.settings.%s is set by the chart: leave it out" (first $) $key) }}{{ end -}}
@@ -34,13 +34,13 @@ app.kubernetes.io/component: {{ last . }}
 {{ with index . 1 }}{{ toYaml . }}{{ end -}}
 {{- end }}
 
-{{/* What the `spec` of every pod has, as restricted Pod Security demands. Takes ROOT. */}}
+{{/* Common pod `spec` fields, as restricted Pod Security requires. Takes ROOT. */}}
 {{- define "pistage.pod" -}}
-enableServiceLinks: false # their variables would begin with PISTAGE_, as settings do
+enableServiceLinks: false # their PISTAGE_ variables would collide with settings
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 securityContext:
   runAsNonRoot: true
-  runAsUser: 999 # `pistage` of the image
+  runAsUser: 999 # the image's user `pistage`
   runAsGroup: 999
   fsGroup: 999
   fsGroupChangePolicy: OnRootMismatch

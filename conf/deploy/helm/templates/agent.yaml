@@ -21,7 +21,7 @@ metadata:
     {{- $labels | nindent 4 }}
     pod-security.kubernetes.io/enforce: {{ $agent.settings.kubernetes_security | default "restricted" | quote }}
   annotations:
-    helm.sh/resource-policy: keep # it may have claims, Secrets and quotas that are not the chart's
+    helm.sh/resource-policy: keep # may contain claims, Secrets and quotas that the chart does not own
 ---
 {{- end }}
 apiVersion: v1
@@ -90,7 +90,7 @@ spec:
       {{ $key }}: {{ toJson $value }}
       {{- end }}
       initContainers:
-        # The masters' authority follows from the cluster key, which this container has, and the agent does not.
+        # Derives the CA certificate from the cluster key, so that the agent's container does not need the key.
         - name: authority
           {{- include "pistage.container" . | nindent 10 }}
           command: [sh, -c, pistage cluster authority /etc/pistage/secret/cluster-key >/tmp/authority]

@@ -31,7 +31,7 @@ metadata:
 spec:
   replicas: {{ $master.replicas }}
   serviceName: {{ $name }}
-  podManagementPolicy: Parallel # none is ready before it has met the others
+  podManagementPolicy: Parallel # no master is ready until it has reached the others
   minReadySeconds: 3
   selector:
     matchLabels: {{- $labels | nindent 6 }}
@@ -90,7 +90,7 @@ spec:
         {{- end }}
 {{- range until (int $master.replicas) }}
 ---
-# A master keeps this address when its pod is replaced. That of a pod would stay in caches of DNS.
+# Gives each master a stable address. A replaced pod's address would linger in DNS caches.
 apiVersion: v1
 kind: Service
 metadata:

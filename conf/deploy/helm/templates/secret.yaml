@@ -11,7 +11,7 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "pistage.labels" (list . "master") | nindent 4 }}
   annotations:
-    helm.sh/resource-policy: keep # as the claims are, which only this key decrypts
+    helm.sh/resource-policy: keep # the claims are kept too, and only this key decrypts their secrets
 # `helm template` cannot look up the old values. Kubernetes then refuses the new ones.
 immutable: true
 data: {{ $kept | default (dict "token" (randBytes 32 | sha256sum | b64enc) "cluster-key" (randBytes 32 | b64enc)) | toJson }}

@@ -19,13 +19,40 @@ from pistage.master.output.sealer import Sealer
 from pistage.master.state.queries import cluster_queries
 from pistage.master.triggers.inbox import Inbox
 from pistage.master.web.permissions import Permission
-from pistage.value import Mutable
+from pistage.value import Frozen, Mutable
 
 _STATES: Final[dict[Literal["run", "task", "agent"], Iterable[str]]] = {
     "run": State,
     "task": State,
     "agent": ("up", "lost"),
 }
+
+
+class Metric(Frozen, kw_only=False):
+    """The description of a metric, for `/metrics` and the manual."""
+
+    meaning: str
+    watch_for: str = ""
+
+
+METRICS: Final = {
+    "pistage_applied_index": Metric("Last Raft log index applied by this master.", "A master that stays behind"),
+    "pistage_runs": Metric("Number of runs, by the label `state`.", "More failures than usual"),
+    "pistage_tasks": Metric("Number of tasks, by the label `state`.", "Many `queued` tasks while few are `running`"),
+    "pistage_agents": Metric("Number of agents, by the label `state` (`up` or `lost`).", "Any lost agent"),
+    "pistage_leading": Metric("1 on the leader, 0 on other masters.", "A sum other than 1 for a minute"),
+    "pistage_disk_free_bytes": Metric("Free space in this master's data directory.", "A value near `disk_free_min`"),
+    "pistage_clock_offset_seconds": Metric("Clock offset of this master.", "More than a second"),
+    "pistage_agents_clock_offset_max_seconds": Metric("Largest clock offset of any agent.", "More than a second"),
+    "pistage_deliveries_waiting": Metric("Webhook deliveries waiting for a leader.", "Above 0 for minutes"),
+    "pistage_output_sealed_total": Metric("Attempts whose logs this master has compressed since it started."),
+    "pistage_output_damaged": Metric("Attempts whose logs on this master are damaged and not yet repaired.", "Above 0"),
+}
+
+
+def metric_type(name: str) -> str:
+    """The Prometheus type of a metric; by convention, only the names of counters end in `_total`."""
+    return "counter" if name.endswith("_total") else "gauge"
 
 
 class HealthHandlers(Mutable, kw_only=False):
@@ -57,27 +84,26 @@ class HealthHandlers(Mutable, kw_only=False):
 
     async def _metrics_text(self) -> str:
         async with self.replica.reader.snapshot() as snapshot:
-            metrics = [_metric("applied_index", "How far the state of this master is.", await snapshot.applied_index())]
+            metrics = [_metric("pistage_applied_index", await snapshot.applied_index())]
             for table, states in _STATES.items():
                 # Report zero for states without a row: an alert on a missing metric never fires.
                 counts = dict.fromkeys(map(str, states), 0) | await cluster_queries.counts_by_state(snapshot, table)
-                metrics.append(_metric(f"{table}s", f"The {table}s by their state.", counts))
+                metrics.append(_metric(f"pistage_{table}s", counts))
         free, agents_ms = shutil.disk_usage(self.settings.data_dir).free, self.sessions.clock_offset_max_ms
         metrics += [
-            _metric("leading", "1 on the master that leads, else 0.", int(self.replica.is_leading)),
-            _metric("disk_free_bytes", "Free space where this master keeps its data.", free),
-            _metric("clock_offset_seconds", "How far this master's clock is off.", self.clock.offset_ms / 1000),
-            _metric("agents_clock_offset_max_seconds", "How far the worst clock of an agent is off.", agents_ms / 1000),
-            _metric("deliveries_waiting", "Deliveries of webhooks that wait for a leader.", self.inbox.count),
-            _metric("output_sealed_total", "Attempts whose output was compressed.", self.sealer.sealed_count),
-            _metric("output_damaged", "Attempts whose output on this master is damaged.", len(self.sealer.damaged)),
+            _metric("pistage_leading", int(self.replica.is_leading)),
+            _metric("pistage_disk_free_bytes", free),
+            _metric("pistage_clock_offset_seconds", self.clock.offset_ms / 1000),
+            _metric("pistage_agents_clock_offset_max_seconds", agents_ms / 1000),
+            _metric("pistage_deliveries_waiting", self.inbox.count),
+            _metric("pistage_output_sealed_total", self.sealer.sealed_count),
+            _metric("pistage_output_damaged", len(self.sealer.damaged)),
         ]
         return "".join(metrics)
 
 
-def _metric(name: str, meaning: str, value: float | Mapping[str, int]) -> str:
-    """The lines of a metric with one value, or one for each state. Prometheus tells counters by their names."""
-    name, kind = f"pistage_{name}", "counter" if name.endswith("_total") else "gauge"
+def _metric(name: str, value: float | Mapping[str, int]) -> str:
+    """The lines of a metric with one value, or one for each state."""
     samples = {f'{{state="{state}"}}': n for state, n in value.items()} if isinstance(value, Mapping) else {"": value}
-    lines = [f"# HELP {name} {meaning}", f"# TYPE {name} {kind}"]
+    lines = [f"# HELP {name} {METRICS[name].meaning}", f"# TYPE {name} {metric_type(name)}"]
     return "\n".join([*lines, *(f"{name}{labels} {number}" for labels, number in samples.items()), ""])

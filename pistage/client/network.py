@@ -12,7 +12,8 @@ T = TypeVar("T")
 #: Timeout for establishing a connection.
 CONNECT_S: Final = 5.0
 _SET_AUTHORITY: Final = (
-    "if it is the right cluster, set tls_ca to what `pistage cluster authority KEY_FILE` prints on a master"
+    "if it is the right cluster, ask its administrator for the CA certificate and pass it with --tls-ca; or set tls_ca"
+    " to what `pistage cluster authority KEY_FILE` prints on a master"
 )
 
 

@@ -79,6 +79,6 @@ class ForgeHook(Frozen):
         else:
             return {"has_arrived": True}
         hints = ["the Git provider must be able to reach this URL", self.repository.delivery_hint]
-        if self.url.startswith("https:") and not self.is_public_url:
+        if self.url.startswith("https:"):
             hints.append(_TRUST_HINT)
         return {"problem": problem, "hint": "; ".join(hints)}

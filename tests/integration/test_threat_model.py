@@ -23,6 +23,4 @@ def test_every_route_is_classified_once() -> None:
 
 
 def test_every_key_of_a_definition_is_classified_once() -> None:
-    assert sorted(table.KEYS) == sorted({key.name for key in KEYS}), (
-        "see docs/concepts/threat-model.md#pipeline-keys"
-    )
+    assert sorted(table.KEYS) == sorted({key.name for key in KEYS}), "see docs/concepts/threat-model.md#pipeline-keys"

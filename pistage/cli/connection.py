@@ -209,7 +209,9 @@ async def _owned(
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if kind is None and needs_agent:
             await _finish_runs(client)
-        if kind is None or (kind is BrokenPipeError and not needs_agent):  # `pistage queue ls | head` is no failure
+        # Neither `pistage queue ls | head` nor a refusal is a failure of the cluster.
+        is_refused = isinstance(error, PistageError) and error.code in {Code.NOT_FOUND, Code.CONFLICT}
+        if kind is None or ((kind is BrokenPipeError or is_refused) and not needs_agent):
             await _wait_for_guests(leaving, home)
 
     stack.push_async_exit(leave)

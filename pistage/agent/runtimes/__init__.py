@@ -12,6 +12,16 @@ from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
 
 
+def refuse_unless_allowed(settings: AgentConfig) -> None:
+    """PistageError `usage` for a runtime that the settings must allow, and do not."""
+    if settings.runtime == "host" and not settings.allow_host_runtime:
+        raise PistageError(
+            Code.USAGE,
+            "the host runtime lets every pipeline run commands as this user, on this machine",
+            hint="set allow_host_runtime if that is what you want",
+        )
+
+
 def create(
     settings: AgentConfig, agent_id: Callable[[], str], lease_left_s: Callable[[], float] = lambda: math.inf
 ) -> Runtime:
@@ -19,6 +29,7 @@ def create(
 
     `lease_left_s` says how long work may go on if no master answers any more.
     """
+    refuse_unless_allowed(settings)
     match settings.runtime:
         case "docker":
             from pistage.agent.runtimes.docker.runtime import DockerRuntime  # noqa: PLC0415 - others start faster without it
@@ -35,10 +46,4 @@ def create(
         case "sandbox":
             return SandboxRuntime(settings)
         case "host":
-            if not settings.allow_host_runtime:
-                raise PistageError(
-                    Code.USAGE,
-                    "the host runtime lets every pipeline run commands as this user, on this machine",
-                    hint="set allow_host_runtime if that is what you want",
-                )
             return HostRuntime(settings)

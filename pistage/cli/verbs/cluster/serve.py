@@ -83,9 +83,11 @@ async def serve_master(settings: MasterConfig) -> None:
 async def serve_agent(settings: AgentConfig) -> None:
     """Run an agent until a signal: SIGTERM lets it finish its work, SIGINT or a second signal does not."""
     with long_lived():
+        from pistage.agent.runtimes import refuse_unless_allowed
         from pistage.agent.service import AgentService
         from pistage.agent.session.credential import joined
 
+    refuse_unless_allowed(settings)  # before a join token is spent
     settings, token = await joined(settings, read_token(settings))
     agent = AgentService(settings, token=token)
     loop = asyncio.get_running_loop()

@@ -1,0 +1,15 @@
+"""What `serve` checks before it changes anything."""
+
+from pathlib import Path
+
+import pytest
+
+from pistage.cli.verbs.cluster.serve import serve_agent
+from pistage.config.services import AgentConfig
+from pistage.errors import PistageError
+
+
+async def test_an_agent_that_may_not_run_does_not_try_its_join_token(tmp_path: Path) -> None:
+    with pytest.raises(PistageError, match="the host runtime lets every pipeline"):
+        await serve_agent(AgentConfig(data_dir=tmp_path / "agent", runtime="host", join="refused if it were read"))
+    assert not (tmp_path / "agent").exists()

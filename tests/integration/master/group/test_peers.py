@@ -136,7 +136,9 @@ async def test_masters_read_the_clocks_of_those_that_support_it(
             assert all(abs(one.base_ms - clock.own_base_ms()) <= one.error_ms + 5 for one in heard)
             # One of an earlier version says nothing of a clock, and would hang up on such a question.
             real = wire.unpack_hello
-            monkeypatch.setattr(wire, "unpack_hello", lambda raw: replace(real(raw), clock_ms=None))
+            monkeypatch.setattr(
+                "pistage.master.group.peers.unpack_hello", lambda raw: replace(real(raw), clock_ms=None)
+            )
             peers.close_links_except(frozenset())
             await eventually(lambda: not peers._links)
             peers.connect([replica.node_id])

@@ -142,6 +142,7 @@ async def test_all_output_of_a_command_that_ended_before_the_lease_is_kept(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.process.child._WIDE_PIPE_BYTES", limits.MIB)  # it holds all of it
+    monkeypatch.setattr("pistage.agent.runtimes.process.child._PIPE_BYTES", 2)  # from the first read, however small
     master.lease_s = 5.0
     agent = await start_agent("host")
     agent._outbox._bytes_max = 64 * limits.KIB

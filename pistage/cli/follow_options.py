@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from pistage.cli.arguments.parsed import Parsed
+from pistage.cli.screen import stdio
 from pistage.core.limits import HOLD_MAX_S
 from pistage.core.runtimes import RUNTIMES
 
 if TYPE_CHECKING:
     from pistage.cli.connection import Connection
     from pistage.cli.screen.script import ScriptScreen
+    from pistage.client import Run
 
 
 @dataclass(frozen=True)
@@ -28,6 +30,13 @@ class FollowOptions:
     runtime: str | None = None  # runtime of the agent, if the cluster is embedded
     screen: ScriptScreen | None = None  # a screen of the verb's own, instead of the usual one
     server_hint: str = ""  # how later commands find the run, if the configuration names another cluster
+    report: Callable[[Run], None] | None = None  # takes the run, and then nothing else goes to stdout
+
+    def in_format(self, fmt: str) -> FollowOptions:
+        """The same for a format of `-o`. With JSON or YAML the run is printed, and no logs are."""
+        if fmt == "table":
+            return self
+        return replace(self, is_quiet=not self.is_detached, report=functools.partial(stdio.print_value, fmt=fmt))
 
 
 def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:

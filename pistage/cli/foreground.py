@@ -29,14 +29,21 @@ async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptio
     """Follow a run that was just submitted, or detach from it; returns the exit code."""
     title = f"{run['name']}#{run['number']}"
     if follow.is_detached:
-        terminal.echo(run["id"])
+        _report(run, follow, text=run["id"])
         stdio.say(f"to follow it: pistage watch {shlex.quote(title)}{follow.server_hint}")
         return 0
     stdio.say(f"run {title} {run['id']}")
     ended = await follow_to_end(connection, run, follow)
     if follow.is_quiet:
-        terminal.echo(f"{title} {ended['state']}")
+        _report(ended, follow, text=f"{title} {ended['state']}")
     return run_follower.print_result(ended, server_hint=follow.server_hint)
+
+
+def _report(run: Run, follow: FollowOptions, *, text: str) -> None:
+    if follow.report is None:
+        terminal.echo(text)
+    else:
+        follow.report(run)
 
 
 async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions) -> Run:

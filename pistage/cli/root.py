@@ -102,6 +102,16 @@ VERBS: Final[dict[str, Verb]] = {
     "systemd": Verb("setup", "Print the systemd unit of a master or an agent.", _SETUP),
     "version": Verb("setup", "Print the version.", _SETUP),
 }
+#: The options of `options.client_options`. They are written out here because the overview imports no configuration.
+CONNECTION_OPTIONS: Final = {
+    "--server URL,...": "URLs of the masters. Default: your last login, else the local cluster.",
+    "--project NAME": "Project to work in. Default: the token's project, else `default`.",
+    "--token-file FILE": "File that contains a user's token or the cluster token.",
+    "--token TOKEN": "The token itself. Other users of the machine can see it, so prefer a file.",
+    "--tls-ca CA": "CA certificate of the masters, or a file with it. Default: the system's CAs.",
+    "--data-dir DIR": "Data directory of the local cluster. Default: ~/.local/share/pistage.",
+    "--config FILE": "Configuration file. Default: ~/.config/pistage/client.yaml.",
+}
 #: What other tools call these verbs.
 _ALIASES_ELSEWHERE: Final = {
     "ps": ("list", "ls", "status", "runs"),
@@ -187,6 +197,12 @@ class LazyGroup(CommandGroup):
         name = self.aliases.get(cmd_name, cmd_name)
         return declared(name) if name in VERBS else None
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self.format_commands(ctx, formatter)
+        with formatter.section("Connection options (put them after the command)"):
+            formatter.write_dl(list(CONNECTION_OPTIONS.items()))
+        click.Command.format_options(self, ctx, formatter)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for family in dict.fromkeys(verb.family for verb in VERBS.values()):
             summaries = {name: verb.summary for name, verb in VERBS.items() if verb.family == family}
@@ -204,10 +220,9 @@ class LazyGroup(CommandGroup):
     cls=LazyGroup,
     aliases={verb.first_name: name for name, verb in VERBS.items() if verb.first_name},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
-    help="""Pipelines of containers on many machines.
+    help="""Run CI pipelines in containers, on one machine or on a cluster.
 
-    Start with `pistage run FILE`: without a server it runs in an embedded cluster of its own.
-    `pistage help VERB` explains a verb and its options.
+    Start with `pistage init` and `pistage run FILE`, which need no server. `pistage help COMMAND` explains a command.
     """,
 )
 @click.version_option(__version__, "--version", message="pistage %(version)s")

@@ -23,6 +23,15 @@ Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 ROLES: Final = ("client", "master", "agent")
 
 
+class ConnectionOption(click.Option):
+    """An option that `pistage --help` explains once. Unlike a hidden one it is completed and suggested."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        return (
+            ("--server, --project, ...", "Connection options; see `pistage --help`.") if self.name == "server" else None
+        )
+
+
 def section_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[ClientConfig]:
     """The configuration class of a role."""
     if role == "client":
@@ -32,7 +41,9 @@ def section_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[Clien
     return MasterConfig if role == "master" else AgentConfig
 
 
-def keys_as_options(*sections: str, renamed: Mapping[str, str] | None = None) -> Decorator:
+def keys_as_options(
+    *sections: str, renamed: Mapping[str, str] | None = None, kind: type[click.Option] = click.Option
+) -> Decorator:
     """Add a flag for each key of `sections`; they arrive as one mapping `flags`, None for those not given.
 
     `renamed` has other flags for keys whose own flag the verb needs for something else.
@@ -53,7 +64,7 @@ def keys_as_options(*sections: str, renamed: Mapping[str, str] | None = None) ->
         for key, field in reversed(fields.items()):
             note = f" ({owners[key][0]} only)" if len(owners[key]) < len(sections) else ""
             flag = (renamed or {}).get(key, f"--{key.replace('_', '-')}")
-            decorated = _option(flag, key, field, f"{field.description}{note}")(decorated)
+            decorated = _option(flag, key, field, f"{field.description}{note}", kind)(decorated)
         return decorated
 
     return decorate
@@ -68,7 +79,9 @@ def client_options(
     def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:
         return function(*args, config=load_client(config_file, flags, has_login=has_login), **kwargs)
 
-    return config_file_option(keys_as_options("client", renamed=renamed)(resolved))
+    return config_file_option(
+        keys_as_options("client", renamed=renamed, kind=ConnectionOption)(resolved), ConnectionOption
+    )
 
 
 def local_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -76,12 +89,11 @@ def local_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return client_options(function, has_login=False)
 
 
-def config_file_option(function: Callable[..., Any]) -> Callable[..., Any]:
+def config_file_option(function: Callable[..., Any], kind: type[click.Option] = click.Option) -> Callable[..., Any]:
     """Add the option `--config FILE`."""
     file = click.Path(dir_okay=False, path_type=Path)
-    return click.option("--config", "config_file", type=file, metavar="FILE", help="Configuration file (YAML).")(
-        function
-    )
+    text = "Configuration file (YAML)."
+    return click.option("--config", "config_file", cls=kind, type=file, metavar="FILE", help=text)(function)
 
 
 def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bool = True) -> Config[ClientConfig]:
@@ -107,13 +119,13 @@ def logins_file() -> Path:
     return user_config_file().with_name("logins.json")
 
 
-def _option(flag: str, key: str, field: Any, description: str) -> Decorator:
+def _option(flag: str, key: str, field: Any, description: str, cls: type[click.Option]) -> Decorator:
     if field.annotation is bool:
-        return click.option(f"{flag}/--no-{flag[2:]}", key, default=None, help=description)
+        return click.option(f"{flag}/--no-{flag[2:]}", key, cls=cls, default=None, help=description)
     choices = typing.get_args(field.annotation) if typing.get_origin(field.annotation) is typing.Literal else ()
     kind = click.Choice(choices) if choices else None
     metavar = None if choices else "VALUE"
-    return click.option(flag, key, type=kind, default=None, metavar=metavar, help=description)
+    return click.option(flag, key, cls=cls, type=kind, default=None, metavar=metavar, help=description)
 
 
 def duration_option(flag: str, name: str, text: str) -> Decorator:

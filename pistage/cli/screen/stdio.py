@@ -51,6 +51,19 @@ def format_option(*formats: str) -> Callable[[Callable[..., Any]], Callable[...,
     return decorate
 
 
+def result_option(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add `-o` and `--json` to a command that prints one value; see `print_result`."""
+    return format_option("table", "json", "yaml")(function)
+
+
+def print_result(value: Any, *, fmt: str, text: str | None = None) -> None:
+    """Print the result of a command: `value` as JSON or YAML, else `text` if there is one."""
+    if fmt != "table":
+        print_value(value, fmt=fmt)
+    elif text is not None:
+        terminal.echo(text)
+
+
 def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str, name: str = "id") -> None:
     """Print a list. `columns` maps headings to functions that make a cell; `name` is the key for `-o name`.
 

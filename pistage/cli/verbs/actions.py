@@ -136,10 +136,12 @@ async def show_schema(client: Client, *, name: str, fmt: str) -> None:
 @click.option(
     "--force", is_flag=True, help="Remove it even if schedules, webhooks, `after` definitions or other actions use it."
 )
+@stdio.result_option
 @connected(may_found=True)
-async def remove_actions(client: Client, *, names: tuple[str, ...], force: bool) -> None:
+async def remove_actions(client: Client, *, names: tuple[str, ...], force: bool, fmt: str = "table") -> None:
     for name in names:
         stdio.say_removed(name, await client.delete_action(name, is_forced=force))
+    stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 
 def _confirmed(action: dict[str, Any]) -> str:

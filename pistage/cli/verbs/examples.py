@@ -11,7 +11,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.local.tree_paths import DIRECTORY, top_above
 from pistage.cli.root import CommandGroup
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
 from pistage.predefined import example, examples
 
@@ -85,8 +85,11 @@ def list_examples(fmt: str) -> None:
 
 @example_verb.command("show", help="Print an example.")
 @click.argument("name", shell_complete=completion.complete_example)
-def show_example(name: str) -> None:
-    terminal.echo(example(name).text, nl=False)
+@stdio.result_option
+def show_example(name: str, fmt: str = "table") -> None:
+    one = example(name)
+    shown = {"name": one.name, "file": one.file, "about": one.about, "text": one.text}
+    stdio.print_result(shown, fmt=fmt, text=one.text.removesuffix("\n"))
 
 
 @example_verb.command(
@@ -99,11 +102,13 @@ def show_example(name: str) -> None:
 )
 @click.argument("name", shell_complete=completion.complete_example)
 @click.argument("file", type=click.Path(path_type=Path), required=False, metavar="[FILE]")
-def copy_example(name: str, file: Path | None) -> None:
+@stdio.result_option
+def copy_example(name: str, file: Path | None, fmt: str = "table") -> None:
     chosen = example(name)
     target = Path(chosen.file) if file is None else file / chosen.file if file.is_dir() else file
     _write(target, chosen.text, otherwise=f"name another file: pistage example copy {chosen.name} FILE")
     stdio.say(f"wrote {_quoted(target)}; to run it: pistage run {_quoted(target)}")
+    stdio.print_result({"name": chosen.name, "file": str(target)}, fmt=fmt)
 
 
 def _make_directory(directory: Path) -> None:

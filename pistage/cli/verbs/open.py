@@ -11,7 +11,7 @@ import click
 from pistage.cli import references
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.calls import quoted
 from pistage.config.client import ClientConfig
@@ -29,11 +29,12 @@ from pistage.errors import Code, PistageError
 )
 @click.argument("what", metavar="[RUN[/TASK]]", required=False)
 @click.option("--browser/--no-browser", "has_browser", default=None, help="Start a browser, or only print the address.")
+@stdio.result_option
 @options.client_options
-def open_verb(*, what: str | None, has_browser: bool | None, config: Config[ClientConfig]) -> None:
+def open_verb(*, what: str | None, has_browser: bool | None, config: Config[ClientConfig], fmt: str = "table") -> None:
     project = config.settings.project
     url = ask(config, lambda client: _make_link(client, what, project), lasting="the console needs a master")
-    terminal.echo(url)
+    stdio.print_result({"url": url}, fmt=fmt, text=url)
     if is_unknown_to_browsers(url, config.settings.tls_ca):
         stdio.say(
             "if the browser warns of the certificate: it is the cluster's own; `tls_cert` of the masters names another"
@@ -48,7 +49,7 @@ def open_verb(*, what: str | None, has_browser: bool | None, config: Config[Clie
 async def _make_link(client: Client, what: str | None, project: str | None) -> str:
     path = ""
     if what is not None:
-        run, task = await references.find_task(client, what)
+        run, task = await references.find_task(client, what, is_reading=True)
         path = f"/runs/{run['id']}" + (f"?task={quoted(task)}" if task else "")
     if project is not None:
         path = f"{path or '/'}{'&' if '?' in path else '?'}project={quoted(project)}"

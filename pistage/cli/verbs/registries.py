@@ -57,8 +57,11 @@ def _users(login: Any) -> str:
 @click.argument("host")
 @click.option("-u", "--username", metavar="USER", help="The user; asked for by default.")
 @click.option("--untrusted", is_flag=True, help="Runs that are marked untrusted pull with it, too.")
+@stdio.result_option
 @options.client_options
-def log_in(*, host: str, username: str | None, untrusted: bool, config: Config[ClientConfig]) -> None:
+def log_in(
+    *, host: str, username: str | None, untrusted: bool, config: Config[ClientConfig], fmt: str = "table"
+) -> None:
     host = registry_host(host)
     if username is None:
         username = _asked_username(host)
@@ -66,6 +69,7 @@ def log_in(*, host: str, username: str | None, untrusted: bool, config: Config[C
     body = {"username": username, "password": _password(username, host), "untrusted": untrusted}
     login = ask(config, lambda client: client.put_registry(host, body), may_found=True)
     stdio.say(f"{login['name']}: images are pulled as {login['username'] or username}, for {_users(login)}")
+    stdio.print_result(login, fmt=fmt)
 
 
 def _asked_username(host: str) -> str:
@@ -92,8 +96,9 @@ def _password(username: str, host: str) -> str:
 
 @registry_verb.command("logout", help="Forget logins of registries. Images that agents have pulled stay there.")
 @click.argument("hosts", nargs=-1, required=True)
+@stdio.result_option
 @options.client_options
-def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig]) -> None:
+def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig], fmt: str = "table") -> None:
     registries = [registry_host(host) for host in hosts]
 
     async def remove(client: Client) -> None:
@@ -102,3 +107,4 @@ def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig]) -> None:
             stdio.say(f"{registry}: its login is forgotten")
 
     ask(config, remove)
+    stdio.print_result({"removed": registries}, fmt=fmt)

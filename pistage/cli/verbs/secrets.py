@@ -110,6 +110,7 @@ def _users(secret: Any) -> str:
 )
 @click.option("--no-approval", is_flag=True, help="Forget whose approval it demands.")
 @click.option("--untrusted/--no-untrusted", default=None, help="Whether runs that are marked untrusted get it.")
+@stdio.result_option
 @options.client_options
 def set_secret(
     *,
@@ -123,6 +124,7 @@ def set_secret(
     approved_by: tuple[str, ...] = (),
     no_approval: bool = False,
     config: Config[ClientConfig],
+    fmt: str = "table",
     **of_repositories: Any,
 ) -> None:
     if everywhere and (actions or agents):
@@ -153,6 +155,7 @@ def set_secret(
         stdio.say(f"note: it is shorter than {least} characters, so it is not masked in output", fg="yellow")
     if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
         stdio.say("note: it has blanks or empty lines around it, which steps get, too", fg="yellow")
+    stdio.print_result(secret, fmt=fmt)
 
 
 def _rule_of_repositories(
@@ -203,11 +206,13 @@ def _prompted(name: str) -> str:
 
 @secret_verb.command("rm", help="Remove secrets. Steps that ask for them fail from then on.")
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_secret)
+@stdio.result_option
 @connected()
-async def remove_secrets(client: Client, *, names: tuple[str, ...]) -> None:
+async def remove_secrets(client: Client, *, names: tuple[str, ...], fmt: str = "table") -> None:
     for name in names:
         await client.delete_secret(name)
         stdio.say(f"{name}: removed")
+    stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 
 @secret_verb.command(
@@ -217,7 +222,9 @@ async def remove_secrets(client: Client, *, names: tuple[str, ...]) -> None:
     They get a new data key, which is encrypted by the first key in the masters' cluster_key_file.
     """,
 )
+@stdio.result_option
 @connected()
-async def rotate_key(client: Client) -> None:
+async def rotate_key(client: Client, fmt: str = "table") -> None:
     count = await client.rotate_secret_key()
     stdio.say(f"{count} secrets are encrypted with a new key")
+    stdio.print_result({"secrets": count}, fmt=fmt)

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from pistage.cli.root import VERBS, execute, main
+from pistage.cli.arguments.options import ConnectionOption
+from pistage.cli.root import CONNECTION_OPTIONS, VERBS, declared, execute, main
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 HEAVY = {"aiohttp", "msgspec", "rich", "yaml", "asyncio", "msgpack", "jinja2", "pistage.config", "pistage.client"}
@@ -111,4 +112,19 @@ def test_help_is_a_verb_too(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith("Usage: pistage ps")
     assert execute(["help", "help"]) == 0
     told = capsys.readouterr().out
-    assert "pistage help VERB" in told and "Inspect runs" in told
+    assert "pistage help COMMAND" in told and "Inspect runs" in told
+
+
+def test_the_overview_begins_with_the_commands_of_a_first_day(capsys: pytest.CaptureFixture[str]) -> None:
+    assert execute(["--help"]) == 0
+    title, *rows = capsys.readouterr().out.split("\n\n")[3].splitlines()
+    assert title == "Get started:"
+    assert [row.split()[0] for row in rows] == ["init", "run", "ps", "logs", "dev", "open"]
+
+
+def test_connection_options_are_explained_once(capsys: pytest.CaptureFixture[str]) -> None:
+    taken = {one.opts[0] for one in declared("ps").params if isinstance(one, ConnectionOption)}
+    assert taken == {option.split()[0] for option in CONNECTION_OPTIONS}
+    assert execute(["schedule", "pause", "--help"]) == 0
+    told = capsys.readouterr().out
+    assert "Connection options; see `pistage --help`" in told and "--token-file" not in told

@@ -22,9 +22,12 @@ if TYPE_CHECKING:
 
 
 def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence[UserDependent]]]) -> options.Decorator:
-    """Make a verb of `async def remove(client, name, heir)`. It is called for each of `names`, after a preview."""
+    """Make a verb of `async def remove(client, name, heir)`. It is called for each of `names`, after a preview.
 
-    def decorate(remove: Callable[..., Awaitable[None]]) -> Callable[..., Any]:
+    `remove` returns what the heir has got.
+    """
+
+    def decorate(remove: Callable[..., Awaitable[Sequence[UserDependent]]]) -> Callable[..., Any]:
         @click.option(
             "--transfer-to",
             "heir",
@@ -34,15 +37,27 @@ def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence
         )
         @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only list what would stop.")
         @click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask on a terminal.")
+        @stdio.result_option
         @options.client_options
         @functools.wraps(remove)
-        def verb(*, names: tuple[str, ...], heir: str | None, config: Config[ClientConfig], **flags: bool) -> None:
+        def verb(
+            *, names: tuple[str, ...], heir: str | None, fmt: str, config: Config[ClientConfig], **flags: bool
+        ) -> None:
+            result: dict[str, list[Any]] = {"removed": [], "dependents": [], "transferred": []}
+
             async def remove_all(client: Client) -> None:
                 for name in names:
-                    if await _announce(name, fetch_dependents(client, name), heir, **flags):
-                        await remove(client, name, heir)
+                    result["dependents"] += await _announce(name, fetch_dependents(client, name), heir, **flags)
+                    if not flags["is_dry_run"]:
+                        transferred = await remove(client, name, heir)
+                        result["removed"].append(name)
+                        result["transferred"] += transferred
+                        print_renewed(transferred, fmt=fmt)
 
-            ask(config, remove_all)
+            try:
+                ask(config, remove_all)
+            finally:  # also after an error: new secrets cannot be fetched again
+                stdio.print_result(result, fmt=fmt)
 
         return verb
 
@@ -51,14 +66,14 @@ def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence
 
 async def _announce(
     name: str, fetching: Awaitable[Sequence[UserDependent]], heir: str | None, *, is_dry_run: bool, is_sure: bool
-) -> bool:
-    """List what depends on a user, and return whether to go on. PistageError if a person at a terminal says no."""
+) -> Sequence[UserDependent]:
+    """List and return what depends on a user. PistageError if a person at a terminal says no."""
     try:
         dependents = await fetching
     except PistageError as error:
         if error.code is not Code.NOT_FOUND or is_dry_run or heir is not None:
             raise
-        return True  # older masters have no such list, and for a wrong name the removal has the error
+        return []  # older masters have no such list, and for a wrong name the removal has the error
     for one in dependents:
         fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
         stdio.say(f"{name}: {_described(one)} {fate}", fg="yellow")
@@ -70,13 +85,13 @@ async def _announce(
             stdio.say(f"only the removal checks that {heir} is a user who has the roles for this")
     elif dependents and not is_sure and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
         raise PistageError(Code.CONFLICT, f"{name} was not removed")
-    return not is_dry_run
+    return dependents
 
 
-def print_renewed(transferred: Sequence[UserDependent]) -> None:
+def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -> None:
     """Print the new credentials. PistageError, afterwards, if something has got none."""
     for one in transferred:
-        if "secret" in one:
+        if "secret" in one and fmt == "table":
             stdio.say(f"{_described(one)} has a new secret, which is not shown again:")
             terminal.echo(terminal.one_line(f"{one['kind']} {one['project'] or '-'} {one['name']} {one['secret']}"))
     if failed := [f"{_described(one)}: {one['problem']}" for one in transferred if "problem" in one]:

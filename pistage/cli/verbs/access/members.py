@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
 import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
-from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
+from pistage.cli.verbs.access.departures import for_each_leaver
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+
+if TYPE_CHECKING:
+    from pistage.api_types.access import UserDependent
 
 member_verb = CommandGroup("member", help="Give, list and take away roles in a project.")
 
@@ -27,12 +33,14 @@ member_verb = CommandGroup("member", help="Give, list and take away roles in a p
 )
 @click.argument("name", shell_complete=completion.complete_user)
 @click.option("--role", type=ROLE_CHOICE, required=True, help="What they may do.")
+@stdio.result_option
 @options.client_options
-def add_member(*, name: str, role: str, config: Config[ClientConfig]) -> None:
+def add_member(*, name: str, role: str, config: Config[ClientConfig], fmt: str = "table") -> None:
     member = ask(config, lambda client: client.put_member(name, role))
     stdio.say(f"{name}: {member['role']} of {member['project']}")
     if member["is_operator"]:
         stdio.say(f"{name} is an operator, and may do everything whatever the role", fg="yellow")
+    stdio.print_result(member, fmt=fmt)
 
 
 @member_verb.command("ls", help="List the members of the project. Operators need not be members.")
@@ -57,12 +65,13 @@ def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_member)
 @for_each_leaver(Client.fetch_member_dependents)
-async def remove_members(client: Client, name: str, heir: str | None) -> None:
+async def remove_members(client: Client, name: str, heir: str | None) -> Sequence[UserDependent]:
     if heir is not None:
         transferred = await client.transfer_member(name, heir)
         stdio.say(f"{name}: the role that was given by hand is removed")
-        print_renewed(transferred)
-    elif left := await client.remove_member(name):
+        return transferred
+    if left := await client.remove_member(name):
         stdio.say(f"{name}: still {left['role']}, by a group of single sign-on", fg="yellow")
     else:
-        stdio.say(f"{name}: no member any more")
+        stdio.say(f"{name}: removed from the project")
+    return []

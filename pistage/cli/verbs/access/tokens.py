@@ -11,7 +11,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
 from pistage.cli.root import CommandGroup
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import stdio
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -42,6 +42,7 @@ token_verb = CommandGroup("token", aliases={"revoke": "rm"}, help="Make, list an
 @options.duration_option("--expires", "age_s", "How long it is valid, such as 12h or 30d; 90d by default.")
 @click.option("--name", default="", metavar="TEXT", help="What it is for; `pistage token ls` shows it.")
 @click.option("--all-projects", "is_for_all", is_flag=True, help="For every project in which its user has a role.")
+@stdio.result_option
 @options.client_options
 def create_token(
     *,
@@ -51,6 +52,7 @@ def create_token(
     name: str,
     is_for_all: bool,
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     if age_s is not None and not 1 <= age_s <= limits.TOKEN_S_MAX:
         raise PistageError(Code.USAGE, f"--expires: expected 1s to {limits.TOKEN_S_MAX // _DAY_S}d")
@@ -63,7 +65,7 @@ def create_token(
             user=user, project=project, is_for_all_projects=is_for_all, role=role, age_s=age_s, name=name
         ),
     )
-    terminal.echo(made["token"])
+    stdio.print_result(made, fmt=fmt, text=made["token"])
     _describe(made)
 
 
@@ -101,14 +103,18 @@ def list_tokens(*, user: str | None, fmt: str, config: Config[ClientConfig]) -> 
 )
 @click.argument("token_ids", metavar="IDS", nargs=-1, required=True)
 @click.option("--end-joins", "ends_joins", is_flag=True, help="With `cluster`: new agents need a join token, too.")
+@stdio.result_option
 @options.client_options
-def revoke_tokens(*, token_ids: tuple[str, ...], config: Config[ClientConfig], ends_joins: bool = False) -> None:
+def revoke_tokens(
+    *, token_ids: tuple[str, ...], config: Config[ClientConfig], ends_joins: bool = False, fmt: str = "table"
+) -> None:
     async def revoke(client: Client) -> None:
         for token_id in token_ids:
             await client.revoke_token(token_id, ends_joins=ends_joins)
             stdio.say(f"{token_id}: revoked")
 
     ask(config, revoke)
+    stdio.print_result({"removed": list(token_ids)}, fmt=fmt)
 
 
 def _describe(made: NewToken) -> None:

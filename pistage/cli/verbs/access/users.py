@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -10,7 +11,7 @@ from pistage.cli import completion
 from pistage.cli.arguments import moments, options
 from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
-from pistage.cli.verbs.access.departures import for_each_leaver, print_renewed
+from pistage.cli.verbs.access.departures import for_each_leaver
 from pistage.cli.verbs.access.requests import ask
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -20,6 +21,7 @@ from pistage.errors import Code, PistageError
 from pistage.files import read_text
 
 if TYPE_CHECKING:
+    from pistage.api_types.access import UserDependent
     from pistage.api_types.cluster import LoginLink
 
 _LASTING: Final = "an invitation needs a master"
@@ -44,6 +46,7 @@ user_verb = CommandGroup("user", help="Add, list and remove people and service a
 @click.option("--service", "is_service", is_flag=True, help="An account for programs: it has tokens, and no login.")
 @click.option("--sso", "subject", metavar="SUBJECT", help="A person whom the provider of single sign-on knows by this.")
 @click.option("--password-file", metavar="FILE", help="Set this password instead of inviting; - is standard input.")
+@stdio.result_option
 @options.client_options
 def add_user(
     *,
@@ -53,6 +56,7 @@ def add_user(
     subject: str | None,
     password_file: str | None,
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     refuse_bad_user_name(name)
     if is_service and password_file is not None:
@@ -63,11 +67,13 @@ def add_user(
     is_invited = password is None and subject is None and not is_service
 
     async def add(client: Client) -> None:
-        await client.add_user(name, is_service=is_service, is_operator=is_operator, password=password, subject=subject)
+        user = await client.add_user(
+            name, is_service=is_service, is_operator=is_operator, password=password, subject=subject
+        )
         role = " as an operator" if is_operator else f"; to give a role: pistage member add {name} --role ROLE"
         stdio.say(f"{name}: added{role}")
-        if is_invited:
-            _print_invitation(name, await client.invite_user(name))
+        link = await client.invite_user(name) if is_invited else None
+        stdio.print_result({**user, "invitation": link}, fmt=fmt, text=None if link is None else _announced(name, link))
 
     ask(config, add, lasting=_LASTING if is_invited else "")
 
@@ -80,9 +86,11 @@ def add_user(
     """,
 )
 @click.argument("name", shell_complete=completion.complete_user)
+@stdio.result_option
 @options.client_options
-def invite_user(*, name: str, config: Config[ClientConfig]) -> None:
-    _print_invitation(name, ask(config, lambda client: client.invite_user(name), lasting=_LASTING))
+def invite_user(*, name: str, config: Config[ClientConfig], fmt: str = "table") -> None:
+    link = ask(config, lambda client: client.invite_user(name), lasting=_LASTING)
+    stdio.print_result(link, fmt=fmt, text=_announced(name, link))
 
 
 @user_verb.command("ls", help="List users with their roles and linked accounts.")
@@ -103,12 +111,14 @@ def list_users(*, fmt: str, config: Config[ClientConfig]) -> None:
 @user_verb.command("set", help="Make a user an operator, or take that away.")
 @click.argument("name", shell_complete=completion.complete_user)
 @click.option("--operator/--no-operator", "is_operator", default=None, help="Whether they may do everything.")
+@stdio.result_option
 @options.client_options
-def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig]) -> None:
+def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig], fmt: str = "table") -> None:
     if is_operator is None:
         raise PistageError(Code.USAGE, "nothing to set", hint="give --operator or --no-operator")
     user = ask(config, lambda client: client.set_operator(name, is_operator=is_operator))
     stdio.say(f"{name}: {_roles(user)}")
+    stdio.print_result(user, fmt=fmt)
 
 
 @user_verb.command(
@@ -121,11 +131,13 @@ def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig
 )
 @click.argument("name", shell_complete=completion.complete_user)
 @click.argument("new_name")
+@stdio.result_option
 @options.client_options
-def rename_user(*, name: str, new_name: str, config: Config[ClientConfig]) -> None:
+def rename_user(*, name: str, new_name: str, config: Config[ClientConfig], fmt: str = "table") -> None:
     refuse_bad_user_name(new_name)
-    ask(config, lambda client: client.rename_user(name, new_name))
+    user = ask(config, lambda client: client.rename_user(name, new_name))
     stdio.say(f"{name}: renamed to {new_name}")
+    stdio.print_result(user, fmt=fmt)
 
 
 @user_verb.command(
@@ -141,9 +153,12 @@ def rename_user(*, name: str, new_name: str, config: Config[ClientConfig]) -> No
 @_ID
 @_LOGIN
 @_SSO
+@stdio.result_option
 @options.client_options
-def link_account(*, name: str, config: Config[ClientConfig], **account: str) -> None:
-    stdio.say(f"{name}: {_accounts(ask(config, lambda client: client.link_account(name, **account)))}")
+def link_account(*, name: str, config: Config[ClientConfig], fmt: str = "table", **account: str) -> None:
+    user = ask(config, lambda client: client.link_account(name, **account))
+    stdio.say(f"{name}: {_accounts(user)}")
+    stdio.print_result(user, fmt=fmt)
 
 
 @user_verb.command(
@@ -158,10 +173,12 @@ def link_account(*, name: str, config: Config[ClientConfig], **account: str) -> 
 @_ID
 @_LOGIN
 @_SSO
+@stdio.result_option
 @options.client_options
-def unlink_account(*, name: str, config: Config[ClientConfig], **account: str) -> None:
+def unlink_account(*, name: str, config: Config[ClientConfig], fmt: str = "table", **account: str) -> None:
     user = ask(config, lambda client: client.unlink_account(name, **account))
     stdio.say(f"{name}: {_accounts(user) or 'no linked account'}")
+    stdio.print_result(user, fmt=fmt)
 
 
 @user_verb.command(
@@ -174,20 +191,21 @@ def unlink_account(*, name: str, config: Config[ClientConfig], **account: str) -
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_user)
 @for_each_leaver(Client.fetch_user_dependents)
-async def remove_users(client: Client, name: str, heir: str | None) -> None:
+async def remove_users(client: Client, name: str, heir: str | None) -> Sequence[UserDependent]:
     if heir is None:
         await client.remove_user(name)
     transferred = [] if heir is None else await client.transfer_user(name, heir)
     stdio.say(f"{name}: removed")
-    print_renewed(transferred)
+    return transferred
 
 
-def _print_invitation(name: str, link: LoginLink) -> None:
+def _announced(name: str, link: LoginLink) -> str:
+    """Say how to use an invitation; returns its URL."""
     if link["expires_at"] is None:
         stdio.say("this cluster has no token, so nobody needs to log in")
     else:
         stdio.say(f"give this link to {name} alone; it works once, until {moments.second_of(link['expires_at'])}")
-    terminal.echo(terminal.one_line(link["url"]))
+    return terminal.one_line(link["url"])
 
 
 def _kind(user: Any) -> str:

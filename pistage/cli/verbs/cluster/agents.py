@@ -14,7 +14,7 @@ from pistage.cli import completion, group_status
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
 from pistage.cli.root import CommandGroup
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -81,9 +81,16 @@ async def show_agent(client: Client, *, name: str, fmt: str) -> None:
 )
 @click.option("--wait", "is_waiting", is_flag=True, help="Wait until the agent is idle.")
 @options.duration_option("--timeout", "timeout_s", "With --wait: stop waiting after this time.")
+@stdio.result_option
 @options.client_options
 def drain_agent(
-    *, name: str, deadline_s: float | None, is_waiting: bool, timeout_s: float | None, config: Config[ClientConfig]
+    *,
+    name: str,
+    deadline_s: float | None,
+    is_waiting: bool,
+    timeout_s: float | None,
+    config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     if timeout_s is not None and not is_waiting:
         raise click.UsageError("--timeout needs --wait")
@@ -96,6 +103,7 @@ def drain_agent(
         if is_waiting:
             await _until_idle(client, agent, timeout_s)
             stdio.say(f"{agent['name']}: is idle")
+        await _print_changed(client, agent, fmt)
 
     ask(config, drain)
 
@@ -124,11 +132,13 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
 
 @agent_verb.command("resume", help="Let a drained agent take work again.")
 @click.argument("name", shell_complete=completion.complete_agent)
+@stdio.result_option
 @connected()
-async def resume_agent(client: Client, *, name: str) -> None:
+async def resume_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.resume_agent(agent["id"])
     stdio.say(f"{agent['name']}: takes work again")
+    await _print_changed(client, agent, fmt)
 
 
 @agent_verb.command(
@@ -141,8 +151,11 @@ async def resume_agent(client: Client, *, name: str) -> None:
 @click.argument("name", shell_complete=completion.complete_agent)
 @click.argument("projects", metavar="[PROJECT…]", nargs=-1, shell_complete=completion.complete_project)
 @click.option("--shared", "is_shared", is_flag=True, help="Share it again.")
+@stdio.result_option
 @options.client_options
-def assign_agent(*, name: str, projects: Sequence[str], is_shared: bool, config: Config[ClientConfig]) -> None:
+def assign_agent(
+    *, name: str, projects: Sequence[str], is_shared: bool, config: Config[ClientConfig], fmt: str = "table"
+) -> None:
     if is_shared == bool(projects):
         raise click.UsageError("give either projects or --shared")
 
@@ -152,6 +165,7 @@ def assign_agent(*, name: str, projects: Sequence[str], is_shared: bool, config:
 
     agent = ask(config, assign)
     stdio.say(f"{agent['name']}: {'is shared' if is_shared else f'takes only tasks of {projects_of(agent)}'}")
+    stdio.print_result(agent, fmt=fmt)
 
 
 @agent_verb.command(
@@ -165,14 +179,16 @@ def assign_agent(*, name: str, projects: Sequence[str], is_shared: bool, config:
 @click.option(
     "--force", "is_forced", is_flag=True, help="Remove it even if it is connected or busy, and give up its work."
 )
+@stdio.result_option
 @connected()
-async def remove_agent(client: Client, *, name: str, is_forced: bool) -> None:
+async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str = "table") -> None:
     agent = await _find(client, name)
     removed = await client.remove_agent(agent["id"], is_forced=is_forced)
     lost = len(removed["attempts_lost"])
     stdio.say(f"{removed['name']}: removed{f', {_tasks(lost)} given up' if lost else ''}")
     if removed["was_connected"]:
         stdio.say("it was connected: stop it, or it registers again", fg="yellow")
+    stdio.print_result(removed, fmt=fmt)
 
 
 @agent_verb.command(
@@ -201,6 +217,7 @@ async def remove_agent(client: Client, *, name: str, is_forced: bool) -> None:
     shell_complete=completion.complete_project,
     help="A project to which its agents are given; repeatable.",
 )
+@stdio.result_option
 @options.client_options
 def make_token(
     *,
@@ -210,6 +227,7 @@ def make_token(
     labels: Sequence[str] = (),
     projects: Sequence[str] = (),
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     pairs = (label.partition("=") for label in labels)
     granted = {key.strip(): value.strip() if equals else "true" for key, equals, value in pairs}
@@ -219,7 +237,7 @@ def make_token(
             agents=agents, age_s=age_s, name=name, labels=granted, projects=projects
         ),
     )
-    terminal.echo(made["line"])
+    stdio.print_result(made, fmt=fmt, text=made["line"])
     who = "one agent" if agents == 1 else f"{agents} agents"
     stdio.say(f"for {who}, until {made['expires_at']}")
 
@@ -232,11 +250,20 @@ def make_token(
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
+@stdio.result_option
 @connected()
-async def revoke_agent(client: Client, *, name: str) -> None:
+async def revoke_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.revoke_agent(agent["id"])
     stdio.say(f"{agent['name']}: revoked; the join token with which it joined is invalid")
+    stdio.print_result({"removed": [agent["id"]]}, fmt=fmt)
+
+
+async def _print_changed(client: Client, agent: Agent, fmt: str) -> None:
+    """Print an agent as it is after a change, if data is asked for; as it was, if it is gone."""
+    if fmt != "table":
+        agents: list[Agent] = (await client.fetch_agents())["items"]
+        stdio.print_value(next((one for one in agents if one["id"] == agent["id"]), agent), fmt=fmt)
 
 
 async def _find(client: Client, name: str) -> Agent:

@@ -45,12 +45,14 @@ async def list_invitations(client: Client, *, with_ended: bool, fmt: str) -> Non
 )
 @click.argument("invitation_id", metavar="ID")
 @click.option("--with-agents", is_flag=True, help="Also revoke the agents that joined with it.")
+@stdio.result_option
 @connected()
-async def revoke_invitation(client: Client, *, invitation_id: str, with_agents: bool) -> None:
+async def revoke_invitation(client: Client, *, invitation_id: str, with_agents: bool, fmt: str = "table") -> None:
     answer = await client.revoke_invitation(invitation_id, with_agents=with_agents)
     count = len(answer["revoked"])
     agents = f"{count} agent{'s' * (count != 1)} revoked" if with_agents else "agents that joined with it stay"
     stdio.say(f"{invitation_id}: revoked; {agents}")
+    stdio.print_result(answer, fmt=fmt)
 
 
 def _until(invitation: Any) -> str:

@@ -62,10 +62,12 @@ async def cluster_status(client: Client, *, fmt: str) -> None:
 
 @cluster_verb.command("transfer", help="Transfer leadership to MASTER, or to the most advanced master.")
 @click.argument("master", default="")
+@stdio.result_option
 @connected()
-async def transfer(client: Client, *, master: str) -> None:
+async def transfer(client: Client, *, master: str, fmt: str = "table") -> None:
     leads = await client.transfer_leadership(master)
     stdio.say(f"master {leads['leader']} at {leads['leader_url']} leads")
+    stdio.print_result(leads, fmt=fmt)
 
 
 @cluster_verb.command(
@@ -76,12 +78,14 @@ async def transfer(client: Client, *, master: str) -> None:
     """,
 )
 @click.argument("master")
+@stdio.result_option
 @connected()
-async def remove(client: Client, *, master: str) -> None:
+async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
     answer = await client.remove_master(master)
     gone, left = answer["removed"], sum(one["is_voter"] for one in answer["masters"])
     stdio.say(f"master {gone['id']} at {gone['url'] or 'an unknown address'} is removed; voters left: {left}")
     stdio.say("stop it if it runs; `pistage cluster join` on its machine adds it again as a new member")
+    stdio.print_result(answer, fmt=fmt)
 
 
 @cluster_verb.command(
@@ -93,8 +97,9 @@ async def remove(client: Client, *, master: str) -> None:
     """,
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@stdio.result_option
 @options.client_options
-def backup(*, directory: Path, config: Config[ClientConfig]) -> None:
+def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table") -> None:
     from pistage.master.backup.taking import take_backup
 
     async def take(client: Client) -> tuple[TakenBackup, list[str]]:
@@ -110,8 +115,10 @@ def backup(*, directory: Path, config: Config[ClientConfig]) -> None:
     if not directory.absolute().parent.is_dir():
         raise PistageError(Code.USAGE, f"there is no directory {directory.absolute().parent}")
     taken, keys = ask(config, take)
-    for one in taken.unreadable:
-        terminal.echo(terminal.one_line(f"cannot read {one}"))
+    counts = {"runs": taken.runs, "artifacts": taken.artifacts, "fetched_bytes": taken.fetched_bytes}
+    result = {"path": str(taken.path), **counts, "unreadable": list(map(str, taken.unreadable)), "cluster_keys": keys}
+    unreadable = "\n".join(terminal.one_line(f"cannot read {one}") for one in taken.unreadable)
+    stdio.print_result(result, fmt=fmt, text=unreadable or None)
     holds = f"the state, the output of {taken.runs} runs, {taken.artifacts} artifacts"
     stdio.say(f"{taken.path}: {holds}; {stdio.size(taken.fetched_bytes)} were fetched")
     _print_keys(keys)
@@ -131,12 +138,14 @@ def backup(*, directory: Path, config: Config[ClientConfig]) -> None:
     pinned since the backup first.
     """,
 )
+@stdio.result_option
 @connected()
-async def confirm(client: Client) -> None:
+async def confirm(client: Client, fmt: str = "table") -> None:
     from pistage.client.backup import BackupCalls
 
     is_confirmed = await BackupCalls(client).confirm_restore()
     stdio.say("confirmed: what is old is deleted again" if is_confirmed else "there is no restore to confirm")
+    stdio.print_result({"is_confirmed": is_confirmed}, fmt=fmt)
 
 
 @cluster_verb.command(
@@ -153,8 +162,9 @@ async def confirm(client: Client) -> None:
     is_flag=True,
     help="Save the state of the master that answers, even if it is behind; works without a leader.",
 )
+@stdio.result_option
 @options.client_options
-def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig]) -> None:
+def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig], fmt: str = "table") -> None:
     async def save(client: Client) -> tuple[int, list[str]]:
         size = await client.save_snapshot(file, is_stale=stale)
         return size, (await client.fetch_cluster()).get("cluster_keys") or []
@@ -164,6 +174,7 @@ def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig]) -> None:
     size, keys = ask(config, save)
     stdio.say(f"{file}: {stdio.size(size)}")
     _print_keys(keys)
+    stdio.print_result({"file": str(file), "size": size, "cluster_keys": keys}, fmt=fmt)
 
 
 def _print_keys(keys: list[str]) -> None:
@@ -203,7 +214,8 @@ def init(*, directory: Path, masters: tuple[str, ...]) -> None:
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option("--replace", is_flag=True, help="Put a new key before the one that FILE has.")
-def make_key(*, file: Path, replace: bool) -> None:
+@stdio.result_option
+def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
     from pistage.master.secrets import cluster_key
 
     key = cluster_key.replace_key(file) if replace else cluster_key.make_key_file(file)
@@ -212,6 +224,7 @@ def make_key(*, file: Path, replace: bool) -> None:
         stdio.say("copy it to every master and start them again in turn; then run `pistage secret rotate-key`")
         stdio.say(f"with TLS, set tls_ca of agents and commands to what `pistage cluster authority {file}` prints")
         stdio.say("after that, remove its second line on every master, and start them again in turn")
+    stdio.print_result({"file": str(file), "fingerprint": key.fingerprint}, fmt=fmt)
 
 
 # --- offline, on the machine of a stopped master -----------------------------------------------------------------
@@ -246,7 +259,8 @@ def _authorities(settings: MasterConfig) -> str:
 )
 @click.argument("file", type=click.Path(dir_okay=False, exists=True, path_type=Path))
 @click.option("--pem", "is_pem", is_flag=True, help="As PEM, which curl, Prometheus and browsers read.")
-def print_authority(*, file: Path, is_pem: bool) -> None:
+@stdio.result_option
+def print_authority(*, file: Path, is_pem: bool, fmt: str = "table") -> None:
     from pistage.master.tls.certificates import read_authorities
 
     authorities = read_authorities(file)
@@ -255,9 +269,8 @@ def print_authority(*, file: Path, is_pem: bool) -> None:
         import ssl
 
         pem = "".join(ssl.DER_cert_to_PEM_cert(base64.b64decode(one)) for one in authorities.split())
-        terminal.echo(pem.rstrip("\n"))
-    else:
-        terminal.echo(authorities)
+        authorities = pem.rstrip("\n")
+    stdio.print_result({"authority": authorities}, fmt=fmt, text=authorities)
 
 
 @cluster_verb.command(

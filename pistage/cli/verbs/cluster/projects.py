@@ -122,13 +122,15 @@ async def list_projects(client: Client, *, fmt: str) -> None:
 @project_verb.command("add", help="Add a project. By default it is private, has no quota, and uses shared agents.")
 @click.argument("name")
 @_setting_options
+@stdio.result_option
 @connected(may_found=True)
-async def add_project(client: Client, *, name: str, **settings: int | None) -> None:
+async def add_project(client: Client, *, name: str, fmt: str = "table", **settings: int | None) -> None:
     if any(one["name"] == name for one in await client.fetch_projects()):
         hint = f"`pistage project set {shlex.quote(name)}` changes it"
         raise PistageError(Code.CONFLICT, f"project {name} exists", hint=hint)
     added = await client.put_project(name, _body_of(settings))
     stdio.say(f"{name}: added; {_describe(added)}")
+    stdio.print_result(added, fmt=fmt)
 
 
 @project_verb.command(
@@ -141,8 +143,11 @@ async def add_project(client: Client, *, name: str, **settings: int | None) -> N
 @click.argument("name", shell_complete=completion.complete_project)
 @_setting_options
 @click.option("--dry-run", "is_dry", is_flag=True, help="With --strict: only list what would stop working.")
+@stdio.result_option
 @options.client_options
-def set_project(*, name: str, config: Config[ClientConfig], is_dry: bool = False, **settings: int | None) -> int:
+def set_project(
+    *, name: str, config: Config[ClientConfig], is_dry: bool = False, fmt: str = "table", **settings: int | None
+) -> int:
     if all(value is None for value in settings.values()):
         raise click.UsageError("nothing to set: give an option such as --runs or --public")
     if is_dry and not settings.get("is_strict"):
@@ -160,10 +165,13 @@ def set_project(*, name: str, config: Config[ClientConfig], is_dry: bool = False
         for line in effects:
             stdio.say(f"  {terminal.one_line(line)}", fg="yellow")
         if is_dry:
+            stdio.print_result(strictness, fmt=fmt)
             return 0
         if effects and not strictness["is_strict"] and terminal.is_interactive() and not terminal.confirms("Go on?"):
             return 1
-    stdio.say(f"{name}: {_describe(ask(config, change, may_found=True))}")
+    project = ask(config, change, may_found=True)
+    stdio.say(f"{name}: {_describe(project)}")
+    stdio.print_result(project, fmt=fmt)
     return 0
 
 
@@ -175,10 +183,12 @@ def set_project(*, name: str, config: Config[ClientConfig], is_dry: bool = False
     is_flag=True,
     help="Also remove all that it has: runs (pinned ones too), caches, actions, triggers, secrets, members, tokens.",
 )
+@stdio.result_option
 @connected()
-async def remove_project(client: Client, *, name: str, is_purged: bool) -> None:
+async def remove_project(client: Client, *, name: str, is_purged: bool, fmt: str = "table") -> None:
     await client.remove_project(name, is_purged=is_purged)
     stdio.say(f"{name}: removed")
+    stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
 def _body_of(settings: Mapping[str, int | None]) -> dict[str, Any]:

@@ -75,6 +75,7 @@ def _limit(value: str) -> int:
     default=None,
     help="Whether untrusted runs may name it; at first not.",
 )
+@stdio.result_option
 @options.client_options
 def set_queue(
     *,
@@ -84,6 +85,7 @@ def set_queue(
     placing: str | None,
     config: Config[ClientConfig],
     allows_untrusted: bool | None = None,
+    fmt: str = "table",
 ) -> None:
     if priority is None and limit is None and placing is None and allows_untrusted is None:
         raise click.UsageError("nothing to set: give --priority, --limit, --placing or --untrusted")
@@ -103,11 +105,14 @@ def set_queue(
         "any number of runs" if queue["limit"] is None else f"{queue['limit']} run{'s' * (queue['limit'] != 1)} at once"
     )
     stdio.say(f"{queue['name']}: priority {queue['priority']}, {most}, placing {queue['placing']}")
+    stdio.print_result(queue, fmt=fmt)
 
 
 @queue_verb.command("rm", help="Reset a queue to its defaults; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_queue)
+@stdio.result_option
 @connected()
-async def remove_queue(client: Client, *, name: str) -> None:
+async def remove_queue(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_queue(name)
     stdio.say(f"{name}: reset to the defaults")
+    stdio.print_result({"removed": [name]}, fmt=fmt)

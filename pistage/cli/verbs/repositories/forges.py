@@ -65,6 +65,7 @@ def _credentials(forge: Any) -> str:
 @click.option("--app-key-file", type=FILE, help="File with the private key of that App.")
 @click.option("--clone-token-file", type=FILE, help="File with a token that can only read; agents get this one.")
 @click.option("--ca-file", type=FILE, help="File with the authority of the forge's certificate, in PEM.")
+@stdio.result_option
 @partial(options.client_options, renamed={"token_file": "--cluster-token-file"})
 def add_forge(
     *,
@@ -78,6 +79,7 @@ def add_forge(
     clone_token_file: Path | None,
     ca_file: Path | None,
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     given = [(kind, url) for kind, url in (("gitea", gitea), ("github", github), ("gitlab", gitlab)) if url is not None]
     if len(given) != 1:
@@ -100,11 +102,14 @@ def add_forge(
     stdio.say(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} takes its credentials")
     if added["is_new"]:
         stdio.say(f"add a repository: pistage repo add {name}/OWNER/REPOSITORY")
+    stdio.print_result(added, fmt=fmt)
 
 
 @forge_verb.command("rm", help="Remove a forge that has no repositories, and its credentials.")
 @click.argument("name")
+@stdio.result_option
 @connected()
-async def remove_forge(client: Client, *, name: str) -> None:
+async def remove_forge(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_forge(name)
     stdio.say(f"{name}: removed")
+    stdio.print_result({"removed": [name]}, fmt=fmt)

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
 @click.option("--username", metavar="USER", help="With --url: the user of its login.")
 @click.option("--password-file", type=FILE, help="With --url: file with the password or token; - is standard input.")
 @click.option("--ca-file", type=FILE, help="With --url: file with the authority of its certificate, in PEM.")
+@stdio.result_option
 @options.client_options
 def add_repository(
     *,
@@ -75,6 +76,7 @@ def add_repository(
     is_move: bool = False,
     branches: tuple[str, ...] = (),
     authors: tuple[str, ...] = (),
+    fmt: str = "table",
 ) -> None:
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
     marks = {"untrusted_branches": branches, "untrusted_authors": authors}
@@ -92,6 +94,7 @@ def add_repository(
 
     added, risks = ask(config, put, lasting="a repository starts runs at any time")
     stdio.say(f"repository {called}: {'added' if added['is_new'] else 'set anew'}, at {added['url']}")
+    stdio.print_result(added, fmt=fmt)
     if former := added.get("moved_from"):
         stdio.say(f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow")
     if added["hook"] is not None:
@@ -149,9 +152,11 @@ def _say_files(added: AddedRepository) -> None:
 
 @click.command("rm", help="Remove a repository and its hook, also if its forge does not answer; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_repository)
+@stdio.result_option
 @connected()
-async def remove_repository(client: Client, *, name: str) -> None:
+async def remove_repository(client: Client, *, name: str, fmt: str = "table") -> None:
     removed = await client.delete_repository(name)
     stdio.say(f"{name}: removed")
     for warning in removed["warnings"]:
         stdio.say(warning, fg="yellow")
+    stdio.print_result({"removed": [name], "warnings": removed["warnings"]}, fmt=fmt)

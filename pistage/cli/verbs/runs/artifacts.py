@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import click
 
-from pistage.cli import completion
+from pistage.cli import completion, references
 from pistage.cli.connection import connected
 from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
@@ -40,7 +40,8 @@ async def list_artifacts(client: Client, *, run: str, fmt: str) -> None:
         "STORED": stdio.age_of("stored_at"),
         "KEPT": _kept,
     }
-    items = [one | {"title": _title(one)} for one in await _artifacts(client, run)]
+    listed = partial(_artifacts, client)
+    items = [one | {"title": _title(one)} for one in await references.with_run(listed, run, is_reading=True)]
     stdio.print_items(items, columns, fmt=fmt, name="title")
 
 
@@ -63,9 +64,11 @@ async def list_artifacts(client: Client, *, run: str, fmt: str) -> None:
     default=None,
     help="Write to this directory instead of the current one.",
 )
+@click.option("--json", "is_json", is_flag=True, help="Print the downloaded artifacts as JSON.")
 @connected()
-async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path | None) -> None:
-    found = await _artifacts(client, run, artifact)
+async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path | None, is_json: bool = False) -> None:
+    run = (await references.with_run(client.fetch_run, run, is_reading=True))["id"]
+    found, downloaded = await _artifacts(client, run, artifact), []
     if not found:
         raise PistageError(Code.NOT_FOUND, "the run has no artifacts", hint="they go with the output of a run")
     for one in found:
@@ -74,20 +77,25 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
             place = place / _directory(one["task"]) / _directory(one["name"])
         saved = await client.save_artifact(run, one["task"], one["name"], place)
         stdio.say(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
+        downloaded.append(one | {"directory": str(place), "left_out": list(saved.left_out)})
         for link in saved.left_out:
             stdio.say(f"left out, since it leads elsewhere: {link}", fg="yellow")
+    if is_json:
+        stdio.print_value(downloaded, fmt="json")
 
 
 @artifact_verb.command("rm", help="Remove an artifact before its time.")
 @click.argument("run", shell_complete=completion.complete_run)
 @click.argument("artifact", metavar="TASK/NAME")
+@stdio.result_option
 @connected()
-async def remove_artifacts(client: Client, *, run: str, artifact: str) -> None:
+async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str = "table") -> None:
     found = await _artifacts(client, run, artifact)
     if len(found) > 1:
         raise PistageError(Code.CONFLICT, f"{artifact!r} means several", hint=f"say which: {_titles(found)}")
     await client.remove_artifact(run, found[0]["task"], found[0]["name"])
     stdio.say(f"{_title(found[0])}: removed")
+    stdio.print_result({"removed": [_title(found[0])]}, fmt=fmt)
 
 
 async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[str, Any]]:

@@ -64,11 +64,15 @@ def list_caches(
 @click.argument("pipeline")
 @click.argument("key", required=False)
 @_ref_options
+@stdio.result_option
 @options.client_options
-def remove_caches(*, pipeline: str, key: str | None, config: Config[ClientConfig], **named: Any) -> None:
+def remove_caches(
+    *, pipeline: str, key: str | None, config: Config[ClientConfig], fmt: str = "table", **named: Any
+) -> None:
     ref = _ref_in(**named)
     count = ask(config, lambda client: client.remove_caches(pipeline, key=key, ref=ref))
     stdio.say(f"{pipeline}: {count:,} cache{'s' * (count != 1)} removed")
+    stdio.print_result({"count": count}, fmt=fmt)
 
 
 def _ref_in(*, branch: str | None = None, tag: str | None = None, pull_request: int | None = None) -> str | None:

@@ -87,7 +87,7 @@ def ps_verb(
 @stdio.format_option()
 @options.client_options
 def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
-    _print_run(ask(config, lambda client: client.fetch_run(run)), fmt)
+    _print_run(ask(config, lambda client: references.with_run(client.fetch_run, run, is_reading=True)), fmt)
 
 
 @click.command(
@@ -128,11 +128,13 @@ async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None
 )
 @click.argument("run", shell_complete=completion.complete_run)
 @click.argument("priority", type=click.IntRange(0, 1000))
+@stdio.result_option
 @connected()
-async def priority_verb(client: Client, run: str, priority: int) -> None:
-    old = await client.fetch_run(run)
+async def priority_verb(client: Client, run: str, priority: int, fmt: str = "table") -> None:
+    old = await references.with_run(client.fetch_run, run)
     new = await client.set_run_priority(old["id"], priority)
     stdio.say(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
+    stdio.print_result(new, fmt=fmt)
 
 
 def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:

@@ -75,7 +75,7 @@ def logs_verb(*, what: str | None, config: Config[ClientConfig], **given: Any) -
 async def _logs(config: Config[ClientConfig], what: str, wanted: LogOptions) -> None:
     async with connect(config, needs_agent=wanted.is_followed) as connection:
         client = connection.client
-        run, rest = await references.find_run(client, what)
+        run, rest = await references.find_run(client, what, is_reading=True)
         progress = RunProgress(run, await client.fetch_plan(run["id"]))
         selection, is_single = _select(progress, rest, wanted)
         is_over = run["state"] in OVER

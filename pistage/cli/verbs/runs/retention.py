@@ -105,8 +105,9 @@ def _number(value: str) -> int:
     "--history", type=Parsed(_history), metavar="DURATION|none", help="Remove the runs themselves after this time."
 )
 @click.option("--history-runs", type=Parsed(_number), metavar="N|none", help="Keep at most this many runs.")
+@stdio.result_option
 @options.client_options
-def set_retention(*, name: str, config: Config[ClientConfig], **bounds: float | None) -> None:
+def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table", **bounds: float | None) -> None:
     if all(bound is None for bound in bounds.values()):
         raise click.UsageError("nothing to set: give --age, --size, --runs, --history or --history-runs")
     history = {
@@ -130,16 +131,19 @@ def set_retention(*, name: str, config: Config[ClientConfig], **bounds: float | 
     for finding in said.get("warnings", ()):
         stdio.say(f"warning: {finding['message']} ({finding['hint']})", fg="yellow")
     stdio.say(f"{said['name']}: {_describe(said)}")
+    stdio.print_result(said, fmt=fmt)
 
 
 @retention_verb.command(
     "rm", help="Remove the setting of a pipeline. It then follows '*'; for '*' itself, 90 days apply again."
 )
 @click.argument("name")
+@stdio.result_option
 @connected()
-async def remove_retention(client: Client, *, name: str) -> None:
+async def remove_retention(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_retention(name)
     stdio.say(f"{name}: kept for 90 days" if name == ALL_PIPELINES else f"{name}: follows the setting of '*'")
+    stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
 @click.command(
@@ -151,9 +155,10 @@ async def remove_retention(client: Client, *, name: str) -> None:
     """,
 )
 @click.argument("runs", metavar="RUN…", nargs=-1, required=True, shell_complete=completion.complete_run)
+@stdio.result_option
 @connected()
-async def rm_verb(client: Client, runs: tuple[str, ...]) -> None:
-    refusals = []
+async def rm_verb(client: Client, runs: tuple[str, ...], fmt: str = "table") -> None:
+    removed, refusals = [], []
     for run in runs:
         try:
             await client.remove_run(run)
@@ -162,7 +167,9 @@ async def rm_verb(client: Client, runs: tuple[str, ...]) -> None:
                 raise
             refusals.append(refusal)
         else:
+            removed.append(run)
             stdio.say(f"{run}: removed")
+    stdio.print_result({"removed": removed}, fmt=fmt)
     for one in refusals[:-1]:
         stdio.say(f"{one.message}; {one.hint}")
     if refusals:
@@ -171,18 +178,22 @@ async def rm_verb(client: Client, runs: tuple[str, ...]) -> None:
 
 @click.command("pin", help="Keep the output of a run, regardless of retention.")
 @click.argument("run", shell_complete=completion.complete_run)
+@stdio.result_option
 @connected()
-async def pin_verb(client: Client, run: str) -> None:
-    pinned = await client.pin_run(run)
+async def pin_verb(client: Client, run: str, fmt: str = "table") -> None:
+    pinned = await references.with_run(client.pin_run, run)
     stdio.say(f"{references.title_of(pinned)}: its output is kept, regardless of retention")
+    stdio.print_result(pinned, fmt=fmt)
 
 
 @click.command("unpin", help="Let retention remove the output of a run again, perhaps at once.")
 @click.argument("run", shell_complete=completion.complete_run)
+@stdio.result_option
 @connected()
-async def unpin_verb(client: Client, run: str) -> None:
-    unpinned = await client.unpin_run(run)
+async def unpin_verb(client: Client, run: str, fmt: str = "table") -> None:
+    unpinned = await references.with_run(client.unpin_run, run)
     stdio.say(f"{references.title_of(unpinned)}: its output is subject to retention again")
+    stdio.print_result(unpinned, fmt=fmt)
 
 
 def _chosen(value: Any, known: Any) -> Any:

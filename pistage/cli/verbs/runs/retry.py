@@ -43,6 +43,7 @@ _WHY_AGAIN = (
 )
 @hold_option
 @add_follow_options
+@stdio.result_option
 @options.client_options
 def retry_verb(
     *,
@@ -52,10 +53,13 @@ def retry_verb(
     hold_s: int | None = None,
     follow: FollowOptions,
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> int:
     if is_failed_only and start is not None:
         raise click.UsageError("--failed and --from exclude each other; --from also retries tasks that did not succeed")
-    return signals.run(_retry(config, run, follow, is_failed_only=is_failed_only, start=start, hold_s=hold_s or 0))
+    return signals.run(
+        _retry(config, run, follow.in_format(fmt), is_failed_only=is_failed_only, start=start, hold_s=hold_s or 0)
+    )
 
 
 async def _retry(
@@ -69,7 +73,7 @@ async def _retry(
 ) -> int:
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
-        old = await connection.client.fetch_run(name)
+        old = await references.with_run(connection.client.fetch_run, name)
         run = await connection.client.retry_run(old["id"], is_failed_only=is_failed_only, start=start, hold_s=hold_s)
         stdio.say(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
         if is_failed_only and (again := _done_again(old, run)):

@@ -64,6 +64,7 @@ _DECLINED = 3  # the exit code for what was cancelled
 @hold_option
 @add_follow_options
 @click.option("-v", "--verbose", count=True, help="Log more to stderr.")
+@stdio.result_option
 @options.client_options
 def run_verb(
     *,
@@ -78,12 +79,13 @@ def run_verb(
     follow: FollowOptions,
     verbose: int,
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> int:
     if verbose:
         from pistage.cli.process.diagnostics import start_logging
 
         start_logging(verbose, quiet=True)
-    given = documents.parameters(pairs, with_files)
+    given, follow = documents.parameters(pairs, with_files), follow.in_format(fmt)
     more = documents.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
     more |= {"hold_s": hold_s} if hold_s else {}
     if (tree := tree_of(target)) is not None:
@@ -91,11 +93,18 @@ def run_verb(
 
         files = chosen_files(*tree, config, has_options=bool(given or start_node))
         hint = " (with --server '')" if config.settings.server else ""
-        return signals.run(_run_tree(tree[0], files, more, replace(follow, server_hint=hint)))
+        follow = replace(follow, server_hint=hint)
+        if target is not None or follow.report is None:
+            return signals.run(_run_tree(tree[0], files, more, follow))
+        runs: list[Run] = []
+        code = signals.run(_run_tree(tree[0], files, more, replace(follow, report=runs.append)))
+        stdio.print_value(runs, fmt=fmt)
+        return code
     assert target is not None, "without one there is a tree"
     body = documents.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
-    return signals.run(_run(config, target, body, follow, is_now=is_now or is_untrusted or bool(hold_s), again=again))
+    is_now = is_now or is_untrusted or bool(hold_s)
+    return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
 
 
 def _at_once(
@@ -114,7 +123,14 @@ def _at_once(
 
 
 async def _run(
-    config: Config[ClientConfig], target: str, body: dict[str, Any], follow: FollowOptions, *, is_now: bool, again: str
+    config: Config[ClientConfig],
+    target: str,
+    body: dict[str, Any],
+    follow: FollowOptions,
+    *,
+    is_now: bool,
+    again: str,
+    fmt: str,
 ) -> int:
     open_paths = [one["source"] for one in body.get("mounts", ())]
     once = _at_once(target, (), (), None, ())
@@ -139,8 +155,9 @@ async def _run(
             from pistage.cli.verbs.triggers import afters, schedules
 
             print_changes(run.changes)
-            afters.print_registered(run.after, "-", again="" if run.schedules else once)
-            schedules.print_registered(run.schedules, again=once)
+            afters.print_registered(run.after, "-", again="" if run.schedules else once, fmt=fmt)
+            schedules.print_registered(run.schedules, again=once, fmt=fmt)
+            stdio.print_result({"schedules": list(run.schedules), "after": run.after, "changes": run.changes}, fmt=fmt)
             return 0
         from pistage.cli.foreground import follow_or_detach
 

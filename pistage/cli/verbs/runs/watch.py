@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from pistage.cli import completion, run_follower
+from pistage.cli import completion, references, run_follower
 from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
@@ -29,18 +29,20 @@ if TYPE_CHECKING:
 )
 @click.argument("run", shell_complete=completion.complete_run)
 @click.option("--plain", is_flag=True, help="Plain lines, even on a terminal.")
+@stdio.result_option
 @options.client_options
-def watch_verb(run: str, plain: bool, config: Config[ClientConfig]) -> int:
-    return signals.run(_watch(config, run, is_plain=plain))
+def watch_verb(run: str, plain: bool, config: Config[ClientConfig], fmt: str = "table") -> int:
+    return signals.run(_watch(config, run, is_plain=plain, fmt=fmt))
 
 
-async def _watch(config: Config[ClientConfig], name: str, *, is_plain: bool) -> int:
+async def _watch(config: Config[ClientConfig], name: str, *, is_plain: bool, fmt: str) -> int:
     from pistage.cli.follow_options import FollowOptions
     from pistage.cli.foreground import follow_to_end
 
     async with connect(config, needs_agent=True) as connection:
-        run = await connection.client.fetch_run(name)
-        ended = await follow_to_end(connection, run, FollowOptions(is_plain=is_plain))
+        run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
+        ended = await follow_to_end(connection, run, FollowOptions(is_plain=is_plain).in_format(fmt))
+        stdio.print_result(ended, fmt=fmt)
         return run_follower.print_result(ended)
 
 
@@ -70,7 +72,7 @@ def wait_verb(run: str, timeout_s: float | None, fmt: str, config: Config[Client
 
 async def _wait(config: Config[ClientConfig], name: str, timeout_s: float | None) -> Run:
     async with connect(config, needs_agent=True) as connection:
-        run = await connection.client.fetch_run(name)
+        run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
         try:
             with Workers(connection.client) as workers:
                 return await run_follower.wait_until_over(

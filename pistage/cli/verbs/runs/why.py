@@ -44,7 +44,7 @@ def why_verb(*, what: str, fmt: str, config: Config[ClientConfig]) -> None:
 
 
 async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
-    run, task = await references.find_task(client, what)
+    run, task = await references.find_task(client, what, is_reading=True)
     return await client.fetch_why(run["id"], task=task), task is not None
 
 

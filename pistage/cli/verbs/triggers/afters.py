@@ -42,17 +42,20 @@ async def list_afters(client: Client, *, fmt: str) -> None:
 
 @after_verb.command("rm", help="Stop running a definition after other runs; its existing runs stay.")
 @click.argument("name", shell_complete=completion.complete_after)
+@stdio.result_option
 @connected()
-async def remove_after(client: Client, *, name: str) -> None:
+async def remove_after(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_after(name)
     stdio.say(f"{name}: no longer runs after other runs")
+    stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
-def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "") -> None:
+def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "", fmt: str = "table") -> None:
     """Print which runs a definition was set to run after, if any, and how to run it now: `again`, or else `target`."""
     if after is not None:
         stdio.say(f"{after['name']}: runs after {_afters(after)}")
-        terminal.echo(after["name"])
+        if fmt == "table":
+            terminal.echo(after["name"])
         if again or target != "-":
             stdio.say(f"nothing ran; to run it now: {again or f'pistage run --now {shlex.quote(target)}'}")
 

@@ -80,6 +80,7 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
     is_flag=True,
     help="Let untrusted runs name it in `notify`, with a body of theirs.",
 )
+@stdio.result_option
 @options.client_options
 def add_receiver(
     *,
@@ -93,6 +94,7 @@ def add_receiver(
     secret_file: Path | None,
     config: Config[ClientConfig],
     allows_untrusted: bool = False,
+    fmt: str = "table",
 ) -> None:
     if when_named and pipelines:
         raise click.UsageError("--when-named and --pipeline exclude each other")
@@ -104,14 +106,17 @@ def add_receiver(
     asked |= {"secret": read_secret(secret_file)} if secret_file is not None else {}
     said = ask(config, lambda client: client.put_receiver(name, asked), may_found=True)
     stdio.say(f"{name}: {said['url']} is notified of {', '.join(said['on'])}; to test it: pistage notice test {name}")
+    stdio.print_result(said, fmt=fmt)
 
 
 @notice_verb.command("rm", help="Remove a receiver and its undelivered notices. One that definitions name stays.")
 @click.argument("name", shell_complete=completion.complete_receiver)
 @click.option("--force", is_flag=True, help="Remove it even if definitions name it in `notify`.")
+@stdio.result_option
 @connected()
-async def remove_receiver(client: Client, *, name: str, force: bool) -> None:
+async def remove_receiver(client: Client, *, name: str, force: bool, fmt: str = "table") -> None:
     stdio.say_removed(name, await client.delete_receiver(name, is_forced=force))
+    stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
 @notice_verb.command(
@@ -122,9 +127,11 @@ async def remove_receiver(client: Client, *, name: str, force: bool) -> None:
     """,
 )
 @click.argument("name", shell_complete=completion.complete_receiver)
+@stdio.result_option
 @connected()
-async def test_receiver(client: Client, *, name: str) -> int:
+async def test_receiver(client: Client, *, name: str, fmt: str = "table") -> int:
     said = await client.test_receiver(name)
+    stdio.print_result(said, fmt=fmt)
     if not said["is_delivered"]:
         stdio.say(f"{name}: not delivered: {said['reason']}", fg="red")
         return 1

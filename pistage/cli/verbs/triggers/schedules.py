@@ -78,6 +78,7 @@ async def list_schedules(client: Client, *, fmt: str) -> None:
 @click.option("--once", is_flag=True, help="Pause it after its first run.")
 @click.option("--paused", is_flag=True, help="Create it paused.")
 @options.submission_options
+@stdio.result_option
 @options.client_options
 def add_schedule(
     *,
@@ -89,6 +90,7 @@ def add_schedule(
     once: bool,
     paused: bool,
     config: Config[ClientConfig],
+    fmt: str = "table",
     **said: str | None,
 ) -> None:
     body = documents.submission(target, parameters={}, start_node=start_node)
@@ -104,16 +106,18 @@ def add_schedule(
     for finding in made.get("warnings") or []:
         stdio.say(findings.line(finding, target), fg="yellow")
     print_changes(made.get("changes"))
-    print_registered([made])
+    print_registered([made], fmt=fmt)
+    stdio.print_result(made, fmt=fmt)
 
 
-def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "") -> None:
+def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "", fmt: str = "table") -> None:
     """Print the registered schedules with their next times, and how to run them now: `again`, or else `target`."""
     for one in schedules:
         upcoming = one["next"]
         first = f"next {second_of(upcoming[0])}" if upcoming else "it does not fire" + _why_not(one)
         stdio.say(f"schedule {one['name']}: {one['cron']} in {one['timezone']}, {first}")
-        terminal.echo(one["name"])
+        if fmt == "table":
+            terminal.echo(one["name"])
     if schedules:
         name = schedules[0]["name"]
         verb = f"run --now {shlex.quote(target)}" if target != "-" else f"cron run {shlex.quote(name)}"
@@ -122,35 +126,43 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again:
 
 @cron_verb.command("rm", help="Remove a schedule; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
 @connected()
-async def remove_schedule(client: Client, *, name: str) -> None:
+async def remove_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_schedule(name)
     stdio.say(f"{name}: removed")
+    stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
 @cron_verb.command("pause", help="Pause a schedule until it is resumed.")
 @click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
 @connected()
-async def pause_schedule(client: Client, *, name: str) -> None:
-    await client.enable_schedule(name, is_enabled=False)
+async def pause_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
+    schedule = await client.enable_schedule(name, is_enabled=False)
     stdio.say(f"{name}: paused")
+    stdio.print_result(schedule, fmt=fmt)
 
 
 @cron_verb.command("resume", help="Resume a schedule. Times that passed in the meantime are not made up for.")
 @click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
 @connected()
-async def resume_schedule(client: Client, *, name: str) -> None:
-    upcoming = (await client.enable_schedule(name, is_enabled=True))["next"]
+async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
+    schedule = await client.enable_schedule(name, is_enabled=True)
+    upcoming = schedule["next"]
     stdio.say(f"{name}: next {second_of(upcoming[0]) if upcoming else 'never'}")
+    stdio.print_result(schedule, fmt=fmt)
 
 
 @cron_verb.command("run", help="Run now what a schedule runs, even if it is paused, and print the name of the run.")
 @click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
 @connected()
-async def run_schedule(client: Client, *, name: str) -> None:
+async def run_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
     made = await client.run_schedule(name)
     started = f"{made['name']}#{made['number']}"
-    terminal.echo(started)
+    stdio.print_result(made, fmt=fmt, text=started)
     stdio.say(f"to follow it: pistage logs -f {shlex.quote(started)}")
 
 
@@ -165,8 +177,9 @@ async def run_schedule(client: Client, *, name: str) -> None:
 @click.argument("subject", metavar="NAME|EXPRESSION")
 @click.option("--timezone", metavar="ZONE", default="UTC", help="Time zone of an expression.")
 @click.option("-n", "count", type=click.IntRange(1, 100), default=10, help="How many times to show; 10 by default.")
+@stdio.result_option
 @options.client_options
-def next_times(*, subject: str, timezone: str, count: int, config: Config[ClientConfig]) -> None:
+def next_times(*, subject: str, timezone: str, count: int, config: Config[ClientConfig], fmt: str = "table") -> None:
     if subject.startswith("@") or "*" in subject or len(subject.split()) in _FIELDS:
         times, zone, why = _times_of(subject, timezone, count), timezone, _NO_TIME
     else:
@@ -174,10 +187,10 @@ def next_times(*, subject: str, timezone: str, count: int, config: Config[Client
         times, zone = [_parsed(text) for text in schedule["next"]], schedule["timezone"]
         why = _why_not(schedule)
     if not times:
-        stdio.say(f"{subject} does not fire{why}")
-        return
-    rows = [[_local(at, zone), at.strftime("%Y-%m-%d %H:%M:%S UTC")] for at in times]
-    stdio.print_table([zone, "UTC"], rows)
+        stdio.say(f"{subject} will not run{why}")
+    elif fmt == "table":
+        stdio.print_table([zone, "UTC"], [[_local(at, zone), at.strftime("%Y-%m-%d %H:%M:%S UTC")] for at in times])
+    stdio.print_result({"timezone": zone, "next": [at.strftime("%Y-%m-%dT%H:%M:%SZ") for at in times]}, fmt=fmt)
 
 
 def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:

@@ -15,7 +15,7 @@ from pistage.cli import completion, documents
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
 from pistage.cli.root import CommandGroup
-from pistage.cli.screen import findings, stdio, terminal
+from pistage.cli.screen import findings, stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -62,9 +62,10 @@ def _conditions(rule: bool | dict[str, list[Any]]) -> str:
     """,
 )
 @click.argument("name", shell_complete=completion.complete_webhook)
+@stdio.format_option("yaml", "json")
 @connected()
-async def show_webhook(client: Client, *, name: str) -> None:
-    stdio.print_value(await client.fetch_webhook(name), fmt="yaml")
+async def show_webhook(client: Client, *, name: str, fmt: str = "yaml") -> None:
+    stdio.print_value(await client.fetch_webhook(name), fmt=fmt)
 
 
 @webhook_verb.command(
@@ -112,6 +113,7 @@ async def show_webhook(client: Client, *, name: str) -> None:
     type=click.Path(dir_okay=False, exists=True, path_type=Path),
     help="File with the secret, without its last newline; by default one is generated and printed.",
 )
+@stdio.result_option
 @options.client_options
 def add_webhook(
     *,
@@ -127,6 +129,7 @@ def add_webhook(
     window_s: float | None,
     secret_file: Path | None,
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     body = documents.submission(target, parameters=documents.parameters(pairs, with_files), start_node=None)
     body |= {"inputs": dict(_pair("--input", one) for one in mapped), "when": _wanted("--when", when)}
@@ -158,15 +161,17 @@ def add_webhook(
         stdio.say(f"it replaces the previous webhook {name}")
     if made is not None:
         stdio.say("its secret, which is not shown again:")
-        terminal.echo(made)
+    stdio.print_result({**shown, "secret": made}, fmt=fmt, text=made)
 
 
 @webhook_verb.command("rm", help="Remove a webhook and its secret; its runs stay.")
 @click.argument("name", shell_complete=completion.complete_webhook)
+@stdio.result_option
 @connected()
-async def remove_webhook(client: Client, *, name: str) -> None:
+async def remove_webhook(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_webhook(name)
     stdio.say(f"{name}: removed")
+    stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
 async def _keeps_secret(client: Client, name: str) -> bool:

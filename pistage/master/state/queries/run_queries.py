@@ -108,6 +108,18 @@ _NAMED_MAX = 20
 _ID = re.compile(r"\b[0-9a-z]{26}\b")
 _BY_ID: Final = "SELECT id, project FROM run WHERE id >= ? AND id < ? ORDER BY id LIMIT 2"
 _IN_PROJECT: Final = "SELECT id, project FROM run WHERE project = ? AND id >= ? AND id < ? ORDER BY id LIMIT 2"
+_BY_NUMBER: Final = "SELECT id, project, number FROM run WHERE project = ? AND name = ? AND number = ?"
+_NEWEST: Final = "SELECT id, number FROM run WHERE project = ? AND name = ? ORDER BY id DESC LIMIT 1"
+#: Steps through the index from name to name, so that the time does not grow with the number of runs.
+_ENDING_WITH: Final = """
+WITH RECURSIVE pipeline (name) AS (
+    SELECT min(name) FROM run WHERE project = ?
+    UNION ALL
+    SELECT (SELECT min(run.name) FROM run WHERE run.project = ? AND run.name > pipeline.name)
+    FROM pipeline WHERE pipeline.name IS NOT NULL
+)
+SELECT name FROM pipeline WHERE substr(name, -length(?)) = ? ORDER BY name
+"""
 
 
 async def resolve_run(snapshot: Snapshot, reference: str, project: str = "default") -> str:
@@ -122,8 +134,7 @@ async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywh
     `conflict`.
     """
     if match := _NUMBERED.fullmatch(reference):
-        sql = "SELECT id, project FROM run WHERE project = ? AND name = ? AND number = ?"
-        rows = await snapshot.rows(sql, (project, match["name"], int(match["number"])))
+        rows = await snapshot.rows(_BY_NUMBER, (project, match["name"], int(match["number"])))
     elif reference and reference.isascii() and reference.isalnum():
         between = (reference.lower(), reference.lower() + "~")
         rows = await (
@@ -132,13 +143,42 @@ async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywh
     else:
         rows = []
     if not rows:
-        sql = "SELECT number FROM run WHERE project = ? AND name = ? ORDER BY id DESC LIMIT 1"
-        newest = await snapshot.value(sql, (project, reference))
-        hint = "pistage ps lists the runs" if newest is None else f"the newest of that name is {reference}#{newest}"
-        raise PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
+        raise await _no_run(snapshot, reference, project)
     if len(rows) > 1:
         raise PistageError(Code.CONFLICT, f"{reference!r} begins the id of several runs", hint="give more of the id")
     return rows[0]["id"], rows[0]["project"]
+
+
+async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageError:
+    """The error for an unknown run. Its `candidates` are the runs of the project that may be meant.
+
+    The master never chooses one: a DELETE that is sent again would remove a second run.
+    """
+    match = _NUMBERED.fullmatch(reference)
+    name = match["name"] if match else reference
+    # A pipeline of exactly this name hides the others, also if it has no run of that number.
+    is_exact = await snapshot.row(_NEWEST, (project, name)) is not None
+    asked = (project, project, f"/{name}", f"/{name}")
+    names = [name] if is_exact else [one for (one,) in await snapshot.rows(_ENDING_WITH, asked)]
+    candidates: list[dict[str, str]] = []
+    for one in names:
+        row = await (
+            snapshot.row(_BY_NUMBER, (project, one, int(match["number"])))
+            if match
+            else snapshot.row(_NEWEST, (project, one))
+        )
+        if row is not None:
+            candidates.append({"id": row["id"], "title": f"{one}#{row['number']}"})
+        if len(candidates) > _NAMED_MAX:
+            break
+    if not candidates:
+        return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint="pistage ps lists the runs")
+    titles = ", ".join(one["title"] for one in candidates[:_NAMED_MAX]) + ", …" * (len(candidates) > _NAMED_MAX)
+    if len(candidates) > 1:
+        message, hint = f"{reference!r} matches several runs", f"use one of {titles}"
+    else:
+        message, hint = f"no run {reference!r}", f"did you mean {titles}?" if match else f"the newest run is {titles}"
+    return PistageError(Code.NOT_FOUND, message, hint=hint, details={"candidates": candidates})
 
 
 async def is_over(snapshot: Snapshot, run_id: str) -> bool:

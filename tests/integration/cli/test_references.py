@@ -1,0 +1,58 @@
+"""Short names of runs: the end of a name if it is unique, and a pipeline's newest run for commands that only read."""
+
+import json
+
+import pytest
+
+from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
+
+
+@pytest.fixture
+def call(served: Served, verb: Verb) -> Verb:  # noqa: F811
+    for name in ("Orders", "Orders", "shop", "shop/prices/CI", "shop/prices/CI", "shop/cart/CI"):
+        served.do(served.api.submit(f"name: {name}\nimage: busybox\nrun: echo\n"))
+    return verb
+
+
+@pytest.mark.parametrize(
+    ("reference", "meant"),
+    [
+        ("Orders", "Orders#2"),
+        ("CI#2", "shop/prices/CI#2"),
+        ("cart/CI#1", "shop/cart/CI#1"),
+        ("cart/CI", "shop/cart/CI#1"),
+    ],
+)
+@pytest.mark.parametrize("command", ["show", "why"])
+def test_a_short_name_finds_its_run(call: Verb, command: str, reference: str, meant: str) -> None:
+    run = json.loads(call(f"{command} {reference} --json").out)
+    assert f"{run['name']}#{run['number']}" == meant
+
+
+def test_logs_says_which_run_is_the_newest(call: Verb) -> None:
+    said = call("logs Orders")
+    assert (said.code, said.err) == (0, "note: using the newest run, Orders#2\n")
+    assert "no task 'nothing'" in call("logs CI#2/nothing").err
+
+
+@pytest.mark.parametrize("line", ["cancel Orders", "retry Orders", "priority Orders 5", "pin Orders", "rm Orders"])
+def test_a_command_that_changes_a_run_does_not_take_the_newest(call: Verb, line: str) -> None:
+    said = call(line)
+    assert said.code == 5 and "the newest run is Orders#2" in said.err
+
+
+def test_only_removal_needs_the_full_name(call: Verb) -> None:
+    assert "shop/prices/CI#2 is" in call("cancel CI#2").err
+    assert "did you mean shop/prices/CI#2?" in call("rm CI#2").err
+
+
+def test_an_ambiguous_name_lists_the_candidates(call: Verb) -> None:
+    said = call("logs CI#1")
+    assert said.code == 5 and "use one of shop/cart/CI#1, shop/prices/CI#1" in said.err
+
+
+@pytest.mark.parametrize("line", ["logs shop/prices/CI#9", "logs I#2", "logs %#2", "logs CI#2 --project other"])
+def test_nothing_else_is_found(call: Verb, line: str) -> None:
+    assert call("project add other").code == 0
+    said = call(line)
+    assert said.code == 5 and "pistage ps lists the runs" in said.err

@@ -66,7 +66,7 @@ class _Cluster:
         except PistageError as error:
             if error.code is not Code.NOT_FOUND:
                 self._is_silent = True
-                stdio.say(f"actions of the cluster are unknown here: {error}", fg="yellow")
+                stdio.say(f"cannot fetch the cluster's actions: {error}", fg="yellow")
             return None
 
     async def _answer(self, question: Callable[[Client], Awaitable[T]]) -> T:

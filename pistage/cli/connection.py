@@ -55,8 +55,8 @@ class Connection:
         if self.is_embedded:
             raise PistageError(
                 Code.USAGE,
-                f"{what}, but the cluster of this command ends with it",
-                hint="start `pistage dev`, which keeps running, or name a cluster with --server",
+                f"{what}, but the embedded cluster stops when this command exits",
+                hint="start `pistage dev`, which keeps running, or set --server",
             )
 
 

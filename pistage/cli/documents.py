@@ -33,7 +33,7 @@ def submission(
         body["definition"] = _definition_in(target)
     elif Path(target).suffix in _SUFFIXES or target.startswith(("/", "./", "../", "~")) or target in {".", ".."}:
         what = "is a directory, not a file" if Path(target).is_dir() else "does not exist"
-        raise PistageError(Code.NOT_FOUND, f"{target} {what}", hint="name a definition, or - for stdin")
+        raise PistageError(Code.NOT_FOUND, f"{target} {what}", hint="name a pipeline file, or - for stdin")
     else:
         body["action"] = target
     return body | inputs_of(parameters, start_node, mounts)
@@ -113,7 +113,7 @@ def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
         node = read_mapping(file, what="--with-file", warn=functools.partial(stdio.say, fg="yellow"))
         if node is None:  # as a command that failed leaves it: the run would have the defaults
             hint = "write 'name: value' lines, or {} for no parameters"
-            raise PistageError(Code.USAGE, f"{display_name(file, '--with-file')}: it is empty", hint=hint)
+            raise PistageError(Code.USAGE, f"{display_name(file, '--with-file')}: the file is empty", hint=hint)
         given |= value_of(node)
     return given | {name: _stored_secret(text) or value_of_flag(text) for name, text in texts(pairs).items()}
 

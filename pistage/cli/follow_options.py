@@ -47,25 +47,25 @@ def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
         *args: Any, is_detached: bool, is_quiet: bool, is_plain: bool, runtime: str | None, **kwargs: Any
     ) -> Any:
         if is_detached and is_quiet:
-            raise click.UsageError("--detach and --wait exclude each other; `pistage wait RUN` can wait later")
+            raise click.UsageError("--detach and --wait cannot be used together; `pistage wait RUN` can wait later")
         follow = FollowOptions(is_detached=is_detached, is_quiet=is_quiet, is_plain=is_plain, runtime=runtime)
         return function(*args, follow=follow, **kwargs)
 
     given = (
         click.option(
-            "--detach", "is_detached", is_flag=True, help="Print the run's id and exit; needs a lasting cluster."
+            "--detach", "is_detached", is_flag=True, help="Print the run's ID and exit. Needs a running server."
         ),
         click.option(
             "--wait",
             "is_quiet",
             is_flag=True,
-            help="Show nothing and exit at the end; exit at once with 6 if no existing agent can ever take a task.",
+            help="Wait without showing logs. Exit with 6 at once if no registered agent can run a task.",
         ),
-        click.option("--plain", "is_plain", is_flag=True, help="Plain lines, even on a terminal."),
+        click.option("--plain", "is_plain", is_flag=True, help="Print plain lines instead of the live view."),
         click.option(
             "--runtime",
             type=click.Choice(RUNTIMES),
-            help="How steps run in an embedded cluster; by default the first of docker, oci and sandbox that works.",
+            help="Runtime of an embedded cluster. Default: the first of docker, oci and sandbox that works.",
         ),
     )
     decorated: Callable[..., Any] = collected
@@ -77,7 +77,7 @@ def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def hold_option(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the option `--hold`, which arrives as `hold_s`; None without it."""
     text = (
-        "When a step fails, keep its container for this time, such as 30m, for `debug` and `resume`;"
+        "Pause on failure: keep the container of a failed step this long, such as 30m, for `debug` and `resume`;"
         f" at most {HOLD_MAX_S // 3600}h."
     )
     return click.option("--hold", "hold_s", metavar="DURATION", type=Parsed(_hold_s_of), help=text)(function)

@@ -72,7 +72,7 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
     except KeyboardInterrupt:
         if connection.is_embedded:
             stdio.say(
-                f"interrupted: cancelling {title}, because its cluster ends with this command (again: exit at once)"
+                f"interrupted: cancelling {title}, because the embedded cluster stops (Ctrl-C again exits at once)"
             )
             await _cancel(connection.client, run)
         else:
@@ -94,7 +94,7 @@ async def _cancel(client: Client, run: Run) -> None:
     """Cancel the run and wait for its end."""
     with suppress(PistageError, TimeoutError), Workers(client) as workers:
         cancelled = await client.cancel_run(run["id"])
-        if going_on := cleaning(cancelled, ending="again: exit at once"):
+        if going_on := cleaning(cancelled, ending="Ctrl-C again exits at once"):
             stdio.say(f"{cancelled['name']}#{cancelled['number']} is being cancelled{going_on}")
         patience_s = cleanup_left_s(cancelled.get("tasks") or []) + _CANCEL_S
         ended = await run_follower.wait_until_over(workers, cancelled, timeout_s=patience_s)

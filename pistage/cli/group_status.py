@@ -17,11 +17,11 @@ from pistage.core import limits
 from pistage.errors import Code, PistageError
 
 #: What it means that masters have no TLS, and what to do.
-IN_CLEAR: Final = "the token, parameters, secrets and output cross the network in clear"
-SET_TLS: Final = "set `tls` of the masters (docs/operations/tls.md)"
+IN_CLEAR: Final = "the token, parameters, secrets and logs cross the network unencrypted"
+SET_TLS: Final = "set `tls` on the masters (docs/operations/tls.md)"
 _PATIENCE_S: Final = 3.0  # per master: one that does not answer is shown as such
 _ID_CHARS: Final = 8
-_NO_NEWS: Final = ("right", "-")  # what `clock` says if there is nothing to report
+_NO_NEWS: Final = ("in sync", "-")  # what `clock` says if there is nothing to report
 Cluster = dict[str, Any]
 
 
@@ -86,14 +86,14 @@ def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
         "MASTER": lambda master: str(master["id"][:shown]),
         "URL": lambda master: master["url"] or "-",
         "ROLE": lambda master: str(master["role"]),
-        "VOTES": lambda master: "yes" if master["is_voter"] else "no",
+        "VOTER": lambda master: "yes" if master["is_voter"] else "no",
         "VERSION": lambda master: master["version"] or "-",
         "APPLIED": lambda master: _number(master["applied_index"]),
         "LAG": lambda master: _number(master["lag"]),
-        "HEARD": lambda master: _ago(master["last_heard_ms"]),
+        "CONTACT": lambda master: _ago(master["last_heard_ms"]),
         "CLOCK": lambda master: clock(master["clock_offset_ms"]),
         "DISK": _disk,
-        "ANSWERS": lambda master: "yes" if master["error"] is None else f"no: {master['error']}",
+        "REACHABLE": lambda master: "yes" if master["error"] is None else f"no: {master['error']}",
     }
 
 
@@ -114,7 +114,7 @@ def outlook(status: Mapping[str, Any]) -> str:
     led = "" if status["leader"] else "no leader; "
     clocks += f"; {IN_CLEAR}: {SET_TLS}" if is_in_clear(status["masters"]) else ""
     if voters == 1 and may_fail == 0:
-        return f"{led}one master, and no other to replace it if it fails{away}{clocks}"
+        return f"{led}a single master, without failover{away}{clocks}"
     if may_fail >= 0:
         return f"{led}{may_fail or 'none'} of {voters} voting masters may fail{away}{clocks}"
     return f"{led}{-may_fail} of {voters} voting masters must come back before anything can change{away}{clocks}"
@@ -123,8 +123,8 @@ def outlook(status: Mapping[str, Any]) -> str:
 def restore_note(restore: Mapping[str, Any]) -> str:
     """One line about a restore that is not confirmed."""
     if restore["is_trial"]:
-        return f"this is a trial restore of the state of {restore['state_at']}: it runs and changes nothing"
-    return f"restored from the state of {restore['state_at']}: nothing old is deleted until `pistage cluster confirm`"
+        return f"this is a test restore of the state at {restore['state_at']}: it starts no runs and changes nothing"
+    return f"restored from the state at {restore['state_at']}: nothing old is deleted until `pistage cluster confirm`"
 
 
 def is_in_clear(masters: Iterable[Mapping[str, Any]]) -> bool:
@@ -156,7 +156,7 @@ def clock(offset_ms: int | None) -> str:
     if offset_ms is None:
         return "-"
     off = stdio.duration(abs(offset_ms) / 1000)
-    return "right" if abs(offset_ms) <= limits.CLOCK_OFF_MS else f"{off} {'ahead' if offset_ms > 0 else 'behind'}"
+    return "in sync" if abs(offset_ms) <= limits.CLOCK_OFF_MS else f"{off} {'ahead' if offset_ms > 0 else 'behind'}"
 
 
 def _ago(milliseconds: int | None) -> str:
@@ -204,7 +204,7 @@ def _fetch_all_at(urls: Sequence[str], token: str | None, authorities: str) -> d
 async def fetch_group(urls: Sequence[str], token: str | None, authorities: str = "") -> tuple[str, dict[str, str]]:
     """The group of the masters at `urls`: its id, and the ids and URLs of its members.
 
-    PistageError if none of them answers, `conflict` if they belong to different groups.
+    PistageError if none of them answers, `conflict` if they belong to different clusters.
     """
     answers = _fetch_all_at(urls, token, authorities)
     said = {url: answer for url, answer in answers.items() if isinstance(answer, dict)}
@@ -214,14 +214,14 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
         raise first or PistageError(
             Code.UNAVAILABLE,
             f"none of the peers answers: {'; '.join(error.message for error in errors)}",
-            hint="a group can be joined only while it runs; check peers"
-            + (", and that cluster_key_file is that of the other masters" if authorities else ""),
+            hint="the cluster must be running for a master to join; check peers"
+            + (", and that all masters have the same cluster_key_file" if authorities else ""),
         )
     if len({answer["group_id"] for answer in said.values()}) > 1:
         raise PistageError(
             Code.CONFLICT,
-            f"the peers belong to different groups: {', '.join(sorted(said))}",
-            hint="name the masters of one group in peers, and bring the others into it one by one",
+            f"the peers belong to different clusters: {', '.join(sorted(said))}",
+            hint="list the masters of one cluster in peers, and join the others one by one",
         )
     # The most advanced master has the latest list of members.
     newest = max(said.values(), key=lambda answer: (answer["leader"] == answer["node"], answer["last_index"]))
@@ -247,12 +247,12 @@ async def refuse_if_alive(
         if answer["leader"]:
             raise PistageError(
                 Code.CONFLICT,
-                f"the group is alive: {url} has a leader",
+                f"the cluster is running: {url} has a leader",
                 hint="start this master, or bring it back with `pistage cluster join`",
             )
         if (answer["last_term"], answer["last_index"]) > end:
             raise PistageError(
                 Code.CONFLICT,
                 f"the master at {url} has a longer log: it ends at {answer['last_index']}, this one's at {end[1]}",
-                hint="recover that one, and let this one join it",
+                hint="recover that master, then join this one to it",
             )

@@ -11,7 +11,9 @@ if TYPE_CHECKING:
     from pistage.api_types.projects import OpenDefault
     from pistage.client import Client
 
-HOW_TO_CLOSE: Final = "`pistage project set NAME --strict` closes this; with --dry-run it lists what would stop working"
+HOW_TO_CLOSE: Final = (
+    "`pistage project set NAME --strict` turns these off; add --dry-run to list what would stop working"
+)
 _NAMES_MAX: Final = 10
 
 

@@ -76,7 +76,7 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> PistageError:
     some = [terminal.one_line(one) for one in known]
     more = ", …" if len(some) > _NAMED_MAX else ""
     return PistageError(
-        Code.NOT_FOUND, f"no {kind} {name!r} in this run", hint=f"it has {', '.join(some[:_NAMED_MAX])}{more}"
+        Code.NOT_FOUND, f"no {kind} {name!r} in this run", hint=f"the run has {', '.join(some[:_NAMED_MAX])}{more}"
     )
 
 

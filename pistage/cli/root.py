@@ -296,7 +296,7 @@ def _report_error(error: BaseException) -> int:
         # Files of our own are reported where they are written.
         case OSError(errno=errno.ENOSPC | errno.EDQUOT | errno.EIO):
             full = PistageError(
-                Code.STORAGE, f"cannot write the output: {error.strerror}", hint="make room where it is written to"
+                Code.STORAGE, f"cannot write the output: {error.strerror}", hint="free some space on that disk"
             )
             _show(full)
             code = full.exit_code

@@ -32,7 +32,7 @@ _LOOK_FIRST_S: Final = 0.25
 _AGENTS_NAMED_MAX: Final = 20
 _LINES_QUOTED: Final = 50
 _TASKS_QUOTED_MAX: Final = 3
-_ALONE: Final = "without a server only this machine runs tasks: see pistage doctor, or name a cluster with --server"
+_ALONE: Final = "without a server only this machine runs tasks: see pistage doctor, or set --server"
 EXIT_CODES: Final = {"succeeded": 0, "failed": 1, "lost": 1, "cancelled": 3}
 
 
@@ -207,7 +207,7 @@ async def _unplaceable_error(client: Client, run: Run, name: str, *, is_alone: b
         f"task {name!r} cannot be placed on any existing agent: {'; '.join(reasons) or 'no agent has registered'}",
         hint=_ALONE
         if is_alone
-        else f"{title} stays queued until a suitable one registers: pistage why {_quoted(title)} says more, "
+        else f"{title} stays queued until a suitable agent registers: pistage why {_quoted(title)} shows details, "
         f"pistage cancel {_quoted(title)} cancels it",
     )
 

@@ -35,13 +35,13 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
     _say(_about(tree, config))
     for file, commit in () if named else list(commits.items()):
         if (reason := reason_to_leave_out(commit)) is not None:
-            _say(f"left out {file}: {reason}")
+            _say(f"skipped {file}: {reason}")
             del commits[file]
     if not commits:
         message = f"no file in {DIRECTORY}/ would be started by a push of this branch, or by its pull request"
-        raise PistageError(Code.USAGE, message, hint="a FILE that you name runs whatever its 'on' says")
+        raise PistageError(Code.USAGE, message, hint="name a FILE to run it regardless of its 'on'")
     if has_options and len(commits) > 1:
-        message = f"--with, --with-file and --from are for one file, and there are {len(commits)}"
+        message = f"--with, --with-file and --from apply to one file, but there are {len(commits)}"
         raise PistageError(Code.USAGE, message, hint=f"name one of {', '.join(commits)}")
     return TreeFiles(commits, here)
 
@@ -59,7 +59,7 @@ def _of_this_machine(config: Config[ClientConfig]) -> Config[ClientConfig]:
         raise PistageError(
             Code.USAGE,
             f"--server: the files in {DIRECTORY}/ need this working tree, which only this machine has",
-            hint="leave --server out; a cluster runs them when you push: see pistage repo add --help",
+            hint="omit --server; a cluster runs these files when you push: see pistage repo add --help",
         )
     project = settings.project if config.origins.get("project") == "flag" else None  # else it is one of that cluster
     return Config(ClientConfig(data_dir=settings.data_dir, project=project))

@@ -150,7 +150,7 @@ def with_file_option(text: str) -> Decorator:
 def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that go with a definition; they arrive as `pairs`, `with_files` and `start_node`."""
     given = (
-        click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="A parameter; repeatable."),
+        click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter; repeatable."),
         with_file_option("Parameters from a YAML or JSON file; repeatable."),
         click.option(
             "--from", "start_node", metavar="TASK", help="Start at this task; the tasks it needs are skipped."

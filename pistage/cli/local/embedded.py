@@ -189,7 +189,7 @@ async def _chosen(asked: str | None, home: Home | None, open_paths: Sequence[str
         raise PistageError(
             Code.UNAVAILABLE,
             f"--runtime docker: {engine.reason}",
-            hint="start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` says more",
+            hint="start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` shows details",
         )
     if asked is not None:
         assert asked in RUNTIMES
@@ -205,7 +205,7 @@ async def _chosen(asked: str | None, home: Home | None, open_paths: Sequence[str
         oci = await oci_probes.probe_oci_for_runs(settings, image, home.oci_probe_file) if oci.is_usable else oci
         if oci.is_usable:
             other = "with --runtime sandbox they use this machine's programs, and need no image"
-            note = f"{why}: steps run in containers without one (runtime oci); {other}"
+            note = f"{why}: steps run in containers without Docker (runtime oci); {other}"
             return RuntimeChoice(runtime="oci", ignores_images=False, is_best_effort=True, note=note)
         why = f"{why}; oci: {oci.reason}"
     sandbox = await probes.probe_sandbox()
@@ -214,7 +214,7 @@ async def _chosen(asked: str | None, home: Home | None, open_paths: Sequence[str
     raise PistageError(
         Code.UNAVAILABLE,
         f"no runtime is available: no containers ({why}) and no sandbox ({sandbox.reason})",
-        hint="start a Docker engine, or install runc or bubblewrap; `pistage doctor` says more",
+        hint="start a Docker engine, or install runc or bubblewrap; `pistage doctor` shows details",
     )
 
 

@@ -82,7 +82,7 @@ class Home:
         owner = self._read()
         who = f"process {owner.pid}, which only reads," if owner else "another pistage process"
         raise PistageError(
-            Code.UNAVAILABLE, f"{who} keeps {self.path} locked", hint="end it, or use another --data-dir"
+            Code.UNAVAILABLE, f"{who} keeps {self.path} locked", hint="stop that process, or use another --data-dir"
         )
 
     def publish(self, endpoint: Endpoint) -> None:

@@ -62,7 +62,7 @@ async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool =
     try:
         async with image_store(settings) as (store, holder), asyncio.timeout(_PULL_S):
             if await store.is_there(holder, image):
-                return Probe(is_usable=True, reason="the runtime oci has it")
+                return Probe(is_usable=True, reason="already pulled by the oci runtime")
             await _require_registry(settings, image)
             if may_pull:
                 await store.ensure(holder, image, None)
@@ -82,14 +82,14 @@ async def look_for_oci_image(settings: AgentConfig, image: str) -> Probe:
     try:
         async with unopened_store(settings) as store, asyncio.timeout(_PULL_S):
             if await store.has(image):
-                return Probe(is_usable=True, reason="the runtime oci has it")
+                return Probe(is_usable=True, reason="already pulled by the oci runtime")
             await _require_registry(settings, image)
             await store.ask_registry(image)
     except TimeoutError:
-        return Probe(is_usable=False, reason=f"its registry did not answer within {_PULL_S:g} s")
+        return Probe(is_usable=False, reason=f"the registry did not answer within {_PULL_S:g} s")
     except (PistageError, ExecutionError, RegistryError, OSError) as error:
         return Probe(is_usable=False, reason=str(error))
-    return Probe(is_usable=True, reason="its registry has it")
+    return Probe(is_usable=True, reason="available in the registry")
 
 
 def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:

@@ -58,17 +58,21 @@ async def probe_image(image: str, address: str = "") -> Probe:
         async with asyncio.timeout(_REGISTRY_S):
             await engine.connect()
             if await engine.image(image) is not None:
-                return Probe(is_usable=True, reason="the engine has it")
+                return Probe(is_usable=True, reason="already pulled by the engine")
             await engine.ask_registry(image)
     except TimeoutError:
-        return Probe(is_usable=False, reason=f"its registry did not answer within {_REGISTRY_S:g} s")
+        return Probe(is_usable=False, reason=f"the registry did not answer within {_REGISTRY_S:g} s")
     except (EngineGoneError, EngineError, ValueError) as error:
         if "is not supported" in str(error):  # Podman's answer to the question itself
-            return Probe(is_usable=True, reason="the engine does not have it", lacks=("it cannot ask without pulling",))
+            return Probe(
+                is_usable=True,
+                reason="not pulled yet",
+                lacks=("this engine cannot check the registry without pulling",),
+            )
         return Probe(is_usable=False, reason=f"it cannot be pulled: {error}")
     finally:
         await engine.close()
-    return Probe(is_usable=True, reason="its registry has it")
+    return Probe(is_usable=True, reason="available in the registry")
 
 
 async def probe_sandbox() -> Probe:
@@ -81,7 +85,7 @@ async def probe_sandbox() -> Probe:
             async with asyncio.timeout(_PATIENCE_S):
                 wrapper = await find_wrapper(Path(scratch))
     except TimeoutError:
-        return Probe(is_usable=False, reason="making a sandbox took too long")
+        return Probe(is_usable=False, reason="creating a sandbox took too long")
     except OSError as error:
         return Probe(is_usable=False, reason=f"{error.strerror}; set TMPDIR to a writable directory")
     except PistageError as error:

@@ -12,5 +12,5 @@ def refuse_unless_linux() -> None:
     if not sys.platform.startswith("linux"):
         raise PistageError(
             Code.USAGE,
-            f"masters and agents need Linux, and this is {sys.platform}: use a cluster elsewhere, by --server",
+            f"masters and agents need Linux, and this is {sys.platform}: use --server to connect to a remote cluster",
         )

@@ -21,8 +21,8 @@ def top_above(directory: Path) -> Path | None:
 def required_top() -> Path:
     """That of the present directory, for a verb without a FILE. PistageError `usage` if there is none."""
     if (top := top_above(Path())) is None:
-        hint = "name a definition; pistage init writes a first one"
-        raise PistageError(Code.USAGE, "no FILE is named, and this is no working tree of Git", hint=hint)
+        hint = "name a pipeline file, or create one with pistage init"
+        raise PistageError(Code.USAGE, "no FILE was given, and this is not a Git working tree", hint=hint)
     return top
 
 

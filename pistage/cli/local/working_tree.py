@@ -26,8 +26,8 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
     paths = {path for path in paths if path.endswith(ENDINGS) and os.path.lexists(top / path)}
     commit = Commit(git=git, files=_definitions(top, sorted(paths | ({named} if named else set()))))
     if named is None and not commit.pipelines:
-        hint = "pistage init writes a first one; or name a FILE"
-        raise PistageError(Code.NOT_FOUND, f"there is no definition in {top / DIRECTORY}", hint=hint)
+        hint = "create one with pistage init, or name a FILE"
+        raise PistageError(Code.NOT_FOUND, f"there is no pipeline file in {top / DIRECTORY}", hint=hint)
     return commit
 
 

@@ -10,7 +10,7 @@ from pistage.cli.screen import stdio, terminal
 
 def request_lines(asked: Mapping[str, Any]) -> list[str]:
     """What an event `approval_asked` says: for whom the task waits, the message, and what to type."""
-    lines = [f"task {asked['task']}: {asked['reason']}", asked["message"], f"to go on: {asked['command']}"]
+    lines = [f"task {asked['task']}: {asked['reason']}", asked["message"], f"to continue: {asked['command']}"]
     return [("  " if number else "") + terminal.one_line(line) for number, line in enumerate(lines) if line]
 
 
@@ -31,7 +31,7 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
         yield terminal.one_line(f"first approved by {first}")
     if approval["state"] == "waiting":
         left_s = -(stdio.elapsed_s({"started_at": approval["until"]}) or 0.0)
-        yield terminal.one_line(f"to go on, within {stdio.duration(max(0.0, left_s))}: {approval['command']}")
+        yield terminal.one_line(f"to continue, within {stdio.duration(max(0.0, left_s))}: {approval['command']}")
     elif approval["decided_by"]:
         yield verdict(approval["state"], f"{approval['decided_by']} at {approval['decided_at']}", approval["comment"])
     for name, text in approval["inputs"].items():

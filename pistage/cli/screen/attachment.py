@@ -64,7 +64,11 @@ class ShellAttachment:
         where = f"{self._title}, step {about['step']} ({about['step_name']}), on {about['agent_name']}"
         stdio.say(terminal.one_line(f"a shell in {where}; `exit` ends it"))
         if about["runtime"] == "host":
-            stdio.say("note: this is no container: you are the agent's user on its machine", fg="yellow", bold=True)
+            stdio.say(
+                "note: this is not a container: the shell runs as the agent's user on the agent's machine",
+                fg="yellow",
+                bold=True,
+            )
 
 
 def _cancel_at_signals() -> None:

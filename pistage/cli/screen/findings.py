@@ -46,7 +46,7 @@ def has_error(found: Sequence[Finding]) -> bool:
 def verdict(found: Sequence[Finding], file: str) -> str:
     """The closing line after the findings."""
     count = sum(str(finding.get("severity")) == "error" for finding in found)
-    what = "the definition from stdin" if file == "-" else file or "the definition"
+    what = "the pipeline from stdin" if file == "-" else file or "the pipeline"
     return f"{what} was refused: {count} error{'s' if count > 1 else ''}"
 
 

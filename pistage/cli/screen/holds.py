@@ -9,13 +9,13 @@ from typing import Any, Final
 from pistage.cli.screen import stdio, terminal
 
 #: Follows `absent_agent`.
-UNLESS_BACK: Final = "unless it is back within its lease, the attempt is lost"
+UNLESS_BACK: Final = "the attempt is lost unless the agent reconnects before its lease expires"
 _OUTCOMES: Final = {
     "resumed": "resumed",
     "failed": "left to fail",
-    "expired": "the time of its hold is over",
-    "drained": "its hold has ended: the agent is drained or stops",
-    "stopped": "its hold has ended with the attempt",
+    "expired": "the hold expired",
+    "drained": "the hold ended because the agent is draining or stopping",
+    "stopped": "the hold ended with the attempt",
 }
 
 
@@ -23,7 +23,7 @@ def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:
     """What to type for a task that is held; `title` is that of its run."""
     what = shlex.quote(terminal.one_line(f"{title}/{task}"))
     return [
-        f"to look into it: pistage debug {what}{server_hint}",
+        f"to debug it: pistage debug {what}{server_hint}",
         f"to run the step again: pistage resume {what} (--fail lets it fail now)",
     ]
 

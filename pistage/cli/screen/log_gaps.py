@@ -30,11 +30,11 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
             if missing:
                 yield (
                     f"{progress.label(place)}: {missing:,} of {printed or 0:,} bytes on {stream} are missing: "
-                    "the output exceeded its limit, or masters lost it; --timestamps shows where"
+                    "the log exceeded its size limit, or the masters lost them; --timestamps shows where"
                 )
     has_kept = any(task.get("kept_from") for task in run.get("tasks") or [])  # the earlier run may have lost its output
     if count is not None and kept is not None and count < kept and run["state"] in OVER and not has_kept:
-        yield f"{kept - count:,} of {kept:,} bytes are lost with the masters that had them"
+        yield f"{kept - count:,} of {kept:,} bytes were lost with the masters that stored them"
 
 
 def notes_of_steps(run: Run, progress: RunProgress, selection: Selection) -> Iterator[str]:

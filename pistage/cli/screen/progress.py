@@ -19,7 +19,7 @@ TAIL_LINES: Final = 200
 LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
 #: Shown once, at the first such retry.
-RETRIES: Final = "a failed task is retried once by default; `retry: 0` in the definition stops that"
+RETRIES: Final = "a failed task is retried once by default; set `retry: 0` to turn this off"
 OVER: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
 
 

@@ -18,7 +18,7 @@ def print_changes(changes: Sequence[TriggerChange] | None, verb: str = "changed"
     if changes is None:
         return
     if not changes:
-        stdio.say("it was set up like this already: nothing changed")
+        stdio.say("already up to date: nothing changed")
     for kind, name in dict.fromkeys((one["kind"], one["name"]) for one in changes):
         stdio.say(terminal.one_line(f"{verb} {_KINDS.get(kind, kind)} {name}:"), fg="yellow")
         for one in changes:

@@ -21,11 +21,11 @@ from pistage.files import read_text
 action_verb = CommandGroup(
     "action",
     aliases={"add": "put"},
-    help="List, register, accept, show and remove actions: definitions that other definitions use with `dep`.",
+    help="Manage actions: reusable pipelines that other pipelines call with `dep`.",
 )
 
 
-@action_verb.command("ls", help="List actions. A registered action hides a predefined one of the same name.")
+@action_verb.command("ls", help="List actions. A registered action overrides a predefined action of the same name.")
 @stdio.format_option()
 @connected(may_found=True)
 async def list_actions(client: Client, *, fmt: str) -> None:
@@ -43,9 +43,9 @@ async def list_actions(client: Client, *, fmt: str) -> None:
 
 @action_verb.command(
     "put",
-    help="""Register definitions as actions under their own names.
+    help="""Register pipeline files as actions, each under its `name`.
 
-    An existing name gets a new version; existing runs keep the old one.
+    Registering an existing name creates a new version. Existing runs keep the old version.
     """,
 )
 @click.argument("files", nargs=-1, required=True, metavar="FILE...")
@@ -53,7 +53,7 @@ async def list_actions(client: Client, *, fmt: str) -> None:
     "--untrusted/--no-untrusted",
     "allows_untrusted",
     default=None,
-    help="Whether untrusted runs may use them; at first not.",
+    help="Allow or deny use by untrusted runs. Default for a new action: deny.",
 )
 @stdio.format_option()
 @options.client_options
@@ -75,33 +75,35 @@ def put_actions(
         if fmt == "table":
             stdio.say(f"{action['name']}: version {action['version']}")
         if not action.get("is_accepted", True):
-            stdio.say("note: it gets no bound secret until an admin accepts it: pistage action accept", fg="yellow")
+            stdio.say(
+                "note: this version gets no bound secret until an admin accepts it: pistage action accept", fg="yellow"
+            )
     if fmt != "table":
         stdio.print_items(put_items, {}, fmt=fmt, name="name")
 
 
 @action_verb.command(
     "accept",
-    help="""Accept the newest version of an action, so that it may have bound secrets. This is for admins.
+    help="""Accept the newest version of an action, so that it can use the secrets bound to it. Needs the admin role.
 
-    It prints the text and asks. What an admin registers is accepted already.
+    Prints the action and asks for confirmation. Versions that an admin registers are accepted automatically.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_action)
-@click.option("--sha256", metavar="HASH", help="Do not ask: accept the text with this SHA-256, if it is the newest.")
+@click.option("--sha256", metavar="HASH", help="Accept without asking if the newest version has this SHA-256.")
 @options.client_options
 def accept_action(*, name: str, sha256: str | None, config: Config[ClientConfig]) -> None:
     if sha256 is None:
         action = ask(config, lambda client: client.fetch_action(name), may_found=True)
         if action.get("is_accepted", True):
-            stdio.say(f"{name}: is accepted already")
+            stdio.say(f"{name}: already accepted")
             return
         sha256 = _confirmed(action)
     ask(config, lambda client: client.accept_action(name, sha256), may_found=True)
     stdio.say(f"{name}: accepted")
 
 
-@action_verb.command("show", help="Print the text of an action. -o json prints everything known about it.")
+@action_verb.command("show", help="Print the source of an action. With --json, also print its metadata.")
 @click.argument("name", shell_complete=completion.complete_action)
 @stdio.format_option()
 @options.client_options
@@ -119,9 +121,9 @@ def show_action(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
 
 @action_verb.command(
     "schema",
-    help="""Print the inputs of an action as JSON Schema.
+    help="""Print the inputs of an action as a JSON Schema (draft 2020-12).
 
-    It is of the 2020-12 draft, and accepts any object if the action declares no inputs.
+    If the action declares no inputs, the schema accepts any object.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_action)
@@ -131,10 +133,10 @@ async def show_schema(client: Client, *, name: str, fmt: str) -> None:
     stdio.print_value(await client.fetch_action_schema(name), fmt=fmt)
 
 
-@action_verb.command("rm", help="Remove all versions of registered actions. Predefined actions and those in use stay.")
+@action_verb.command("rm", help="Delete all versions of registered actions. Actions that are in use need --force.")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=completion.complete_action)
 @click.option(
-    "--force", is_flag=True, help="Remove it even if schedules, webhooks, `after` definitions or other actions use it."
+    "--force", is_flag=True, help="Delete even if schedules, webhooks, `after` rules or other actions use the action."
 )
 @stdio.result_option
 @connected(may_found=True)
@@ -148,7 +150,9 @@ def _confirmed(action: dict[str, Any]) -> str:
     """The SHA-256 of an action, once the user has seen its text and agreed."""
     terminal.echo("".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in action["text"]))
     if not sys.stdin.isatty() or not terminal.confirms(f"Accept version {action['version']}?"):
-        raise PistageError(Code.USAGE, "it is not accepted", hint=f"to accept this text: --sha256 {action['sha256']}")
+        raise PistageError(
+            Code.USAGE, "the action was not accepted", hint=f"to accept this version: --sha256 {action['sha256']}"
+        )
     return str(action["sha256"])
 
 

@@ -29,20 +29,21 @@ _DATA: Final = frozenset({"json", "yaml"})
 _WITHOUT_IMAGE = "it runs in the masters' default_image or, if none is set, on an agent without containers"
 _DIRECTORY = click.Path(file_okay=False, exists=True, path_type=Path)
 
-_LATER: Final = "  (known while the run goes on)"
+_LATER: Final = "  (evaluated at run time)"
 
 
 @click.command(
     "lint",
-    help="""Check definitions; needs no server. `-` reads stdin. Without FILE: those in .pistage/ of the working tree.
+    help="""Check pipeline files without a server. FILE `-` reads stdin. Default: the files in .pistage/ of the Git
+    working tree.
 
-    Exits with 0 if there are only warnings, with 2 for errors. A text that had to be repaired is printed as it was
-    understood. Actions are looked up in the cluster, if one is configured or a `pistage dev` runs, or with --actions in
-    that directory. One that is found nowhere is a warning.
+    Exits with 2 for errors, and with 0 if there are only warnings. If the syntax had to be repaired, the repaired text
+    is printed. Actions are looked up in --actions, or else in the configured cluster or a running `pistage dev`. An
+    unknown action is a warning.
     """,
 )
 @click.argument("files", nargs=-1, metavar="[FILE]...")
-@click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Directory with the actions that the definitions use.")
+@click.option("--actions", type=_DIRECTORY, metavar="DIR", help="Directory with the actions that the files use.")
 @stdio.format_option("table", "json", "yaml", "name")
 @options.client_options
 def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config: Config[ClientConfig]) -> int:
@@ -116,11 +117,11 @@ def _print_lint(report: Mapping[str, Any]) -> None:
         stdio.say(f"{report['file']}: understood as:")
         terminal.echo(terminal.clean(report["normalised"]), nl=not report["normalised"].endswith("\n"))
     if report["is_cut"]:
-        stdio.say(f"{report['file']}: the check stopped at this many errors: mend them, and lint it again")
+        stdio.say(f"{report['file']}: too many errors: fix these and run lint again")
     if findings.has_error(report["findings"]):
         return
     parameters, images = report["parameters_needed"], [str(path) for path in report["images_missing"]]
-    said = f"{report['file']}: {report['name'] or 'it has no name'}: ok"
+    said = f"{report['file']}: {report['name'] or '(no name)'}: ok"
     said += f"; needs parameters {', '.join(parameters)}" if parameters else ""
     if images:
         which = f" for {', '.join(images)}" if any(images) else ""
@@ -130,10 +131,10 @@ def _print_lint(report: Mapping[str, Any]) -> None:
 
 @click.command(
     "schema",
-    help="""Print the JSON Schema (2020-12) of definitions, with which editors check and complete them.
+    help="""Print the JSON Schema (draft 2020-12) of pipeline files, for validation and completion in editors.
 
-    With yaml-language-server: `pistage schema >schema.json`, and in the definition the line
-    `# yaml-language-server: $schema=schema.json`.
+    For yaml-language-server, run `pistage schema >schema.json` and add the line `# yaml-language-server:
+    $schema=schema.json` to the pipeline file.
     """,
 )
 @stdio.format_option("json", "yaml")
@@ -145,10 +146,10 @@ def schema_verb(fmt: str) -> None:
 
 @click.command(
     "plan",
-    help="""Show what would run: tasks, steps, contexts, images, commands, and the origin of each parameter.
+    help="""Preview a run: its tasks, steps, containers, images and commands, and the origin of each parameter.
 
-    Actions are looked up where `pistage run` finds them or, with --actions, only in that directory and among the
-    predefined ones. Without FILE it shows what `pistage run` would run in this working tree; JSON and YAML are then a
+    Actions are looked up as for `pistage run`. With --actions, only that directory and the predefined actions are used.
+    Without FILE, the command previews what `pistage run` would run in this working tree; JSON and YAML output is then a
     list, with the `file` of each plan.
     """,
 )
@@ -286,10 +287,10 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         if matrix.get(key, "[]") != "[]":
             yield f"{key} {matrix[key]}"
     if approval := task.get("approval"):
-        by, message = " or ".join(approval["by"]) or "a runner", approval["message"]
+        by, message = " or ".join(approval["by"]) or "a user with the runner role", approval["message"]
         yield f"waits up to {stdio.duration(approval['timeout_s'])} for an approval by {by}{message and ': '}{message}"
     for output in task.get("outputs") or []:
-        yield f"leaves {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
+        yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
     yield from kept_files.lines_of_task(task)
     for one in task.get("late") or []:
         if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):  # those repeat conditions of steps

@@ -41,11 +41,11 @@ class Check(Frozen):
 
 @click.command(
     "doctor",
-    help="""Find problems on this machine and say how to fix them.
+    help="""Check this machine for problems and suggest fixes.
 
-    Checks Python, the engine, the runtime oci, the sandbox, Git, the data directory and its disk, the server, the
-    token, TLS, and what is open in a project that is not strict. Exits with 1 if something needs fixing. It changes
-    nothing, and pulls no image.
+    Checks Python, the container engine, the oci runtime, the sandbox, Git, the data directory and its disk, the server,
+    the token, TLS, and the permissive defaults of a project that is not strict. Changes nothing and pulls no images.
+    Exits with 1 if something needs fixing.
     """,
 )
 @click.option(
@@ -53,19 +53,19 @@ class Check(Frozen):
     "images",
     multiple=True,
     metavar="IMAGE",
-    help="Also check that the engine, or else oci, has this image or can pull it.",
+    help="Also check that this image is present or can be pulled.",
 )
 @click.option(
     "--kubernetes",
     "is_for_kubernetes",
     is_flag=True,
-    help="Check the rights and the admission of an agent on Kubernetes, instead of this machine.",
+    help="Check the permissions and pod admission of a Kubernetes agent instead of this machine.",
 )
 @click.option(
     "--agent-config",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="The configuration of that agent, besides its variables. Implies --kubernetes.",
+    help="Configuration file of the Kubernetes agent. Implies --kubernetes.",
 )
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
@@ -79,7 +79,7 @@ def doctor_verb(
 ) -> int:
     is_for_kubernetes |= agent_config is not None
     if is_for_kubernetes and images:
-        raise click.UsageError("--image asks an engine, and does not go with --kubernetes")
+        raise click.UsageError("--image cannot be used with --kubernetes")
     checks = asyncio.run(_kubernetes(agent_config) if is_for_kubernetes else _examine(config, images))
     if fmt == "table":
         colours = {"fine": "green", "note": "yellow", "bad": "red"}
@@ -135,7 +135,7 @@ def _disk(directory: Path) -> list[Check]:
     free = shutil.disk_usage(existing).free
     said = f"{stdio.size(free)} free for {directory}"
     if free < _FREE_BYTES_MIN:
-        return [Check(name="disk", verdict="bad", text=said, hint="make room, or set --data-dir to another disk")]
+        return [Check(name="disk", verdict="bad", text=said, hint="free some space, or set --data-dir to another disk")]
     if not os.access(existing, os.W_OK):
         return [Check(name="disk", verdict="bad", text=f"cannot write to {existing}", hint="set --data-dir")]
     return [Check(name="disk", verdict="fine", text=said)]
@@ -154,10 +154,10 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     if engine.is_usable:
         yield Check(name="engine", verdict="fine", text=engine.reason)
     else:
-        hint = "the runtime docker needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
+        hint = "the docker runtime needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
         yield Check(name="engine", verdict=missing, text=engine.reason, hint=hint)
     if oci is None:
-        text = "not tried: it would first move the processes of this container to another control group"
+        text = "not tried: it would first move the processes of this container to another cgroup"
         yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")
     elif oci.is_usable:
         yield Check(name="oci", verdict="fine", text=f"containers run without an engine, by {oci.reason}")
@@ -167,7 +167,7 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
         hint = "containers without an engine need the packages runc, iproute2 and slirp4netns; a user also needs uidmap"
         yield Check(name="oci", verdict=missing, text=oci.reason, hint=hint)
     if sandbox.is_usable:
-        yield Check(name="sandbox", verdict="fine", text=f"steps can run in one, made by {sandbox.reason}")
+        yield Check(name="sandbox", verdict="fine", text=f"available, using {sandbox.reason}")
     else:
         hint = "install bubblewrap, and allow unprivileged user namespaces"
         yield Check(name="sandbox", verdict=missing, text=sandbox.reason, hint=hint)
@@ -185,7 +185,7 @@ def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:
         return Check(name=f"image {image}", verdict="note", text="; ".join((probe.reason, *probe.lacks)))
     if probe.is_usable:
         return Check(name=f"image {image}", verdict="fine", text=probe.reason)
-    hint = f"make sure that the registry can be reached, or take an archive of the image and {by_hand}"
+    hint = f"make sure that the registry can be reached, or save the image to an archive and {by_hand}"
     return Check(name=f"image {image}", verdict="bad", text=probe.reason, hint=hint)
 
 

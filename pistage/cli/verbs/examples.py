@@ -23,10 +23,10 @@ _EDITORS = "# For editors: pistage schema >schema.json, and here `# yaml-languag
 
 @click.command(
     "init",
-    help="""Write a first pipeline to run and change. An existing file is not changed.
+    help="""Create a starter pipeline file. Existing files are never overwritten.
 
-    In a working tree of Git it is .pistage/ci.yaml at the top, with the tests of the project's languages. Elsewhere,
-    and in a DIRECTORY that is not the top of a tree, it is pipeline.yaml.
+    In a Git working tree, the file is .pistage/ci.yaml at the root and runs the tests of the project's languages.
+    Elsewhere, or if DIRECTORY is not the root of a working tree, the file is pipeline.yaml.
     """,
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False, metavar="[DIRECTORY]")
@@ -50,7 +50,7 @@ def _begin_directory(directory: Path) -> dict[str, str]:
     return {
         f"pistage run {name}": "runs it; no server needed",
         f"pistage plan {name}": "shows what would run",
-        "pistage example ls": "lists more to start from",
+        "pistage example ls": "lists more examples",
     }
 
 
@@ -66,20 +66,23 @@ def _begin_tree(top: Path) -> dict[str, str]:
     stdio.say(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
     named = "" if top_above(Path()) == top else f" {_quoted(file)}"
     return {
-        f"pistage run{named}": "runs it on your files as they are; no server needed",
+        f"pistage run{named}": "runs it on your working tree; no server needed",
         f"pistage plan{named}": "shows what would run",
-        "pistage repo add --help": "says how a cluster runs it at each push",
+        "pistage repo add --help": "explains how to run it on every push",
     }
 
 
-example_verb = CommandGroup("example", help="List, show and copy example definitions.")
+example_verb = CommandGroup("example", help="List, show and copy example pipelines.")
 
 
-@example_verb.command("ls", help="List examples and what each shows.")
+@example_verb.command("ls", help="List the examples.")
 @stdio.format_option()
 def list_examples(fmt: str) -> None:
     items = [{"name": one.name, "file": one.file, "about": one.about} for one in examples()]
-    columns: dict[str, stdio.Cell] = {"NAME": lambda one: str(one["name"]), "SHOWS": lambda one: str(one["about"])}
+    columns: dict[str, stdio.Cell] = {
+        "NAME": lambda one: str(one["name"]),
+        "DESCRIPTION": lambda one: str(one["about"]),
+    }
     stdio.print_items(items, columns, fmt=fmt, name="name")
 
 
@@ -94,10 +97,10 @@ def show_example(name: str, fmt: str = "table") -> None:
 
 @example_verb.command(
     "copy",
-    help="""Write an example to a file.
+    help="""Copy an example to a file.
 
-    FILE may be a directory; by default the example is written here, under its own name. An existing file is not
-    changed.
+    FILE may be a directory. By default the example is written to the current directory under its own name. Existing
+    files are never overwritten.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_example)
@@ -115,7 +118,7 @@ def _make_directory(directory: Path) -> None:
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise PistageError(Code.USAGE, f"cannot make {directory}: {error.strerror}") from None
+        raise PistageError(Code.USAGE, f"cannot create {directory}: {error.strerror}") from None
 
 
 def _write(file: Path, text: str, *, otherwise: str) -> None:

@@ -21,14 +21,18 @@ from pistage.errors import Code, PistageError
 
 @click.command(
     "open",
-    help="""Open the web console in a browser, or the page of a run, and print the address.
+    help="""Open the web console, or the page of a run, in a browser, and print the URL.
 
-    With the cluster's token the address logs in one browser, once, within ten minutes; a user logs in at the page.
-    Unless told otherwise, a browser is started where there is a display.
+    With the cluster token, the URL is a single-use login link that is valid for ten minutes. Users log in on the page.
     """,
 )
 @click.argument("what", metavar="[RUN[/TASK]]", required=False)
-@click.option("--browser/--no-browser", "has_browser", default=None, help="Start a browser, or only print the address.")
+@click.option(
+    "--browser/--no-browser",
+    "has_browser",
+    default=None,
+    help="Start a browser, or only print the URL. Default: start one if there is a display.",
+)
 @stdio.result_option
 @options.client_options
 def open_verb(*, what: str | None, has_browser: bool | None, config: Config[ClientConfig], fmt: str = "table") -> None:
@@ -37,13 +41,13 @@ def open_verb(*, what: str | None, has_browser: bool | None, config: Config[Clie
     stdio.print_result({"url": url}, fmt=fmt, text=url)
     if is_unknown_to_browsers(url, config.settings.tls_ca):
         stdio.say(
-            "if the browser warns of the certificate: it is the cluster's own; `tls_cert` of the masters names another"
+            "the browser may warn about the cluster's own certificate; set `tls_cert` on the masters to use another"
         )
     if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
         import webbrowser
 
         if not webbrowser.open(url):
-            stdio.say("no browser could be started: open the address in one")
+            stdio.say("could not start a browser: open the URL yourself")
 
 
 async def _make_link(client: Client, what: str | None, project: str | None) -> str:

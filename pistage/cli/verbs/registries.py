@@ -24,20 +24,22 @@ _UNKNOWN_USER: Final = "?"
 registry_verb = CommandGroup(
     "registry",
     aliases={"add": "login", "rm": "logout"},
-    help="Store logins of registries, encrypted. Agents pull the images of all steps with them.",
+    help="""Manage credentials for container registries. They are stored encrypted, and agents use them to pull the
+    images of all steps.
+    """,
 )
 
 
-@registry_verb.command("ls", help="List the registries for which a login is stored, without passwords.")
+@registry_verb.command("ls", help="List registries with stored credentials, without the passwords.")
 @stdio.format_option()
 @connected()
 async def list_registries(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "REGISTRY": lambda one: str(one["name"]),
         "USER": lambda one: str(one["username"] or _UNKNOWN_USER),
-        "SET": stdio.age_of("at"),
-        "BY": lambda one: str(one["owner"]),
-        "FOR": _users,
+        "UPDATED": stdio.age_of("at"),
+        "OWNER": lambda one: str(one["owner"]),
+        "SCOPE": _users,
     }
     stdio.print_items(await all_items(client.fetch_registries), columns, fmt=fmt, name="name")
 
@@ -48,15 +50,15 @@ def _users(login: Any) -> str:
 
 @registry_verb.command(
     "login",
-    help="""Store the login of a registry, replacing any earlier one. It is not verified.
+    help="""Store or replace the credentials for a registry. The credentials are not verified.
 
-    HOST is what images begin with: ghcr.io, or registry.example.org:5000. Docker Hub is docker.io. The password comes
-    from standard input, or from a prompt that does not show it.
+    HOST is the first part of an image name, such as ghcr.io or registry.example.org:5000. Docker Hub is docker.io. The
+    password is read from standard input or from a hidden prompt.
     """,
 )
 @click.argument("host")
-@click.option("-u", "--username", metavar="USER", help="The user; asked for by default.")
-@click.option("--untrusted", is_flag=True, help="Runs that are marked untrusted pull with it, too.")
+@click.option("-u", "--username", metavar="USER", help="User name. Default: prompt for it.")
+@click.option("--untrusted", is_flag=True, help="Also use the credentials for untrusted runs.")
 @stdio.result_option
 @options.client_options
 def log_in(
@@ -74,7 +76,9 @@ def log_in(
 
 def _asked_username(host: str) -> str:
     if not sys.stdin.isatty():
-        raise PistageError(Code.USAGE, "the user is missing", hint="name it with -u; standard input is the password")
+        raise PistageError(
+            Code.USAGE, "the user name is missing", hint="pass it with -u; standard input is read as the password"
+        )
     sys.stderr.write(f"User at {host}: ")
     sys.stderr.flush()
     return sys.stdin.readline().strip()
@@ -94,7 +98,9 @@ def _password(username: str, host: str) -> str:
     return password
 
 
-@registry_verb.command("logout", help="Forget logins of registries. Images that agents have pulled stay there.")
+@registry_verb.command(
+    "logout", help="Delete the credentials for registries. Agents keep the images that they have pulled."
+)
 @click.argument("hosts", nargs=-1, required=True)
 @stdio.result_option
 @options.client_options
@@ -104,7 +110,7 @@ def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig], fmt: str = 
     async def remove(client: Client) -> None:
         for registry in registries:
             await client.delete_registry(registry)
-            stdio.say(f"{registry}: its login is forgotten")
+            stdio.say(f"{registry}: credentials removed")
 
     ask(config, remove)
     stdio.print_result({"removed": registries}, fmt=fmt)

@@ -24,7 +24,7 @@ from pistage.files import decoded, display_name, read_bytes
 
 _STDIN: Final = Path("-")
 _NO_TEXT: Final = (
-    "a secret is a text in UTF-8. Keep any other file, such as a key store, in base64: "
+    "a secret must be UTF-8 text. Encode a binary file, such as a key store, in base64: "
     "`base64 FILE | pistage secret set NAME`, and `base64 -d` in the step"
 )
 
@@ -32,21 +32,23 @@ _NO_TEXT: Final = (
 secret_verb = CommandGroup(
     "secret",
     aliases={"add": "set"},
-    help="Store encrypted secrets for steps. A definition names them in `secrets`; nobody can read them back.",
+    help="""Manage encrypted secrets. A pipeline lists the secrets that it needs under `secrets`. Values cannot be read
+    back.
+    """,
 )
 
 
-@secret_verb.command("ls", help="List secrets and who may use them, without their values.")
+@secret_verb.command("ls", help="List secrets and their restrictions, without their values.")
 @stdio.format_option()
 @connected()
 async def list_secrets(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "SECRET": lambda one: str(one["name"]),
         "VERSION": lambda one: str(one["version"]),
-        "SET": stdio.age_of("at"),
-        "BY": lambda one: str(one["owner"]),
-        "FOR": _users,
-        "FROM": lambda one: str(one.get("source") or "the state"),
+        "UPDATED": stdio.age_of("at"),
+        "OWNER": lambda one: str(one["owner"]),
+        "SCOPE": _users,
+        "SOURCE": lambda one: str(one.get("source") or "built-in"),
     }
     stdio.print_items(await all_items(client.fetch_secrets), columns, fmt=fmt, name="name")
 
@@ -65,51 +67,60 @@ def _users(secret: Any) -> str:
 
 @secret_verb.command(
     "set",
-    help="""Set a secret, and who may use it; what is not given stays as it is.
+    help="""Create or update a secret and its restrictions. Settings that you omit keep their values.
 
-    The value comes from --file, from standard input, or from a prompt that does not show it. To change only who may use
-    a secret, give one of the other options and no value; that takes an admin. To give --repo or --branch again
-    renews a binding that is suspended.
+    The value is read from --file, from standard input or from a hidden prompt. To change only the restrictions, pass
+    options without a value; this needs the admin role. Passing --repo or --branch again renews a suspended binding.
     """,
 )
 @click.argument("name")
 @click.option(
     "--file",
     type=click.Path(dir_okay=False, exists=True, allow_dash=True, path_type=Path),
-    help="File with the value; - is standard input. A single line loses its newline.",
+    help="Read the value from this file (- for stdin). A single line loses its trailing newline.",
 )
 @click.option(
     "--from",
     "source",
     metavar="PLACE",
-    help="Operators only. The masters read the value there when needed: file:NAME, env:NAME or vault:MOUNT/PATH#FIELD.",
+    help="External source that the masters read on demand: file:NAME, env:NAME or vault:MOUNT/PATH#FIELD. Cluster"
+    " administrators only.",
 )
 @click.option(
     "--action",
     "actions",
     multiple=True,
     metavar="ACTION",
-    help="Only steps of this registered action get it; repeatable.",
+    help="Restrict to steps of this registered action; repeatable.",
 )
 @click.option(
-    "--agent", "agents", multiple=True, metavar="LABEL=VALUE", help="Only agents with this label get it; repeatable."
+    "--agent", "agents", multiple=True, metavar="LABEL=VALUE", help="Restrict to agents with this label; repeatable."
 )
-@click.option("--everywhere", is_flag=True, help="Forget which actions and agents may have it.")
-@click.option("--repo", "repositories", multiple=True, metavar="REPOSITORY", help="Only its runs get it; repeatable.")
+@click.option("--everywhere", is_flag=True, help="Remove the action and agent restrictions.")
 @click.option(
-    "--branch", "branches", multiple=True, metavar="PATTERN", help="Of those, only runs of such a branch; repeatable."
+    "--repo", "repositories", multiple=True, metavar="REPOSITORY", help="Restrict to this repository; repeatable."
 )
-@click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="Or only runs of such a tag; repeatable.")
-@click.option("--any-ref", is_flag=True, help="Forget its branches and tags: every run of its repositories gets it.")
-@click.option("--no-repo", is_flag=True, help="Forget its repositories, branches and tags.")
+@click.option(
+    "--branch",
+    "branches",
+    multiple=True,
+    metavar="PATTERN",
+    help="With --repo: restrict to matching branches; repeatable.",
+)
+@click.option(
+    "--tag", "tags", multiple=True, metavar="PATTERN", help="With --repo: restrict to matching tags; repeatable."
+)
+@click.option("--any-ref", is_flag=True, help="Remove the branch and tag restrictions.")
+@click.option("--no-repo", is_flag=True, help="Remove the repository, branch and tag restrictions.")
 @click.option(
     "--approved-by",
     multiple=True,
     metavar="WHO",
-    help="Only for tasks approved by this user, role:ROLE or group:GROUP, other than who started the run; repeatable.",
+    help="Require approval by this user, role:ROLE or group:GROUP; repeatable. The user who started the run does"
+    " not count.",
 )
-@click.option("--no-approval", is_flag=True, help="Forget whose approval it demands.")
-@click.option("--untrusted/--no-untrusted", default=None, help="Whether runs that are marked untrusted get it.")
+@click.option("--no-approval", is_flag=True, help="Remove the approval requirement.")
+@click.option("--untrusted/--no-untrusted", default=None, help="Allow or deny use by untrusted runs.")
 @stdio.result_option
 @options.client_options
 def set_secret(
@@ -128,11 +139,11 @@ def set_secret(
     **of_repositories: Any,
 ) -> None:
     if everywhere and (actions or agents):
-        raise click.UsageError("--everywhere forgets what --action and --agent say: leave one out")
+        raise click.UsageError("--everywhere cannot be used with --action or --agent")
     if no_approval and approved_by:
-        raise click.UsageError("--no-approval forgets what --approved-by says: leave one out")
+        raise click.UsageError("--no-approval cannot be used with --approved-by")
     if source is not None and file is not None:
-        raise click.UsageError("--from says where the masters read the value, and --file gives it: leave one out")
+        raise click.UsageError("--from cannot be used with --file")
     body: dict[str, Any] = {} if untrusted is None else {"untrusted": untrusted}
     body |= {"actions": list(actions)} if actions or everywhere else {}
     body |= {"agents": list(agents)} if agents or everywhere else {}
@@ -152,9 +163,9 @@ def set_secret(
     stdio.say(f"{name}: version {secret['version']}, for {_users(secret)}")
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
-        stdio.say(f"note: it is shorter than {least} characters, so it is not masked in output", fg="yellow")
+        stdio.say(f"note: the value is shorter than {least} characters, so it is not masked in logs", fg="yellow")
     if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
-        stdio.say("note: it has blanks or empty lines around it, which steps get, too", fg="yellow")
+        stdio.say("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
     stdio.print_result(secret, fmt=fmt)
 
 
@@ -168,9 +179,9 @@ def _rule_of_repositories(
 ) -> dict[str, list[str]]:
     """What the body says of repositories. Branches and tags are one list: either option replaces all of it."""
     if no_repo and (repositories or branches or tags):
-        raise click.UsageError("--no-repo forgets what --repo, --branch and --tag say: leave one out")
+        raise click.UsageError("--no-repo cannot be used with --repo, --branch or --tag")
     if any_ref and (branches or tags):
-        raise click.UsageError("--any-ref forgets what --branch and --tag say: leave one out")
+        raise click.UsageError("--any-ref cannot be used with --branch or --tag")
     refs = {"branches": list(branches), "tags": list(tags)} if branches or tags or any_ref or no_repo else {}
     return refs | ({"repositories": list(repositories)} if repositories or no_repo else {})
 
@@ -186,7 +197,7 @@ def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:
         raise PistageError(error.code, error.message, hint=_NO_TEXT) from None
     if "\0" in value:
         raise PistageError(
-            Code.INVALID, f"{display_name(file or _STDIN)} has a zero byte: it is no text", hint=_NO_TEXT
+            Code.INVALID, f"{display_name(file or _STDIN)} contains a NUL byte, so it is not text", hint=_NO_TEXT
         )
     if value.count("\n") == 1:
         value = value.removesuffix("\n").removesuffix("\r")
@@ -200,11 +211,11 @@ def _prompted(name: str) -> str:
 
     value = getpass.getpass(f"{name}: ")
     if not value:
-        raise PistageError(Code.USAGE, "nothing was typed", hint="the secret is as it was")
+        raise PistageError(Code.USAGE, "no value was entered", hint="the secret is unchanged")
     return value
 
 
-@secret_verb.command("rm", help="Remove secrets. Steps that ask for them fail from then on.")
+@secret_verb.command("rm", help="Delete secrets. Steps that request a deleted secret fail.")
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_secret)
 @stdio.result_option
 @connected()
@@ -217,9 +228,9 @@ async def remove_secrets(client: Client, *, names: tuple[str, ...], fmt: str = "
 
 @secret_verb.command(
     "rotate-key",
-    help="""Re-encrypt all secrets.
+    help="""Re-encrypt all secrets with a new data key.
 
-    They get a new data key, which is encrypted by the first key in the masters' cluster_key_file.
+    The data key is encrypted with the first key in the masters' cluster_key_file.
     """,
 )
 @stdio.result_option

@@ -19,9 +19,9 @@ from pistage.config.services import AgentConfig, MasterConfig, as_written
 
 @click.command(
     "config",
-    help="""Show all configuration keys with their values and where these come from.
+    help="""Show all configuration keys, their values and where each value comes from.
 
-    Flags override environment variables (PISTAGE_<KEY>), which override the file, which overrides the defaults.
+    In order of precedence: flags, environment variables (PISTAGE_<KEY>), the configuration file, defaults.
     """,
 )
 @click.option("--role", type=click.Choice(options.ROLES), default="client", help="Role whose keys to show.")
@@ -48,7 +48,7 @@ def config_verb(role: str, config_file: Path | None, flags: Mapping[str, object]
         "KEY": lambda item: str(item["key"]),
         "VALUE": lambda item: _text(as_written(section, item["key"], item["value"])),
         "ORIGIN": lambda item: str(item["origin"]),
-        "ABOUT": lambda item: str(item["about"]),
+        "DESCRIPTION": lambda item: str(item["about"]),
     }
     stdio.print_items(items, columns, fmt=fmt, name="key")
 
@@ -99,7 +99,9 @@ _WHERE = {
 }
 
 
-@click.command("completion", help="Print the completion script for a shell, and on a terminal how to install it.")
+@click.command(
+    "completion", help="Print the completion script for a shell. On a terminal, also show how to install it."
+)
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion_verb(shell: str) -> None:
     from click.shell_completion import get_completion_class
@@ -117,9 +119,9 @@ _UNITS = {"master": "pistage-master.service", "agent": "pistage-agent.service", 
 
 @click.command(
     "systemd",
-    help="""Print the systemd unit of a master or an agent; its first line says where to put it.
+    help="""Print the systemd unit of a master or an agent. The first line says where to install it.
 
-    `oci` is a drop-in file for the unit of an agent with that runtime.
+    `oci` prints a drop-in file for an agent that uses the oci runtime.
     """,
 )
 @click.argument("unit", type=click.Choice(list(_UNITS)))

@@ -24,21 +24,25 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
     "PROJECT": lambda row: row["project"] or "-",
     "ACTION": lambda row: row["action"],
     "OUTCOME": lambda row: row["outcome"] + f" {row['count']} times" * (row["count"] > 1),
-    "WHAT": lambda row: " ".join([row["target"], *(f"{key}={value}" for key, value in row["details"].items())]),
+    "DETAILS": lambda row: " ".join([row["target"], *(f"{key}={value}" for key, value in row["details"].items())]),
 }
 
 
 @click.command(
     "audit",
-    help="List who changed what, logged in, was refused or was handed a secret, newest first. Operators see all rows,"
-    " a project's admins those of the project.",
+    help="""Show the audit log, newest first: changes, logins, denied requests and uses of secrets.
+
+    Cluster administrators see all entries. Project admins see the entries of their project.
+    """,
 )
-@moment_option("--since", "since", "From this time on: 2026-01-31T09:30:00Z, or how long ago: 7d.")
-@moment_option("--until", "until", "Before this time.")
-@click.option("--user", metavar="NAME", help="Of this user, or of agent:NAME or webhook:NAME.")
-@click.option("--action", metavar="ACTION", help="With this action, such as login or secrets.give.")
-@click.option("--outcome", type=click.Choice(["done", "refused", "failed"]), help="With this outcome.")
-@click.option("--limit", type=click.IntRange(min=1), help=f"At most this many rows: {_ROWS_DEFAULT}; all with --since.")
+@moment_option("--since", "since", "Only entries since this time: 2026-01-31T09:30:00Z, or an age such as 7d.")
+@moment_option("--until", "until", "Only entries before this time.")
+@click.option("--user", metavar="NAME", help="Only entries of this user, agent:NAME or webhook:NAME.")
+@click.option("--action", metavar="ACTION", help="Only this action, such as login or secrets.give.")
+@click.option("--outcome", type=click.Choice(["done", "refused", "failed"]), help="Only this outcome.")
+@click.option(
+    "--limit", type=click.IntRange(min=1), help=f"Maximum rows. Default: {_ROWS_DEFAULT}, or all with --since."
+)
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
 def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **wanted: str | None) -> None:

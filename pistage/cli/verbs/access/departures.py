@@ -33,10 +33,10 @@ def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence
             "heir",
             metavar="USER",
             shell_complete=completion.complete_user,
-            help="Hand it to this user, and print the new secrets of webhooks and tokens.",
+            help="Transfer triggers and service account tokens to this user, and print their new secrets.",
         )
         @click.option("--dry-run", "is_dry_run", is_flag=True, help="Only list what would stop.")
-        @click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask on a terminal.")
+        @click.option("--yes", "-y", "is_sure", is_flag=True, help="Do not ask for confirmation.")
         @stdio.result_option
         @options.client_options
         @functools.wraps(remove)
@@ -78,11 +78,11 @@ async def _announce(
         fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
         stdio.say(f"{name}: {_described(one)} {fate}", fg="yellow")
     if heir is None and any(one["is_transferable"] for one in dependents):
-        stdio.say("--transfer-to USER hands over triggers and the tokens of service accounts")
+        stdio.say("--transfer-to USER transfers triggers and the tokens of service accounts")
     if is_dry_run:
         stdio.say(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
         if heir is not None:
-            stdio.say(f"only the removal checks that {heir} is a user who has the roles for this")
+            stdio.say(f"a dry run does not check that {heir} exists and has the required roles")
     elif dependents and not is_sure and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
         raise PistageError(Code.CONFLICT, f"{name} was not removed")
     return dependents

@@ -33,21 +33,21 @@ _LINK: Final = re.compile(r"(?P<server>https?://[^#\s]+)/login#(?P<code>[\w-]+)(
 
 @click.command(
     "login",
-    help="""Log in to a cluster, and keep a token of your own for later commands.
+    help="""Log in to a cluster and save a personal token for later commands.
 
-    Prints a code that you confirm in a browser. Without a browser, --user asks for your password, and the LINK of an
-    invitation asks for a new one. A password can also come from standard input.
+    Prints a code that you confirm in a browser. To log in without a browser, pass --user and enter your password, or
+    pass the LINK of an invitation and choose a password. The password can also be read from standard input.
 
-    The token is for all your projects, unless --project names one.
+    The token is valid for all your projects, unless --project names one.
     """,
 )
 @click.argument("link", required=False)
 @click.option("-u", "--user", metavar="NAME", help="Log in with the password of this user.")
-@click.option("--browser/--no-browser", "has_browser", default=None, help="Start a browser, or only print the address.")
+@click.option("--browser/--no-browser", "has_browser", default=None, help="Start a browser, or only print the URL.")
 @options.client_options
 def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, config: Config[ClientConfig]) -> None:
     if link is not None and user is not None:
-        raise click.UsageError("an invitation names its user: leave out --user")
+        raise click.UsageError("--user cannot be used with an invitation link")
     file = options.logins_file()
     servers, invitation = _invited_by(link, config) if link is not None else (_servers_in(config), None)
     before = login_for(servers, read_logins(file))
@@ -77,7 +77,7 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
             stdio.say(f"note: {error}", fg="yellow")
 
 
-@click.command("logout", help="Revoke the token that `pistage login` keeps for a cluster, and forget it.")
+@click.command("logout", help="Revoke and delete the token that `pistage login` saved for a cluster.")
 @options.client_options
 def logout_verb(*, config: Config[ClientConfig]) -> None:
     file, servers = options.logins_file(), config.settings.server
@@ -89,7 +89,7 @@ def logout_verb(*, config: Config[ClientConfig]) -> None:
     signals.run(_revoke(login._replace(tls_ca=read_authority(config.settings))))
     stdio.say(f"{login.user} is logged out of {', '.join(login.servers)}")
     if config.origins["server"] == origin_of_login(file) and (left := read_logins(file)):
-        stdio.say(f"note: commands go to {', '.join(left[0].servers)} from here on, where you are logged in, too")
+        stdio.say(f"note: commands go to {', '.join(left[0].servers)} now, where you are also logged in")
 
 
 def _servers_in(config: Config[ClientConfig]) -> list[str]:
@@ -104,8 +104,8 @@ def _invited_by(link: str, config: Config[ClientConfig]) -> tuple[list[str], str
     if (found := _LINK.fullmatch(link.strip())) is None:
         raise PistageError(
             Code.USAGE,
-            "expected the link of an invitation, such as https://ci.example.org/login#CODE",
-            hint="put it in quotes; a server is named with --server, a user with --user",
+            "expected an invitation link, such as https://ci.example.org/login#CODE",
+            hint="quote the link; use --server for a server and --user for a user",
         )
     configured = [server.rstrip("/") for server in config.settings.server]
     is_meant = found["server"] in configured or (configured and config.origins["server"] == "flag")
@@ -119,11 +119,13 @@ async def _refuse_unless_users(client: Client) -> None:
         if error.code not in {Code.UNAUTHENTICATED, Code.NOT_FOUND}:
             raise
         hint = "upgrade its masters; until then set token_file to the cluster's token"
-        raise PistageError(Code.NOT_FOUND, f"{client.server} knows no users", hint=hint) from None
+        raise PistageError(Code.NOT_FOUND, f"{client.server} does not support user accounts", hint=hint) from None
     if not offered["needs_login"]:
-        raise PistageError(Code.USAGE, f"{client.server} asks for no login", hint="name it with --server, and go on")
+        raise PistageError(
+            Code.USAGE, f"{client.server} does not require a login", hint="pass --server to other commands"
+        )
     if not (offered["takes_passwords"] or offered["sso"]):
-        hint = "whoever has the cluster's token adds one: `pistage user add NAME`"
+        hint = "add a user with the cluster token: `pistage user add NAME`"
         raise PistageError(Code.CONFLICT, f"{client.server} has no user who can log in", hint=hint)
 
 
@@ -136,7 +138,7 @@ async def _by_code(client: Client, project: str | None, *, has_browser: bool | N
         import webbrowser
 
         if not webbrowser.open(url):
-            stdio.say("no browser could be started: open the address in one")
+            stdio.say("could not start a browser: open the URL yourself")
     while (made := await client.fetch_device_token(asked["secret"])) is None:
         await client.pause(asked["interval_s"])
     return made
@@ -145,13 +147,13 @@ async def _by_code(client: Client, project: str | None, *, has_browser: bool | N
 def _warn_if_in_clear(servers: Sequence[str]) -> None:
     urls = [urlsplit(server) for server in servers]
     if any(url.scheme == "http" and not is_loopback(url.hostname or "") for url in urls):
-        stdio.say("note: without https://, whoever can read the network can read the password", fg="yellow")
+        stdio.say("note: without https://, the password crosses the network unencrypted", fg="yellow")
 
 
 def _new_password() -> str:
     password = _password(f"New password, at least {limits.PASSWORD_CHARS_MIN} characters: ")
-    if sys.stdin.isatty() and _password("Once more: ") != password:
-        raise PistageError(Code.USAGE, "the two passwords differ", hint="try again; the invitation is still good")
+    if sys.stdin.isatty() and _password("Repeat the password: ") != password:
+        raise PistageError(Code.USAGE, "the two passwords differ", hint="try again; the invitation is still valid")
     return password
 
 
@@ -189,5 +191,5 @@ async def _revoke(login: KeptLogin) -> None:
             await client.revoke_token(login.token_id)
     except PistageError as error:
         if error.code is not Code.UNAUTHENTICATED:
-            message = f"the token {login.token_id} is forgotten here, but not revoked: {error.message}"
+            message = f"the token {login.token_id} was deleted locally, but not revoked: {error.message}"
             raise PistageError(error.code, message, hint=f"`pistage token rm {login.token_id}` revokes it") from None

@@ -20,47 +20,49 @@ from pistage.config.layers import Config
 if TYPE_CHECKING:
     from pistage.api_types.access import UserDependent
 
-member_verb = CommandGroup("member", help="Give, list and take away roles in a project.")
+member_verb = CommandGroup("member", help="Manage the members of a project and their roles.")
 
 
 @member_verb.command(
     "add",
     help="""Give a user a role in the project, or change their role.
 
-    A viewer reads. A runner also runs registered actions, cancels and retries. An editor also runs any definition, and
-    sets up actions, triggers and secrets. An admin also manages members.
+    The viewer role can read. The runner role can also run registered actions, and cancel and retry runs. The editor
+    role can also run any pipeline, and manage actions, triggers and secrets. The admin role can also manage members.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_user)
-@click.option("--role", type=ROLE_CHOICE, required=True, help="What they may do.")
+@click.option("--role", type=ROLE_CHOICE, required=True, help="The user's role in the project.")
 @stdio.result_option
 @options.client_options
 def add_member(*, name: str, role: str, config: Config[ClientConfig], fmt: str = "table") -> None:
     member = ask(config, lambda client: client.put_member(name, role))
     stdio.say(f"{name}: {member['role']} of {member['project']}")
     if member["is_operator"]:
-        stdio.say(f"{name} is an operator, and may do everything whatever the role", fg="yellow")
+        stdio.say(f"{name} is a cluster administrator and has all permissions regardless of the role", fg="yellow")
     stdio.print_result(member, fmt=fmt)
 
 
-@member_verb.command("ls", help="List the members of the project. Operators need not be members.")
+@member_verb.command(
+    "ls", help="List the members of the project. Cluster administrators have access without being members."
+)
 @stdio.format_option()
 @options.client_options
 def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
     columns: dict[str, stdio.Cell] = {
         "MEMBER": lambda one: str(one["name"]),
         "KIND": lambda one: str(one["kind"]),
-        "ROLE": lambda one: f"{one['role']}{', by a group' * one['is_by_group']}{', operator' * one['is_operator']}",
+        "ROLE": lambda one: f"{one['role']}{', from a group' * one['is_by_group']}{', operator' * one['is_operator']}",
     }
     stdio.print_items(ask(config, lambda client: all_items(client.fetch_members)), columns, fmt=fmt, name="name")
 
 
 @member_verb.command(
     "rm",
-    help="""Take away the roles of users in the project.
+    help="""Remove users from the project.
 
-    First lists what stops with a role, as `user rm` does. A role that comes from a group of single sign-on ends only
-    with the membership in that group.
+    First lists what will stop working, as `user rm` does. A role that comes from a single sign-on (SSO) group remains
+    until the user leaves that group.
     """,
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_member)
@@ -68,10 +70,10 @@ def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
 async def remove_members(client: Client, name: str, heir: str | None) -> Sequence[UserDependent]:
     if heir is not None:
         transferred = await client.transfer_member(name, heir)
-        stdio.say(f"{name}: the role that was given by hand is removed")
+        stdio.say(f"{name}: the directly assigned role is removed")
         return transferred
     if left := await client.remove_member(name):
-        stdio.say(f"{name}: still {left['role']}, by a group of single sign-on", fg="yellow")
+        stdio.say(f"{name}: still {left['role']}, through an SSO group", fg="yellow")
     else:
         stdio.say(f"{name}: removed from the project")
     return []

@@ -28,5 +28,5 @@ def ask(config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]]
             if "//" in error.message or "/: " in error.message:  # a segment of its path is empty
                 raise PistageError(Code.USAGE, "the name is empty", hint="is a variable not set?") from None
             hint = "upgrade them; `pistage cluster status` shows their versions"
-            raise PistageError(Code.NOT_FOUND, "these masters know no users", hint=hint) from None
+            raise PistageError(Code.NOT_FOUND, "these masters do not support user accounts", hint=hint) from None
         raise

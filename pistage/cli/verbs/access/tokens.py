@@ -24,24 +24,29 @@ if TYPE_CHECKING:
 
 _DAY_S: Final = 24 * 3_600
 
-token_verb = CommandGroup("token", aliases={"revoke": "rm"}, help="Make, list and revoke tokens of users.")
+token_verb = CommandGroup("token", aliases={"revoke": "rm"}, help="Create, list and revoke API tokens.")
 
 
 @token_verb.command(
     "create",
-    help="""Make a token, and print it alone on standard output. It is never shown again.
+    help="""Create an API token and print it to standard output. The token is shown only once.
 
-    A token is for the project that --project names. Without that, an operator's is for the whole cluster; anybody
-    else's is for the configured project, else for their only one, else for `default`. Everybody makes their own tokens,
-    an operator anybody's, and an admin those of the project's service accounts. A token that is made with a token of
-    the same user allows no more than that one, and expires no later.
+    The token is limited to the project given by --project. Without that option, a cluster administrator's token covers
+    the whole cluster. Any other user's token covers the configured project, else the user's only project, else
+    `default`.
+
+    Users can create their own tokens, project admins those of the project's service accounts, and cluster
+    administrators those of any user. A token that is created with another token of the same user cannot exceed that
+    token's permissions or lifetime.
     """,
 )
-@click.option("--user", metavar="NAME", shell_complete=completion.complete_user, help="Whose it is; yours by default.")
-@click.option("--role", type=ROLE_CHOICE, help="The most that it allows; by default whatever its user may do.")
-@options.duration_option("--expires", "age_s", "How long it is valid, such as 12h or 30d; 90d by default.")
-@click.option("--name", default="", metavar="TEXT", help="What it is for; `pistage token ls` shows it.")
-@click.option("--all-projects", "is_for_all", is_flag=True, help="For every project in which its user has a role.")
+@click.option(
+    "--user", metavar="NAME", shell_complete=completion.complete_user, help="Owner of the token. Default: you."
+)
+@click.option("--role", type=ROLE_CHOICE, help="Highest role that the token grants. Default: the user's role.")
+@options.duration_option("--expires", "age_s", "Lifetime, such as 12h or 30d. Default: 90d.")
+@click.option("--name", default="", metavar="TEXT", help="Description, shown by `pistage token ls`.")
+@click.option("--all-projects", "is_for_all", is_flag=True, help="Cover every project in which the user has a role.")
 @stdio.result_option
 @options.client_options
 def create_token(
@@ -58,7 +63,7 @@ def create_token(
         raise PistageError(Code.USAGE, f"--expires: expected 1s to {limits.TOKEN_S_MAX // _DAY_S}d")
     project = config.settings.project if config.origins["project"] == "flag" else None
     if is_for_all and project is not None:
-        raise PistageError(Code.USAGE, "--all-projects and --project exclude each other")
+        raise PistageError(Code.USAGE, "--all-projects and --project cannot be used together")
     made = ask(
         config,
         lambda client: client.create_token(
@@ -73,10 +78,11 @@ def create_token(
     "ls",
     help="""List tokens, without their secrets.
 
-    Everybody sees their own, an admin also those of service accounts for the project, an operator all.
+    Users see their own tokens, project admins also those of the project's service accounts, and cluster administrators
+    all tokens.
     """,
 )
-@click.option("--user", metavar="NAME", shell_complete=completion.complete_user, help="Only those of this user.")
+@click.option("--user", metavar="NAME", shell_complete=completion.complete_user, help="Only this user's tokens.")
 @stdio.format_option()
 @options.client_options
 def list_tokens(*, user: str | None, fmt: str, config: Config[ClientConfig]) -> None:
@@ -85,7 +91,7 @@ def list_tokens(*, user: str | None, fmt: str, config: Config[ClientConfig]) -> 
         "USER": lambda one: str(one["user"] or "-"),
         "PROJECT": lambda one: str(one["project"] or "(all)"),
         "ROLE": lambda one: str(one["role"] or ("(the user's)" if one["user"] else "operator")),
-        "BY": lambda one: str(one["owner"] or "-"),
+        "CREATOR": lambda one: str(one["owner"] or "-"),
         "EXPIRES": _expiry,
         "USED": stdio.age_of("used_at"),
         "NAME": lambda one: str(one["name"]),
@@ -95,14 +101,17 @@ def list_tokens(*, user: str | None, fmt: str, config: Config[ClientConfig]) -> 
 
 @token_verb.command(
     "rm",
-    help="""Revoke tokens by their ids.
+    help="""Revoke tokens by ID.
 
-    The id `cluster` retires the cluster's token: masters and agents go on with it, but commands, scripts and browsers
-    are refused. Only an operator who is a user can do that. A new token in `token_file` is an operator's again.
+    The ID `cluster` retires the cluster token: masters and agents keep using it, but commands, scripts and browsers
+    cannot. This needs a user who is a cluster administrator. A new token in `token_file` has administrator rights
+    again.
     """,
 )
 @click.argument("token_ids", metavar="IDS", nargs=-1, required=True)
-@click.option("--end-joins", "ends_joins", is_flag=True, help="With `cluster`: new agents need a join token, too.")
+@click.option(
+    "--end-joins", "ends_joins", is_flag=True, help="With `cluster`: also require a join token for new agents."
+)
 @stdio.result_option
 @options.client_options
 def revoke_tokens(
@@ -122,12 +131,16 @@ def _describe(made: NewToken) -> None:
     until = moments.second_of(made["expires_at"] or "")
     stdio.say(f"token {made['id']} of {made['user']}: {made['allows'] or 'no role'} in {where}, until {until}")
     if made.get("ends_with_groups"):
-        stdio.say("it expires with a role from a group in a strict project; use a service account", fg="yellow")
+        stdio.say(
+            "in a strict project, the token expires with the user's SSO group role; use a service account", fg="yellow"
+        )
     elif made["is_shortened"]:
-        stdio.say("it expires with the token that made it; one from the console can last longer", fg="yellow")
+        stdio.say(
+            "the token expires with the token that created it; use the console for a longer lifetime", fg="yellow"
+        )
     if made["allows"] is None:
         project = "" if made["project"] is None else f" --project {made['project']}"
-        stdio.say(f"to give it one: pistage member add {made['user']} --role ROLE{project}", fg="yellow")
+        stdio.say(f"to grant a role: pistage member add {made['user']} --role ROLE{project}", fg="yellow")
 
 
 def _expiry(token: Any) -> str:

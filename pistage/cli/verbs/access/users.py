@@ -24,28 +24,32 @@ if TYPE_CHECKING:
     from pistage.api_types.access import UserDependent
     from pistage.api_types.cluster import LoginLink
 
-_LASTING: Final = "an invitation needs a master"
-_FORGE: Final = click.option("--forge", default="", metavar="URL", help="The forge, as `pistage forge ls` shows it.")
-_ID: Final = click.option("--id", "account_id", default="", metavar="ID", help="The id of the account at the forge.")
-_LOGIN: Final = click.option("--login", default="", metavar="LOGIN", help="The login of the account.")
-_SSO: Final = click.option("--sso", "subject", default="", metavar="SUBJECT", help="The subject of single sign-on.")
+_LASTING: Final = "an invitation needs a running server"
+_FORGE: Final = click.option(
+    "--forge", default="", metavar="URL", help="URL of the Git provider, from `pistage forge ls`."
+)
+_ID: Final = click.option("--id", "account_id", default="", metavar="ID", help="Account ID at the Git provider.")
+_LOGIN: Final = click.option("--login", default="", metavar="LOGIN", help="Login name of the account.")
+_SSO: Final = click.option("--sso", "subject", default="", metavar="SUBJECT", help="Single sign-on (OIDC) subject.")
 
-user_verb = CommandGroup("user", help="Add, list and remove people and service accounts. For operators.")
+user_verb = CommandGroup("user", help="Manage users and service accounts. For cluster administrators.")
 
 
 @user_verb.command(
     "add",
-    help="""Add a person and print their invitation, or add a service account.
+    help="""Add a user and print an invitation link, or add a service account.
 
-    The invitation is a link that logs in one browser, once, within 7 days; there the person sets a password. A new user
-    has no role: `pistage member add` gives one. A name that is taken is refused.
+    The link works once, is valid for 7 days, and lets the user set a password. A new user has no role: grant one with
+    `pistage member add`. The name must not be in use.
     """,
 )
 @click.argument("name")
-@click.option("--operator", "is_operator", is_flag=True, help="They may do everything, in every project.")
-@click.option("--service", "is_service", is_flag=True, help="An account for programs: it has tokens, and no login.")
-@click.option("--sso", "subject", metavar="SUBJECT", help="A person whom the provider of single sign-on knows by this.")
-@click.option("--password-file", metavar="FILE", help="Set this password instead of inviting; - is standard input.")
+@click.option("--operator", "is_operator", is_flag=True, help="Make the user a cluster administrator.")
+@click.option("--service", "is_service", is_flag=True, help="Create a service account, which has tokens but no login.")
+@click.option("--sso", "subject", metavar="SUBJECT", help="Create a single sign-on user with this OIDC subject.")
+@click.option(
+    "--password-file", metavar="FILE", help="Read a password from this file (- for stdin) instead of inviting."
+)
 @stdio.result_option
 @options.client_options
 def add_user(
@@ -60,9 +64,11 @@ def add_user(
 ) -> None:
     refuse_bad_user_name(name)
     if is_service and password_file is not None:
-        raise PistageError(Code.USAGE, "a service account has no password", hint="`pistage token create` makes a token")
+        raise PistageError(
+            Code.USAGE, "a service account has no password", hint="`pistage token create` creates a token"
+        )
     if subject is not None and (is_service or password_file is not None):
-        raise PistageError(Code.USAGE, "--sso goes with neither --service nor --password-file", hint="leave one out")
+        raise PistageError(Code.USAGE, "--sso cannot be used with --service or --password-file")
     password = None if password_file is None else read_text(password_file).removesuffix("\n").removesuffix("\r")
     is_invited = password is None and subject is None and not is_service
 
@@ -70,7 +76,9 @@ def add_user(
         user = await client.add_user(
             name, is_service=is_service, is_operator=is_operator, password=password, subject=subject
         )
-        role = " as an operator" if is_operator else f"; to give a role: pistage member add {name} --role ROLE"
+        role = (
+            " as a cluster administrator" if is_operator else f"; to give a role: pistage member add {name} --role ROLE"
+        )
         stdio.say(f"{name}: added{role}")
         link = await client.invite_user(name) if is_invited else None
         stdio.print_result({**user, "invitation": link}, fmt=fmt, text=None if link is None else _announced(name, link))
@@ -80,9 +88,9 @@ def add_user(
 
 @user_verb.command(
     "invite",
-    help="""Print a new invitation for a local user, also for one who has forgotten their password.
+    help="""Print a new invitation link for a local user, for example to reset a password.
 
-    It takes the place of an earlier one. The old password holds until the person sets another.
+    The link replaces any earlier invitation. The old password works until the user sets a new one.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_user)
@@ -101,16 +109,18 @@ def list_users(*, fmt: str, config: Config[ClientConfig]) -> None:
         "USER": lambda one: str(one["name"]),
         "KIND": _kind,
         "ADDED": stdio.age_of("at"),
-        "BY": lambda one: str(one["owner"]),
+        "CREATOR": lambda one: str(one["owner"]),
         "ROLES": _roles,
         "ACCOUNTS": _accounts,
     }
     stdio.print_items(ask(config, lambda client: all_items(client.fetch_users)), columns, fmt=fmt, name="name")
 
 
-@user_verb.command("set", help="Make a user an operator, or take that away.")
+@user_verb.command("set", help="Grant or revoke a user's cluster administrator rights.")
 @click.argument("name", shell_complete=completion.complete_user)
-@click.option("--operator/--no-operator", "is_operator", default=None, help="Whether they may do everything.")
+@click.option(
+    "--operator/--no-operator", "is_operator", default=None, help="Whether the user is a cluster administrator."
+)
 @stdio.result_option
 @options.client_options
 def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig], fmt: str = "table") -> None:
@@ -123,10 +133,10 @@ def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig
 
 @user_verb.command(
     "rename",
-    help="""Give a user another name.
+    help="""Rename a user.
 
-    Their roles, tokens, sessions, triggers and approvals follow. Finished runs and the audit log keep the old name. It
-    still means this user in `approve`, and is given to nobody else.
+    The user keeps their roles, tokens, sessions, triggers and approvals. Finished runs and the audit log keep the old
+    name. The old name still refers to this user in `approve`, and cannot be given to another user.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_user)
@@ -142,10 +152,11 @@ def rename_user(*, name: str, new_name: str, config: Config[ClientConfig], fmt: 
 
 @user_verb.command(
     "link",
-    help="""Link an account at a forge, or of single sign-on, to a user.
+    help="""Link a Git provider account or a single sign-on (SSO) account to a user.
 
-    What the account pushes, merges or opens then counts as started by the user, who cannot approve it. An id holds when
-    the login changes. With --sso the user also logs in by single sign-on, in place of an earlier subject.
+    Runs from the account's pushes, merges and pull requests then count as started by the user, who cannot approve them.
+    A link by --id survives a change of the login name. With --sso, the user logs in with that subject, which replaces
+    any earlier subject.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_user)
@@ -163,9 +174,9 @@ def link_account(*, name: str, config: Config[ClientConfig], fmt: str = "table",
 
 @user_verb.command(
     "unlink",
-    help="""Remove the links of a user that match; with --forge alone, all at that forge.
+    help="""Unlink matching accounts from a user. With --forge alone, unlink all accounts at that Git provider.
 
-    With the account of single sign-on, the user loses their sessions and the roles of groups.
+    Unlinking the SSO account ends the user's sessions and removes the roles that came from groups.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_user)
@@ -183,10 +194,11 @@ def unlink_account(*, name: str, config: Config[ClientConfig], fmt: str = "table
 
 @user_verb.command(
     "rm",
-    help="""Remove users with their roles, tokens and sessions.
+    help="""Delete users with their roles, tokens and sessions.
 
-    First lists what stops with them, and on a terminal asks: their repositories, triggers, receivers, unfinished runs
-    and invitations, and the tokens that they made for others. Finished runs stay.
+    First lists what will stop working, and asks for confirmation on a terminal: the users' repositories, triggers,
+    notification channels, unfinished runs and invitations, and the tokens that they created for others. Finished runs
+    are kept.
     """,
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_user)
@@ -204,7 +216,7 @@ def _announced(name: str, link: LoginLink) -> str:
     if link["expires_at"] is None:
         stdio.say("this cluster has no token, so nobody needs to log in")
     else:
-        stdio.say(f"give this link to {name} alone; it works once, until {moments.second_of(link['expires_at'])}")
+        stdio.say(f"send this link only to {name}; it works once, until {moments.second_of(link['expires_at'])}")
     return terminal.one_line(link["url"])
 
 
@@ -213,7 +225,7 @@ def _kind(user: Any) -> str:
 
 
 def _roles(user: Any) -> str:
-    operator = ["operator by a group" if user["is_operator_by_group"] else "operator"] if user["is_operator"] else []
+    operator = ["operator from a group" if user["is_operator_by_group"] else "operator"] if user["is_operator"] else []
     return ", ".join(operator + [f"{role} of {project}" for project, role in user["roles"].items()]) or "no role"
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pistage.api_types.cluster import BrowserSession
 
 
-@click.command("whoami", help="Show whose token commands use, what it allows, and until when.")
+@click.command("whoami", help="Show the current user, their roles, and when the token expires.")
 @stdio.format_option()
 @options.client_options
 def whoami_verb(*, fmt: str, config: Config[ClientConfig]) -> None:

@@ -29,9 +29,9 @@ _NAMED_MAX: Final = 10  # agents in a message
 
 agent_verb = CommandGroup(
     "agent",
-    help="""List, show, drain, assign, remove, invite and revoke agents.
+    help="""Manage agents and create join tokens.
 
-    An agent is named by its name, its id or a prefix of its id.
+    Refer to an agent by its name, its ID or an ID prefix.
     """,
 )
 
@@ -60,7 +60,7 @@ async def list_agents(client: Client, *, fmt: str) -> None:
     stdio.print_items((await client.fetch_agents())["items"], columns, fmt=fmt)
 
 
-@agent_verb.command("show", help="Print everything known about an agent.")
+@agent_verb.command("show", help="Show the details of an agent.")
 @click.argument("name", shell_complete=completion.complete_agent)
 @stdio.format_option("yaml", "json")
 @connected()
@@ -70,14 +70,14 @@ async def show_agent(client: Client, *, name: str, fmt: str) -> None:
 
 @agent_verb.command(
     "drain",
-    help="""Give an agent no new work. Current work continues, at most until the deadline.
+    help="""Stop giving new tasks to an agent. Running tasks continue until the deadline, if there is one.
 
-    Exit code 8: it was still busy after --timeout, and continues to drain.
+    Exits with 8 if the agent is still busy after --timeout. The agent keeps draining.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
 @options.duration_option(
-    "--deadline", "deadline_s", "Stop work that still runs after this time and retry it elsewhere: 90s, 10m."
+    "--deadline", "deadline_s", "Stop tasks that are still running after this duration, and retry them elsewhere."
 )
 @click.option("--wait", "is_waiting", is_flag=True, help="Wait until the agent is idle.")
 @options.duration_option("--timeout", "timeout_s", "With --wait: stop waiting after this time.")
@@ -130,7 +130,7 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
         await client.pause(min(_LOOK_EVERY_S, left_s))
 
 
-@agent_verb.command("resume", help="Let a drained agent take work again.")
+@agent_verb.command("resume", help="Let a drained agent accept tasks again.")
 @click.argument("name", shell_complete=completion.complete_agent)
 @stdio.result_option
 @connected()
@@ -143,14 +143,15 @@ async def resume_agent(client: Client, *, name: str, fmt: str = "table") -> None
 
 @agent_verb.command(
     "assign",
-    help="""Give an agent to projects, in place of those it had: it takes only their tasks. Current work continues.
+    help="""Dedicate an agent to projects, replacing its previous assignment. Running tasks continue.
 
-    A shared agent is given to no project, and takes tasks of all that do not keep off it.
+    A dedicated agent runs only the tasks of its projects. A shared agent runs the tasks of every project that allows
+    shared agents.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
 @click.argument("projects", metavar="[PROJECT…]", nargs=-1, shell_complete=completion.complete_project)
-@click.option("--shared", "is_shared", is_flag=True, help="Share it again.")
+@click.option("--shared", "is_shared", is_flag=True, help="Make the agent shared again.")
 @stdio.result_option
 @options.client_options
 def assign_agent(
@@ -170,24 +171,23 @@ def assign_agent(
 
 @agent_verb.command(
     "rm",
-    help="""Remove an agent that will not come back. Stop a connected agent first, or it registers again.
+    help="""Remove an agent permanently. Stop a connected agent first, or it registers again.
 
-    With --force its work is lost, and retried elsewhere as the retry limits allow.
+    With --force, the agent's running attempts are lost, and their tasks are retried elsewhere within their retry
+    limits.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
-@click.option(
-    "--force", "is_forced", is_flag=True, help="Remove it even if it is connected or busy, and give up its work."
-)
+@click.option("--force", "is_forced", is_flag=True, help="Remove the agent even if it is connected or busy.")
 @stdio.result_option
 @connected()
 async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str = "table") -> None:
     agent = await _find(client, name)
     removed = await client.remove_agent(agent["id"], is_forced=is_forced)
     lost = len(removed["attempts_lost"])
-    stdio.say(f"{removed['name']}: removed{f', {_tasks(lost)} given up' if lost else ''}")
+    stdio.say(f"{removed['name']}: removed{f', {_tasks(lost)} abandoned' if lost else ''}")
     if removed["was_connected"]:
-        stdio.say("it was connected: stop it, or it registers again", fg="yellow")
+        stdio.say("the agent was connected: stop it, or it registers again", fg="yellow")
     stdio.print_result(removed, fmt=fmt)
 
 
@@ -195,27 +195,25 @@ async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str =
     "token",
     help="""Print a join token for a new agent: `pistage serve --role agent --join JOIN_TOKEN`.
 
-    It has the addresses of the masters, the authority of their certificates, and a secret for this purpose alone. From
-    then on the agent has a secret of its own, and not the cluster's token.
+    The token contains the masters' addresses, their CA certificate and a secret that is only good for joining. The
+    agent then gets its own credential and never needs the cluster token.
 
-    The agent has the labels of --label, and none of its own but os, arch, gpu and gpu_vendor.
+    The agent gets the labels given by --label. The only labels that it can set itself are os, arch, gpu and gpu_vendor.
     """,
 )
 @click.option(
-    "--agents", type=click.IntRange(min=1), default=1, metavar="N", help="How many agents may use it; one by default."
+    "--agents", type=click.IntRange(min=1), default=1, metavar="N", help="Number of agents that can join. Default: 1."
 )
-@options.duration_option("--for", "age_s", "How long it is valid; ten minutes by default.")
-@click.option("--name", default="", metavar="NAME", help="The name of its agents; by default their own.")
-@click.option(
-    "--label", "labels", multiple=True, metavar="LABEL=VALUE", help="A label that its agents have; repeatable."
-)
+@options.duration_option("--for", "age_s", "Lifetime of the token. Default: 10m.")
+@click.option("--name", default="", metavar="NAME", help="Name for the agents. Default: each agent's own name.")
+@click.option("--label", "labels", multiple=True, metavar="LABEL=VALUE", help="Label for the agents; repeatable.")
 @click.option(
     "--assign",
     "projects",
     multiple=True,
     metavar="PROJECT",
     shell_complete=completion.complete_project,
-    help="A project to which its agents are given; repeatable.",
+    help="Dedicate the agents to this project; repeatable.",
 )
 @stdio.result_option
 @options.client_options
@@ -244,9 +242,9 @@ def make_token(
 
 @agent_verb.command(
     "revoke",
-    help="""Revoke an agent that joined with a join token. Its work is retried elsewhere.
+    help="""Revoke an agent that joined with a join token. Its tasks are retried elsewhere.
 
-    That join token becomes invalid; other agents that joined with it stay.
+    The join token becomes invalid. Other agents that joined with it are not affected.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
@@ -255,7 +253,7 @@ def make_token(
 async def revoke_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.revoke_agent(agent["id"])
-    stdio.say(f"{agent['name']}: revoked; the join token with which it joined is invalid")
+    stdio.say(f"{agent['name']}: revoked, together with its join token")
     stdio.print_result({"removed": [agent["id"]]}, fmt=fmt)
 
 

@@ -31,29 +31,29 @@ from pistage.errors import Code, PistageError
 
 @click.command(
     "dev",
-    help="""Start a master and an agent in one process, for one person on one machine.
+    help="""Start a local server for one user: a master, an agent and the web console in one process.
 
-    Data, the token (made at the first start) and the address are kept in --data-dir, where the other verbs find them.
-    Ctrl-C stops it; runs are kept, and unfinished ones continue at the next start.
+    The data, the address and a generated token are stored in --data-dir, where other commands find them. Ctrl-C stops
+    the server. Runs are kept, and unfinished runs continue at the next start.
     """,
 )
 @click.option(
     "--listen",
-    help=f"Address and port, else PISTAGE_LISTEN or 127.0.0.1:{DEFAULT_PORT}; port 0 picks a free one.",
+    help=f"Address and port; port 0 picks a free one. Default: PISTAGE_LISTEN, else 127.0.0.1:{DEFAULT_PORT}.",
 )
 @click.option("--demo", is_flag=True, help="Run a demo pipeline, then keep running.")
 @click.option("--exit", "is_left", is_flag=True, help="With --demo: exit after the demo, with its exit code.")
-@click.option("--plain", is_flag=True, help="Plain lines, even on a terminal.")
+@click.option("--plain", is_flag=True, help="Print plain lines instead of the live view.")
 @click.option(
     "--runtime",
     type=click.Choice(RUNTIMES),
-    help="How steps run; by default the first of docker, oci and sandbox that works.",
+    help="Runtime for steps. Default: the first of docker, oci and sandbox that works.",
 )
 @click.option(
     "--bind-paths",
     metavar="PATHS",
     default="",
-    help="Directories of this machine that steps may mount, separated by commas.",
+    help="Comma-separated host directories that steps may mount.",
 )
 @click.option("-v", "--verbose", count=True, help="Log more to stderr.")
 @options.local_options
@@ -130,7 +130,7 @@ async def _own(stack: AsyncExitStack, home: Home) -> None:
             raise PistageError(
                 Code.CONFLICT,
                 f"{home.path} is in use: process {endpoint.pid} runs a cluster there, at {endpoint.url}",
-                hint="the other verbs find it by themselves; use another --data-dir for a second one",
+                hint="other commands find that cluster automatically; use another --data-dir for a second cluster",
             )
 
 
@@ -143,7 +143,7 @@ def _greet(home: Home, cluster: embedded.Cluster, choice: embedded.RuntimeChoice
         from pistage.config.client import ClientConfig
 
         if home.path != ClientConfig().data_dir:
-            stdio.say(f"for the other verbs to find it: export PISTAGE_DATA_DIR={shlex.quote(str(home.path))}")
+            stdio.say(f"for other commands to find it: export PISTAGE_DATA_DIR={shlex.quote(str(home.path))}")
         stdio.say(f"{NEXT_COMMANDS}\n{_over_http(cluster.url, home)}")
 
 
@@ -155,14 +155,14 @@ async def _show_link(cluster: embedded.Cluster) -> None:
             stdio.say(f"note: no link to the console: {error}", fg="yellow", bold=True)
             return
     stdio.say(f"open {url}", fg="cyan", bold=True)
-    stdio.say("  in a browser, once, within ten minutes; `pistage open` makes a new address")
+    stdio.say("  this login link works once, within ten minutes; `pistage open` creates a new one")
 
 
 NEXT_COMMANDS = """in another terminal:
-  pistage run FILE        run a definition
+  pistage run FILE        run a pipeline
   pistage open            open the web console
   pistage ps              list runs
-  pistage action ls       list actions to build on
+  pistage action ls       list reusable actions
   pistage --help          everything else"""
 
 

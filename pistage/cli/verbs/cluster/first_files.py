@@ -42,9 +42,9 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
     for name, text in files.items():
         _write(directory / name, text)
     stdio.say(f"{directory}: token, cluster-key, {', '.join(files)}")
-    stdio.say("keep a copy of cluster-key apart from backups: without it the secrets of the cluster are lost")
+    stdio.say("keep a copy of cluster-key separate from your backups: without it the secrets of the cluster are lost")
     stdio.say(f"start each master:   pistage serve --role master --config {directory}/master-1.yaml")
-    stdio.say(f"look at the cluster: pistage cluster status --config {directory}/client.yaml")
+    stdio.say(f"check the cluster:   pistage cluster status --config {directory}/client.yaml")
     stdio.say(f"add an agent:        pistage agent token --config {directory}/client.yaml")
 
 
@@ -57,7 +57,9 @@ def _url_of(text: str) -> str:
     except ValueError:
         host = None
     if not host or parts.scheme not in {"", "http", "https"} or parts.path not in {"", "/"}:
-        raise click.UsageError(f"{text!r} is no address of a master; write for example 10.0.0.1 or ci.example.org:8470")
+        raise click.UsageError(
+            f"{text!r} is not a valid master address; expected for example 10.0.0.1 or ci.example.org:8470"
+        )
     return f"https://{f'[{host}]' if ':' in host else host}:{port}"
 
 

@@ -18,31 +18,29 @@ _NAMED_MAX: Final = 5  # agents in a row
 invitation_verb = CommandGroup(
     "invitation",
     aliases={"revoke": "rm"},
-    help="List and revoke invitations and their join tokens. `pistage agent token` makes one.",
+    help="List and revoke the join tokens (invitations) of agents. Create one with `pistage agent token`.",
 )
 
 
-@invitation_verb.command("ls", help="List valid invitations, what they grant, and the agents that joined with them.")
-@click.option("--all", "with_ended", is_flag=True, help="Also invalid ones with which agents have joined.")
+@invitation_verb.command("ls", help="List valid join tokens, what they grant, and the agents that joined with them.")
+@click.option("--all", "with_ended", is_flag=True, help="Also list invalid tokens that agents have joined with.")
 @stdio.format_option()
 @connected()
 async def list_invitations(client: Client, *, with_ended: bool, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "ID": lambda one: str(one["id"]),
         "LEFT": lambda one: f"{one['agents_left']}/{one['agents']}" if one["is_open"] else "-",
-        "UNTIL": _until,
+        "EXPIRES": _until,
         "NAME": lambda one: str(one.get("name") or "-"),
         "LABELS": lambda one: ",".join(f"{key}={value}" for key, value in one.get("labels", {}).items()) or "-",
         "PROJECTS": projects_of,
         "JOINED": _joined,
-        "BY": lambda one: str(one.get("owner") or "-"),
+        "CREATOR": lambda one: str(one.get("owner") or "-"),
     }
     stdio.print_items(await client.fetch_invitations(with_ended=with_ended), columns, fmt=fmt)
 
 
-@invitation_verb.command(
-    "rm", help="Revoke an invitation and its join token. By default, agents that joined with it stay."
-)
+@invitation_verb.command("rm", help="Revoke a join token. By default, agents that joined with it keep working.")
 @click.argument("invitation_id", metavar="ID")
 @click.option("--with-agents", is_flag=True, help="Also revoke the agents that joined with it.")
 @stdio.result_option

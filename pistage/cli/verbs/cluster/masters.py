@@ -33,19 +33,16 @@ _BACKUPS_SINCE: Final = 4  # the version of commands; earlier masters give only 
 
 cluster_verb = CommandGroup(
     "cluster",
-    help="""Show, extend, repair, back up and restore the group of masters.
+    help="""Set up, inspect, repair, back up and restore the masters of a cluster.
 
-    MASTER is an id, a prefix of it, a URL or its address, such as 10.0.0.1:8470.
+    MASTER is an ID, an ID prefix, a URL, or an address such as 10.0.0.1:8470.
     """,
 )
 
 
 @cluster_verb.command(
     "status",
-    help="""Show the masters and how many of them may fail.
-
-    Includes the leader, the voters, and the progress of each.
-    """,
+    help="Show the leader, the voters, their replication lag, and how many masters can fail.",
 )
 @stdio.format_option("table", "json", "yaml")
 @connected()
@@ -60,21 +57,21 @@ async def cluster_status(client: Client, *, fmt: str) -> None:
         stdio.say(group_status.restore_note(picture["restore"]), fg="yellow")
 
 
-@cluster_verb.command("transfer", help="Transfer leadership to MASTER, or to the most advanced master.")
+@cluster_verb.command("transfer", help="Transfer leadership to MASTER. Default: the most up-to-date master.")
 @click.argument("master", default="")
 @stdio.result_option
 @connected()
 async def transfer(client: Client, *, master: str, fmt: str = "table") -> None:
     leads = await client.transfer_leadership(master)
-    stdio.say(f"master {leads['leader']} at {leads['leader_url']} leads")
+    stdio.say(f"master {leads['leader']} at {leads['leader_url']} is the leader")
     stdio.print_result(leads, fmt=fmt)
 
 
 @cluster_verb.command(
     "remove",
-    help="""Remove MASTER from the group for good.
+    help="""Remove MASTER from the cluster permanently.
 
-    A leader hands over first. Refused if too few of the others would remain for a quorum.
+    A leader transfers leadership first. The command fails if the remaining masters would have no quorum.
     """,
 )
 @click.argument("master")
@@ -84,16 +81,17 @@ async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
     answer = await client.remove_master(master)
     gone, left = answer["removed"], sum(one["is_voter"] for one in answer["masters"])
     stdio.say(f"master {gone['id']} at {gone['url'] or 'an unknown address'} is removed; voters left: {left}")
-    stdio.say("stop it if it runs; `pistage cluster join` on its machine adds it again as a new member")
+    stdio.say("stop the master if it is running; `pistage cluster join` on its machine adds it again as a new member")
     stdio.print_result(answer, fmt=fmt)
 
 
 @cluster_verb.command(
     "backup",
-    help="""Add a backup of the cluster to DIRECTORY: its state, output and artifacts.
+    help="""Back up the cluster's state, logs and artifacts to DIRECTORY.
 
-    Work goes on meanwhile. Each backup is a directory, named by its time and complete by itself; what it shares with
-    the one before takes no more space. `pistage cluster restore` reads it. Lists what is lost, and fails then.
+    The cluster keeps working during the backup. Each backup is a complete subdirectory with a timestamp as its name.
+    Files that are unchanged since the previous backup take no extra space. If data cannot be read, the command lists it
+    and fails. Restore with `pistage cluster restore`.
     """,
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
@@ -107,8 +105,8 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table")
         if cluster["command_version"] < _BACKUPS_SINCE:
             raise PistageError(
                 Code.CONFLICT,
-                "not every master can give a backup yet",
-                hint="take `pistage cluster snapshot`, and upgrade them",
+                "some masters do not support backups yet",
+                hint="use `pistage cluster snapshot`, and upgrade the masters",
             )
         return await take_backup(client, directory), cluster["cluster_keys"]
 
@@ -119,23 +117,23 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table")
     result = {"path": str(taken.path), **counts, "unreadable": list(map(str, taken.unreadable)), "cluster_keys": keys}
     unreadable = "\n".join(terminal.one_line(f"cannot read {one}") for one in taken.unreadable)
     stdio.print_result(result, fmt=fmt, text=unreadable or None)
-    holds = f"the state, the output of {taken.runs} runs, {taken.artifacts} artifacts"
+    holds = f"the state, the logs of {taken.runs} runs, {taken.artifacts} artifacts"
     stdio.say(f"{taken.path}: {holds}; {stdio.size(taken.fetched_bytes)} were fetched")
     _print_keys(keys)
     if taken.unreadable:
         raise PistageError(
             Code.STORAGE,
-            f"the backup lacks what is listed: {len(taken.unreadable)} in all",
-            hint="the rest of it can be restored; remove what is lost with `pistage rm` or `pistage artifact rm`",
+            f"the backup is incomplete: {len(taken.unreadable)} listed items could not be read",
+            hint="the rest can be restored; remove the lost items with `pistage rm` or `pistage artifact rm`",
         )
 
 
 @cluster_verb.command(
     "confirm",
-    help="""Confirm a restore or a recovery.
+    help="""Confirm a restore or recovery, so that old data is deleted again.
 
-    Until then retention removes nothing, and no stored file and nothing in the archive is deleted. Pin again what was
-    pinned since the backup first.
+    Until you confirm, retention is suspended and no stored or archived file is deleted. Before you confirm, pin the
+    runs that were pinned after the backup.
     """,
 )
 @stdio.result_option
@@ -144,23 +142,23 @@ async def confirm(client: Client, fmt: str = "table") -> None:
     from pistage.client.backup import BackupCalls
 
     is_confirmed = await BackupCalls(client).confirm_restore()
-    stdio.say("confirmed: what is old is deleted again" if is_confirmed else "there is no restore to confirm")
+    stdio.say("confirmed: retention deletes old data again" if is_confirmed else "there is no restore to confirm")
     stdio.print_result({"is_confirmed": is_confirmed}, fmt=fmt)
 
 
 @cluster_verb.command(
     "snapshot",
-    help="""Save the state of the cluster to FILE.
+    help="""Save a verified snapshot of the cluster's state to FILE.
 
-    The snapshot is complete and verified, and work goes on meanwhile. It contains runs, actions and agents, but neither
-    output nor artifacts: `pistage cluster backup` has these, too. `pistage cluster restore` reads it.
+    The cluster keeps working meanwhile. A snapshot contains runs, actions and agents, but no logs or artifacts; use
+    `pistage cluster backup` to include those. Restore with `pistage cluster restore`.
     """,
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option(
     "--stale",
     is_flag=True,
-    help="Save the state of the master that answers, even if it is behind; works without a leader.",
+    help="Use the master that responds, even if it is behind. Works without a leader.",
 )
 @stdio.result_option
 @options.client_options
@@ -179,15 +177,15 @@ def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig], fmt: str 
 
 def _print_keys(keys: list[str]) -> None:
     if keys:
-        stdio.say(f"the secrets in it are encrypted with the cluster key {' and '.join(keys)}: keep that file, too")
+        stdio.say(f"secrets are encrypted with the cluster key {' and '.join(keys)}: back up the key file too")
 
 
 @cluster_verb.command(
     "init",
-    help="""Write the configuration of a new cluster to DIRECTORY, with TLS on.
+    help="""Write the configuration of a new cluster, with TLS, to DIRECTORY.
 
-    A token, a cluster key, a file for each master, and one for commands. Copy the first two and its own file to each
-    master, to the same directory.
+    Creates a token, a cluster key, a configuration file for each master, and one for clients. Copy the token, the key
+    and the master's own file to the same directory on each master.
     """,
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
@@ -196,7 +194,7 @@ def _print_keys(keys: list[str]) -> None:
     "masters",
     multiple=True,
     metavar="ADDRESS",
-    help="Where a master is reached, such as 10.0.0.1; repeatable.",
+    help="Address of a master, such as 10.0.0.1; repeatable.",
 )
 def init(*, directory: Path, masters: tuple[str, ...]) -> None:
     from pistage.cli.verbs.cluster.first_files import write_configuration
@@ -206,14 +204,14 @@ def init(*, directory: Path, masters: tuple[str, ...]) -> None:
 
 @cluster_verb.command(
     "key",
-    help="""Write a cluster key to FILE.
+    help="""Generate a cluster key in FILE.
 
-    The masters encrypt secrets with it. Copy it to each of them, name it in their cluster_key_file, and keep a copy
-    apart from backups: without it the secrets are lost. Only masters need it, never agents.
+    The masters encrypt secrets with this key. Copy the file to every master and set cluster_key_file. Keep a copy
+    separate from your backups: without the key, the secrets are lost. Agents never need the key.
     """,
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option("--replace", is_flag=True, help="Put a new key before the one that FILE has.")
+@click.option("--replace", is_flag=True, help="Rotate: add a new key in front of the key in FILE.")
 @stdio.result_option
 def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
     from pistage.master.secrets import cluster_key
@@ -221,9 +219,9 @@ def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
     key = cluster_key.replace_key(file) if replace else cluster_key.make_key_file(file)
     stdio.say(f"{file}: cluster key {key.fingerprint}")
     if replace:
-        stdio.say("copy it to every master and start them again in turn; then run `pistage secret rotate-key`")
-        stdio.say(f"with TLS, set tls_ca of agents and commands to what `pistage cluster authority {file}` prints")
-        stdio.say("after that, remove its second line on every master, and start them again in turn")
+        stdio.say("copy the file to every master and restart them one at a time; then run `pistage secret rotate-key`")
+        stdio.say(f"with TLS, set tls_ca on agents and clients to the output of `pistage cluster authority {file}`")
+        stdio.say("after that, remove the file's second line on every master, and restart them one at a time")
     stdio.print_result({"file": str(file), "fingerprint": key.fingerprint}, fmt=fmt)
 
 
@@ -251,14 +249,14 @@ def _authorities(settings: MasterConfig) -> str:
 
 @cluster_verb.command(
     "authority",
-    help="""Print the certificate authority that is derived from the cluster key in FILE.
+    help="""Print the CA certificate that is derived from the cluster key in FILE.
 
-    It is a certificate, and no secret. With `tls: on` all masters have certificates of this authority: set tls_ca of
-    agents and clients to what is printed.
+    The certificate is not secret. With `tls: on`, this CA signs the certificates of all masters. Set tls_ca on agents
+    and clients to the output.
     """,
 )
 @click.argument("file", type=click.Path(dir_okay=False, exists=True, path_type=Path))
-@click.option("--pem", "is_pem", is_flag=True, help="As PEM, which curl, Prometheus and browsers read.")
+@click.option("--pem", "is_pem", is_flag=True, help="Print PEM, for curl, Prometheus and browsers.")
 @stdio.result_option
 def print_authority(*, file: Path, is_pem: bool, fmt: str = "table") -> None:
     from pistage.master.tls.certificates import read_authorities
@@ -275,11 +273,10 @@ def print_authority(*, file: Path, is_pem: bool, fmt: str = "table") -> None:
 
 @cluster_verb.command(
     "join",
-    help="""Prepare this machine's master to join a group.
+    help="""Prepare the master on this machine to join the cluster of its `peers`.
 
-    It becomes a new member of the group of its `peers`, or has its data replaced. Uses the configuration of `pistage
-    serve --role master`; stop that master first. Old data is moved aside, output of steps stays. When the master
-    starts, it joins by itself and replaces its former membership.
+    Stop the master first, and pass the same configuration as to `pistage serve --role master`. The old state is moved
+    aside, and logs are kept. At its next start, the master joins as a new member and replaces its former membership.
     """,
 )
 @click.option("--replace", is_flag=True, help="Replace the data even if it is intact.")
@@ -292,7 +289,7 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
     others = sorted(peer_urls(settings) - {own})
     if not others:
         raise PistageError(
-            Code.USAGE, "peers names no other master to join", hint="set peers to the URLs of masters of the group"
+            Code.USAGE, "peers names no other master to join", hint="set peers to the URLs of the cluster's masters"
         )
     with recovery.hold(settings.data_dir):
         group_id, members = signals.run(group_status.fetch_group(others, read_token(settings), _authorities(settings)))
@@ -300,33 +297,35 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
             settings.data_dir, recovery.GroupDescription(group_id=group_id, members=members), is_replaced=replace
         )
     _print_backup_location(made.aside)
-    stdio.say(f"{settings.data_dir} is ready: master {made.identity.node_id} joins the group when it starts")
+    stdio.say(f"{settings.data_dir} is ready: master {made.identity.node_id} joins the cluster when it starts")
     stdio.say("now start it: `pistage serve --role master` with this configuration")
 
 
 @cluster_verb.command(
     "restore",
-    help="""Start a new group from a backup.
+    help="""Restore a backup as a cluster with one master.
 
-    FILE is a backup, a directory of backups, of which the newest is taken, or a snapshot. The group has one master, in
-    an empty directory. Uses the configuration of `pistage serve --role master`. Lists what is undone and what cannot be
-    read. The cluster keeps its id, so its agents reconnect; masters of the former group do not. Add others with
-    `pistage cluster join`. While the cluster of the backup is running, this is a trial.
+    FILE is a backup, a directory of backups (the newest is used), or a snapshot. Pass the same configuration as to
+    `pistage serve --role master`, with an empty data directory. The command lists the changes that the restore reverts
+    and the data that cannot be read.
+
+    The cluster keeps its ID, so agents reconnect. The former masters do not: add masters with `pistage cluster join`.
+    If the original cluster is still running, the command performs a test restore.
     """,
 )
 @click.argument("file", type=click.Path(exists=True, path_type=Path))
 @click.option(
-    "--trial", is_flag=True, help="Only to look at: the master runs nothing, sends no notices, deletes nothing."
+    "--trial", is_flag=True, help="Test restore: the master starts no runs, sends no notifications and deletes nothing."
 )
-@click.option("--replace", is_flag=True, help="Move aside the master that the directory has.")
-@click.option("--cancel-unfinished", is_flag=True, help="Cancel the runs that had not ended: they may have since.")
+@click.option("--replace", is_flag=True, help="Move existing data in the data directory aside.")
+@click.option("--cancel-unfinished", is_flag=True, help="Cancel runs that were unfinished at the time of the backup.")
 @click.option(
     "--skip-numbers",
     type=click.IntRange(0, 10**9),
     metavar="N",
-    help="How many numbers of runs and versions to skip; 10,000, and 10 for each second since the backup, unless set.",
+    help="Run and version numbers to skip. Default: 10,000 plus 10 for each second since the backup.",
 )
-@click.option("--without-key", is_flag=True, help="Restore it although the cluster key of its secrets is lost.")
+@click.option("--without-key", is_flag=True, help="Restore even though the cluster key, and so the secrets, are lost.")
 @master_options
 def restore(
     *,
@@ -342,7 +341,7 @@ def restore(
     from pistage.master.recovery import RestoreChoices
 
     if trial and replace:
-        raise click.UsageError("a trial replaces no master: give it a --data-dir of its own")
+        raise click.UsageError("--trial cannot be used with --replace: give the test restore its own --data-dir")
     choices = RestoreChoices(
         is_trial=trial, is_replacing=replace, cancels_unfinished=cancel_unfinished, skipped_numbers=skip_numbers
     )
@@ -351,13 +350,14 @@ def restore(
 
 @cluster_verb.command(
     "recover",
-    help="""Turn a surviving master into a group of its own.
+    help="""Recover from a permanent loss of quorum by making a surviving master a cluster of one.
 
-    For when the majority of masters is lost for good. Uses the configuration of that master; stop it first. If several
-    survive, recover only the most advanced one, never more than one.
+    Stop the master first, and pass its configuration. If several masters survive, recover only the most up-to-date one.
     """,
 )
-@click.option("--force-new", is_flag=True, help="Do it. Changes that this master never received are lost.")
+@click.option(
+    "--force-new", is_flag=True, help="Confirm the recovery. Changes that this master never received are lost."
+)
 @master_options
 def recover(*, force_new: bool, settings: MasterConfig) -> None:
     from pistage.cli.verbs.cluster.restoring import tell_next_steps, tell_of_undone
@@ -378,12 +378,12 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
             raise PistageError(
                 Code.USAGE,
                 "nothing was changed",
-                hint="if the other masters are lost for good, confirm with --force-new; if they can be brought back,"
+                hint="if the other masters are lost permanently, confirm with --force-new; if they can be brought back,"
                 " start them instead",
             )
         made = recovery.recover(settings.data_dir, own)
     _print_backup_location(made.aside)
-    stdio.say(f"{settings.data_dir} is master {made.identity.node_id} now, a group of its own")
+    stdio.say(f"{settings.data_dir} is master {made.identity.node_id} now, the only master of its cluster")
     tell_of_undone(settings.data_dir)
     tell_next_steps()
 
@@ -406,13 +406,13 @@ def _recoverable(data_dir: Path) -> MasterFiles:
 
 def _explain_recovery(data_dir: Path, holding: MasterFiles) -> None:
     stdio.say(
-        f"{data_dir} holds master {holding.identity.node_id}, of {len(holding.membership.voters)} that vote;"
+        f"{data_dir} holds master {holding.identity.node_id}, one of {len(holding.membership.voters)} voters;"
         f" its log ends at {holding.last_index}, its state is at {holding.applied_index}"
     )
     stdio.say(
-        "warning: with --force-new it decides alone. Changes that the others committed without it are lost, though they"
+        "warning: --force-new makes this master the only voter. Changes committed without it are lost, even if they"
         " were acknowledged; changes that it received but that were never acknowledged take effect. Masters of the"
-        " old group must never run again except through `pistage cluster join`",
+        " old cluster must never run again except through `pistage cluster join`",
         fg="yellow",
         bold=True,
     )
@@ -420,4 +420,4 @@ def _explain_recovery(data_dir: Path, holding: MasterFiles) -> None:
 
 def _print_backup_location(aside: Path | None) -> None:
     if aside is not None:
-        stdio.say(f"the old data is in {aside}; delete it when it is not needed any more")
+        stdio.say(f"the old data is in {aside}; delete it when you no longer need it")

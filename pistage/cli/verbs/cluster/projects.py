@@ -61,12 +61,16 @@ class _Limit(NamedTuple):
 
 #: By their keys in the API.
 _LIMITS: Final = {
-    "runs": _Limit("runs", "N", "How many of its runs may run at one time.", _number, str),
-    "cpus_milli": _Limit("cpus", "N", "CPUs that its tasks may reserve.", _cores, lambda milli: f"{milli / 1000:g}"),
-    "memory_bytes": _Limit("memory", "SIZE", "Memory that its tasks may reserve.", _size, stdio.size),
-    "gpus": _Limit("gpus", "N", "GPUs that its tasks may reserve.", _number, str),
+    "runs": _Limit("runs", "N", "Maximum concurrent runs.", _number, str),
+    "cpus_milli": _Limit("cpus", "N", "Maximum reserved CPUs.", _cores, lambda milli: f"{milli / 1000:g}"),
+    "memory_bytes": _Limit("memory", "SIZE", "Maximum reserved memory.", _size, stdio.size),
+    "gpus": _Limit("gpus", "N", "Maximum reserved GPUs.", _number, str),
     "stored_bytes": _Limit(
-        "stored", "SIZE", "With this much output, artifacts and caches, its new runs wait.", _size, stdio.size
+        "stored",
+        "SIZE",
+        "Storage quota for logs, artifacts and caches. At the quota, new runs wait.",
+        _size,
+        stdio.size,
     ),
 }
 
@@ -78,12 +82,12 @@ def _or_none(parse: Callable[[str], int]) -> Parsed:
 def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options of `add` and `set`; each arrives under its key in the API, as None unless it is given."""
     given = [
-        click.option("--public/--private", "is_public", default=None, help="Whether anybody may read it."),
+        click.option("--public/--private", "is_public", default=None, help="Whether anyone can read the project."),
         click.option(
             "--strict/--no-strict",
             "is_strict",
             default=None,
-            help="Whether the permissive defaults are closed; see docs/operations/projects.md.",
+            help="Whether to turn off the permissive defaults; see docs/operations/projects.md.",
         ),
         *(
             click.option(f"--{one.option}", key, type=_or_none(one.parse), metavar=f"{one.metavar}|none", help=one.help)
@@ -93,7 +97,7 @@ def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "--shared-agents/--own-agents-only",
             "uses_shared_agents",
             default=None,
-            help="Whether its tasks also run on agents that are given to no project.",
+            help="Whether the project's tasks can run on shared agents.",
         ),
     ]
     for option in reversed(given):
@@ -101,10 +105,10 @@ def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return function
 
 
-project_verb = CommandGroup("project", help="List, add and remove projects, and set their quotas.")
+project_verb = CommandGroup("project", help="Manage projects and their quotas.")
 
 
-@project_verb.command("ls", help="List your projects, with what each uses of its quota.")
+@project_verb.command("ls", help="List your projects with their quota usage.")
 @stdio.format_option()
 @connected()
 async def list_projects(client: Client, *, fmt: str) -> None:
@@ -135,9 +139,9 @@ async def add_project(client: Client, *, name: str, fmt: str = "table", **settin
 
 @project_verb.command(
     "set",
-    help="""Change a project; options that are not given stay as they are.
+    help="""Change a project. Settings that you omit keep their values.
 
-    --strict first lists what would stop working, and on a terminal asks whether to go on.
+    --strict first lists what would stop working, and asks for confirmation on a terminal.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_project)
@@ -151,7 +155,7 @@ def set_project(
     if all(value is None for value in settings.values()):
         raise click.UsageError("nothing to set: give an option such as --runs or --public")
     if is_dry and not settings.get("is_strict"):
-        raise click.UsageError("--dry-run goes with --strict")
+        raise click.UsageError("--dry-run needs --strict")
 
     async def change(client: Client) -> ListedProject:
         if all(one["name"] != name for one in await client.fetch_projects()):
@@ -167,7 +171,7 @@ def set_project(
         if is_dry:
             stdio.print_result(strictness, fmt=fmt)
             return 0
-        if effects and not strictness["is_strict"] and terminal.is_interactive() and not terminal.confirms("Go on?"):
+        if effects and not strictness["is_strict"] and terminal.is_interactive() and not terminal.confirms("Continue?"):
             return 1
     project = ask(config, change, may_found=True)
     stdio.say(f"{name}: {_describe(project)}")
@@ -175,13 +179,13 @@ def set_project(
     return 0
 
 
-@project_verb.command("rm", help="Remove a project that is empty. Otherwise the error names what it still has.")
+@project_verb.command("rm", help="Delete an empty project. If the project is not empty, the error lists its contents.")
 @click.argument("name", shell_complete=completion.complete_project)
 @click.option(
     "--purge",
     "is_purged",
     is_flag=True,
-    help="Also remove all that it has: runs (pinned ones too), caches, actions, triggers, secrets, members, tokens.",
+    help="Also delete its runs (even pinned ones), caches, actions, triggers, secrets, members and tokens.",
 )
 @stdio.result_option
 @connected()

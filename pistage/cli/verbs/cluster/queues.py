@@ -26,7 +26,7 @@ _DEFAULTS: Queue = {"priority": 0, "limit": None, "placing": "spread"}
 queue_verb = CommandGroup(
     "queue",
     aliases={"add": "set"},
-    help="List and configure queues. A run waits in the `queue` of its definition, by default in `default`.",
+    help="List and configure queues. A run waits in the queue that its pipeline names in `queue`, or in `default`.",
 )
 
 
@@ -38,10 +38,10 @@ async def list_queues(client: Client, *, fmt: str) -> None:
         "QUEUE": lambda queue: str(queue["name"]),
         "PRIORITY": lambda queue: str(queue["priority"]),
         "LIMIT": lambda queue: "-" if queue["limit"] is None else str(queue["limit"]),
-        "PLACING": lambda queue: str(queue["placing"]),
+        "PLACEMENT": lambda queue: str(queue["placing"]),
         "RUNNING": lambda queue: str(queue["running"]),
         "WAITING": lambda queue: str(queue["waiting"]),
-        "SET": lambda queue: "yes" if queue["is_set"] else "-",
+        "CONFIGURED": lambda queue: "yes" if queue["is_set"] else "-",
         "UNTRUSTED": lambda queue: "yes" if queue.get("allows_untrusted", True) else "-",
     }
     stdio.print_items(await client.fetch_queues(), columns, fmt=fmt, name="name")
@@ -57,14 +57,14 @@ def _limit(value: str) -> int:
     return int(value)
 
 
-@queue_verb.command("set", help="Configure a queue; options that are not given stay as they are.")
+@queue_verb.command("set", help="Configure a queue. Settings that you omit keep their values.")
 @click.argument("name", shell_complete=completion.complete_queue)
-@click.option("--priority", type=click.IntRange(0, 1000), help="Added to the priority of its runs.")
+@click.option("--priority", type=click.IntRange(0, 1000), help="Added to the priority of the queue's runs.")
 @click.option(
     "--limit",
     type=Parsed(_limit),
     metavar="RUNS|none",
-    help="How many of its runs may run at once in each project, or none for no limit.",
+    help="Maximum concurrent runs per project, or none for no limit.",
 )
 @click.option(
     "--placing", type=click.Choice(["spread", "pack"]), help="Prefer the emptiest agent (spread) or the fullest (pack)."
@@ -73,7 +73,7 @@ def _limit(value: str) -> int:
     "--untrusted/--no-untrusted",
     "allows_untrusted",
     default=None,
-    help="Whether untrusted runs may name it; at first not.",
+    help="Allow or deny use by untrusted runs. Default for a new queue: deny.",
 )
 @stdio.result_option
 @options.client_options
@@ -108,7 +108,7 @@ def set_queue(
     stdio.print_result(queue, fmt=fmt)
 
 
-@queue_verb.command("rm", help="Reset a queue to its defaults; its runs stay.")
+@queue_verb.command("rm", help="Reset a queue to its defaults. Its runs are kept.")
 @click.argument("name", shell_complete=completion.complete_queue)
 @stdio.result_option
 @connected()

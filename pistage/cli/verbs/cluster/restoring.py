@@ -40,7 +40,7 @@ def restore_backup(
             raise PistageError(
                 Code.CONFLICT,
                 f"the cluster of this backup is running at {alive}",
-                hint="stop all its masters first; one that has lost its data comes back by `pistage cluster join`",
+                hint="stop all its masters first; to bring back a master that lost its data, use `pistage cluster join`",
             )
         made = recovery.restore(
             settings.data_dir,
@@ -53,16 +53,18 @@ def restore_backup(
         _tell_of_contents(settings.data_dir, source.directory or source.snapshot, contents)
         tell_of_undone(settings.data_dir)
     if made.aside is not None:
-        stdio.say(f"the old data is in {made.aside}; delete it when it is not needed any more")
+        stdio.say(f"the old data is in {made.aside}; delete it when you no longer need it")
     if alive:
-        stdio.say(f"warning: the cluster of this backup is running at {alive}, so this is a trial", fg="yellow")
+        stdio.say(f"warning: the cluster of this backup is running at {alive}, so this is a test restore", fg="yellow")
     if not (choices.is_trial or alive):
         return tell_next_steps()
     serve = f"pistage serve --role master --data-dir {shlex.quote(str(settings.data_dir))}"
-    stdio.say(f"start the trial to look at it: `{serve}` with this configuration, and its own --listen and --advertise")
-    stdio.say(f"it runs nothing, sends no notices and deletes nothing; remove {settings.data_dir} afterwards")
+    stdio.say(f"to inspect the test restore: `{serve}` with this configuration, and its own --listen and --advertise")
+    stdio.say(f"it starts no runs, sends no notifications and deletes nothing; remove {settings.data_dir} afterwards")
     if choices.is_trial and contents.unreadable:
-        raise PistageError(Code.STORAGE, f"the trial could not read everything: {len(contents.unreadable)} listed")
+        raise PistageError(
+            Code.STORAGE, f"the test restore could not read everything: {len(contents.unreadable)} listed"
+        )
 
 
 def tell_of_undone(data_dir: Path) -> None:
@@ -77,19 +79,19 @@ def tell_next_steps() -> None:
     """Say how a group of one becomes a cluster at work."""
     stdio.say("now start it: `pistage serve --role master` with this configuration")
     stdio.say("then, for each other master: `pistage cluster join --replace` with its configuration, and start it")
-    stdio.say(f"then look at the cluster: {CONFIRM}")
+    stdio.say(f"then check the cluster: {CONFIRM}")
 
 
 def _tell_of_contents(data_dir: Path, source: Path, contents: RestoredContents) -> None:
     for one in contents.unreadable:
         terminal.echo(terminal.one_line(f"cannot read {one}"))
-    stdio.say(f"{data_dir} holds {source}, as a group of one master")
-    stdio.say(f"whole: the output of {contents.runs} runs, and {contents.artifacts} artifacts")
+    stdio.say(f"{data_dir} holds {source}, as a cluster with one master")
+    stdio.say(f"intact: the logs of {contents.runs} runs, and {contents.artifacts} artifacts")
     if contents.unreadable:
-        stdio.say(f"warning: not whole: {len(contents.unreadable)}, which are listed", fg="yellow")
+        stdio.say(f"warning: {len(contents.unreadable)} listed items could not be read", fg="yellow")
     if contents.later_runs:
         stdio.say(
-            f"warning: {contents.later_runs} later runs have left output: is there a newer backup?",
+            f"warning: {contents.later_runs} later runs have logs here: is there a newer backup?",
             fg="yellow",
         )
 
@@ -114,10 +116,10 @@ def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> N
         if not is_lost:
             raise PistageError(
                 Code.USAGE,
-                f"the secrets in it need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
+                f"the secrets in the backup need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
                 hint="name the file with that key; if it is lost, add --without-key",
             )
         stdio.say(
-            f"its secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",
+            f"the secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",
             fg="yellow",
         )

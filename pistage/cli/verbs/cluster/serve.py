@@ -31,12 +31,13 @@ MASTER_FILES: Final = 16_384
 
 @click.command(
     "serve",
-    help="""Start a master or an agent in the foreground; SIGTERM and Ctrl-C stop it cleanly.
+    help="""Start a master or an agent in the foreground. SIGTERM and Ctrl-C stop it cleanly.
 
-    After SIGTERM an agent takes no more work and waits for its current work, at most --drain-timeout; Ctrl-C or a
-    second signal stops it at once. In both cases its containers keep running, and the next start takes them over.
+    After SIGTERM, an agent accepts no new tasks and waits up to --drain-timeout for its running tasks. Ctrl-C or a
+    second signal stops the agent at once. In both cases its containers keep running, and the agent adopts them at its
+    next start.
 
-    Every key can be given as a flag, as an environment variable PISTAGE_<KEY>, or in the file of --config.
+    Every configuration key can be set as a flag, as the environment variable PISTAGE_<KEY>, or in the --config file.
     """,
 )
 @click.option(

@@ -20,10 +20,10 @@ from pistage.files import read_secret, read_token_file
 
 FILE: Final = click.Path(dir_okay=False, allow_dash=True, path_type=Path)
 
-forge_verb = CommandGroup("forge", help="Connect Gitea, Forgejo, GitHub or GitLab, whose repositories start runs.")
+forge_verb = CommandGroup("forge", help="Connect a Git provider (forge): GitHub, GitLab, Gitea or Forgejo.")
 
 
-@forge_verb.command("ls", help="List forges, without their credentials.")
+@forge_verb.command("ls", help="List Git providers, without their credentials.")
 @stdio.format_option()
 @connected()
 async def list_forges(client: Client, *, fmt: str) -> None:
@@ -33,8 +33,8 @@ async def list_forges(client: Client, *, fmt: str) -> None:
         "URL": lambda one: str(one["url"]),
         "CREDENTIALS": _credentials,
         "REPOSITORIES": lambda one: str(one["repositories"]),
-        "SET": stdio.age_of("at"),
-        "BY": lambda one: str(one["owner"]),
+        "UPDATED": stdio.age_of("at"),
+        "OWNER": lambda one: str(one["owner"]),
     }
     stdio.print_items(await all_items(client.fetch_forges), columns, fmt=fmt, name="name")
 
@@ -46,25 +46,33 @@ def _credentials(forge: Any) -> str:
 
 @forge_verb.command(
     "add",
-    help="""Add a forge, if it takes the credentials. Repeat it to replace them.
+    help="""Add a Git provider after verifying its credentials. Run the command again to replace them.
 
-    URL is the forge's front page. The credentials are stored encrypted, and no step gets them. Here
-    --token-file is the forge's token; what it is to other verbs is --cluster-token-file.
+    URL is the provider's home page. The credentials are stored encrypted and never given to steps. For this command,
+    --token-file is the provider's token; pass the Pistage token with --cluster-token-file.
     """,
 )
 @click.argument("name")
-@click.option("--gitea", metavar="URL", help="It is Gitea or Forgejo.")
+@click.option("--gitea", metavar="URL", help="URL of a Gitea or Forgejo server.")
 @click.option(
-    "--github", metavar="[URL]", is_flag=False, flag_value="https://github.com", help="It is GitHub, or a server of it."
+    "--github",
+    metavar="[URL]",
+    is_flag=False,
+    flag_value="https://github.com",
+    help="GitHub, or the URL of a GitHub Enterprise Server.",
 )
 @click.option(
-    "--gitlab", metavar="[URL]", is_flag=False, flag_value="https://gitlab.com", help="It is GitLab, or a server of it."
+    "--gitlab",
+    metavar="[URL]",
+    is_flag=False,
+    flag_value="https://gitlab.com",
+    help="GitLab.com, or the URL of a self-managed GitLab.",
 )
-@click.option("--token-file", "forge_token_file", type=FILE, help="File with the forge's token; - is standard input.")
-@click.option("--app-id", metavar="ID", help="In place of a token: the id of a GitHub App.")
-@click.option("--app-key-file", type=FILE, help="File with the private key of that App.")
-@click.option("--clone-token-file", type=FILE, help="File with a token that can only read; agents get this one.")
-@click.option("--ca-file", type=FILE, help="File with the authority of the forge's certificate, in PEM.")
+@click.option("--token-file", "forge_token_file", type=FILE, help="File with the provider's token (- for stdin).")
+@click.option("--app-id", metavar="ID", help="ID of a GitHub App, instead of a token.")
+@click.option("--app-key-file", type=FILE, help="File with the private key of the GitHub App.")
+@click.option("--clone-token-file", type=FILE, help="File with a read-only token that agents use to clone.")
+@click.option("--ca-file", type=FILE, help="File with the provider's CA certificate, in PEM.")
 @stdio.result_option
 @partial(options.client_options, renamed={"token_file": "--cluster-token-file"})
 def add_forge(
@@ -96,16 +104,18 @@ def add_forge(
         "clone_token": read_token_file(clone_token_file) if clone_token_file else "",
         "authority": read_secret(ca_file) if ca_file else "",
     }
-    added = ask(config, lambda client: client.put_forge(name, body), lasting="a forge starts runs at any time")
+    added = ask(
+        config, lambda client: client.put_forge(name, body), lasting="a Git provider can start runs at any time"
+    )
     for warning in added["warnings"]:
         stdio.say(warning, fg="yellow")
-    stdio.say(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} takes its credentials")
+    stdio.say(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} accepted the credentials")
     if added["is_new"]:
         stdio.say(f"add a repository: pistage repo add {name}/OWNER/REPOSITORY")
     stdio.print_result(added, fmt=fmt)
 
 
-@forge_verb.command("rm", help="Remove a forge that has no repositories, and its credentials.")
+@forge_verb.command("rm", help="Delete a Git provider and its credentials. Remove its repositories first.")
 @click.argument("name")
 @stdio.result_option
 @connected()

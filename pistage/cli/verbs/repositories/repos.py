@@ -6,7 +6,7 @@ from pistage.cli.root import CommandGroup
 from pistage.cli.verbs.repositories.setup import add_repository, remove_repository
 from pistage.cli.verbs.repositories.states import list_repositories, show_repository
 
-repo_verb = CommandGroup("repo", help="Run the pipelines of Git repositories on their events.")
+repo_verb = CommandGroup("repo", help="Run the pipelines of Git repositories on pushes, tags and pull requests.")
 repo_verb.add_command(add_repository)
 repo_verb.add_command(list_repositories)
 repo_verb.add_command(show_repository)

@@ -25,41 +25,46 @@ if TYPE_CHECKING:
 
 @click.command(
     "add",
-    help="""Add a repository, whose events run the files in its .pistage directory. Repeat it to mend or change it.
+    help="""Add a repository, so that its events run the pipeline files in its .pistage directory. Run the command again
+    to repair the webhook or change settings.
 
-    FORGE/PATH is a repository of a forge, such as git/shop/prices: this makes its hook, tries a delivery, and lints
-    the files. If no delivery arrives, it is polled. With --url it is a NAME for a repository of any Git server.
+    FORGE/PATH names a repository at a Git provider, such as git/shop/prices. Pistage creates the webhook, sends a test
+    delivery and lints the files. If no delivery arrives, Pistage polls the repository. For any other Git server, pass a
+    NAME and --url.
 
-    To move a repository, add its new address under its old name. It keeps its runs, secrets, caches and schedules.
+    To move a repository, add its new URL under its old name. The repository keeps its runs, secrets, caches and
+    schedules.
     """,
 )
 @click.argument("target", metavar="FORGE/PATH|NAME")
-@click.option("--name", metavar="NAME", help="Call it so, not by its path at the forge.")
+@click.option("--name", metavar="NAME", help="Name in Pistage. Default: the path at the Git provider.")
 @click.option(
     "--forks",
     type=click.Choice(["approve", "run", "ignore"]),
-    help="Runs of pull requests from forks wait for an approval (at first), run at once, or are not made.",
+    help="How to handle pull requests from forks. Default for a new repository: approve (wait for approval).",
 )
 @click.option(
     "--untrusted-branch",
     "branches",
     multiple=True,
     metavar="PATTERN",
-    help="Runs of such branches are untrusted; repeatable. Replaces the list; '' empties it.",
+    help="Mark runs of matching branches as untrusted; repeatable. Replaces the list; '' clears it.",
 )
 @click.option(
     "--untrusted-author",
     "authors",
     multiple=True,
     metavar="LOGIN",
-    help="The same for what this account at the forge pushes or opens, and for pushes of unknown senders.",
+    help="Mark pushes and pull requests of this account, and pushes of unknown senders, as untrusted; repeatable.",
 )
-@click.option("--move", "is_move", is_flag=True, help="Change its address although the former one still answers.")
-@options.duration_option("--poll", "poll_s", "Make no hook, and look so often; 30s with --url.")
-@click.option("--url", metavar="URL", help="The HTTP or HTTPS address of a repository without a forge.")
-@click.option("--username", metavar="USER", help="With --url: the user of its login.")
-@click.option("--password-file", type=FILE, help="With --url: file with the password or token; - is standard input.")
-@click.option("--ca-file", type=FILE, help="With --url: file with the authority of its certificate, in PEM.")
+@click.option("--move", "is_move", is_flag=True, help="Change the URL even though the old URL still works.")
+@options.duration_option(
+    "--poll", "poll_s", "Poll at this interval instead of creating a webhook. Default with --url: 30s."
+)
+@click.option("--url", metavar="URL", help="HTTP or HTTPS URL of a repository on any Git server.")
+@click.option("--username", metavar="USER", help="With --url: user name.")
+@click.option("--password-file", type=FILE, help="With --url: file with the password or token (- for stdin).")
+@click.option("--ca-file", type=FILE, help="With --url: file with the server's CA certificate, in PEM.")
 @stdio.result_option
 @options.client_options
 def add_repository(
@@ -92,8 +97,8 @@ def add_repository(
     async def put(client: Client) -> tuple[AddedRepository, list[str]]:
         return await client.put_repository(called, body), await fetch_risks(client)
 
-    added, risks = ask(config, put, lasting="a repository starts runs at any time")
-    stdio.say(f"repository {called}: {'added' if added['is_new'] else 'set anew'}, at {added['url']}")
+    added, risks = ask(config, put, lasting="a repository can start runs at any time")
+    stdio.say(f"repository {called}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
     stdio.print_result(added, fmt=fmt)
     if former := added.get("moved_from"):
         stdio.say(f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow")
@@ -101,15 +106,15 @@ def add_repository(
         _say_hook(added["hook"])
     if added["poll_s"] is not None:
         until = "" if added["hook"] is None else ", until this command is repeated and a delivery arrives"
-        stdio.say(f"the masters look for changes every {added['poll_s']:g} s{until}")
+        stdio.say(f"the masters poll for changes every {added['poll_s']:g} s{until}")
     for warning in added["warnings"]:
         stdio.say(warning, fg="yellow")
     if added["problem"]:
-        message = f"the repository is kept, but was not read: {added['problem']}"
-        raise PistageError(Code.CONFLICT, message, hint="the masters go on trying")
+        message = f"the repository was saved, but could not be read: {added['problem']}"
+        raise PistageError(Code.CONFLICT, message, hint="the masters keep retrying")
     _say_files(added)
     if risks:
-        stdio.say("the project is not strict, so this is open:", fg="yellow")
+        stdio.say("the project is not strict, so these permissive defaults apply:", fg="yellow")
         for line in (*risks, HOW_TO_CLOSE):
             stdio.say(f"  {terminal.one_line(line)}")
 
@@ -117,27 +122,27 @@ def add_repository(
 def _forge_and_path(target: str) -> tuple[str, str]:
     forge, _, path = target.removesuffix("/").removesuffix(".git").partition("/")
     if not forge or "/" not in path or ":" in forge:
-        hint = "pistage forge ls lists the forges; for any Git server: pistage repo add NAME --url URL"
+        hint = "pistage forge ls lists the Git providers; for any Git server: pistage repo add NAME --url URL"
         raise PistageError(Code.USAGE, "expected FORGE/OWNER/REPOSITORY, such as git/shop/prices", hint=hint)
     return forge, path
 
 
 def _say_hook(hook: AddedHook) -> None:
     outcome = "a test delivery has arrived" if hook["has_arrived"] else hook["problem"]
-    said = f"{'hook' if hook['is_made'] else 'no hook was made for'} {hook['url']}: {outcome}"
+    said = f"{'webhook' if hook['is_made'] else 'no webhook was created for'} {hook['url']}: {outcome}"
     stdio.say(said, fg=None if hook["has_arrived"] else "yellow")
     for hint in filter(None, hook["hint"].split("; ")):
         stdio.say(f"  {hint}")
     if not hook["is_public_url"]:
         if hook["has_arrived"]:
-            stdio.say("  it calls this master alone; if you have several, set their public_url and repeat this")
+            stdio.say("  the webhook calls only this master; with several masters, set public_url and run this again")
         else:
-            stdio.say("  for another URL set public_url of the masters (PISTAGE_PUBLIC_URL for `dev`), and repeat this")
+            stdio.say("  to change the URL, set public_url (PISTAGE_PUBLIC_URL for `dev`) and run this again")
 
 
 def _say_files(added: AddedRepository) -> None:
     if added["branch"] is None:
-        stdio.say("it is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes")
+        stdio.say("the repository is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes")
         stdio.say("if it has branches, make one the default: `git symbolic-ref HEAD refs/heads/main` on its server")
     elif not added["files"]:
         stdio.say(f"{added['branch']} has no .pistage/*.yaml yet; `pistage init` in a working tree writes one")
@@ -150,7 +155,9 @@ def _say_files(added: AddedRepository) -> None:
         stdio.say("the next push starts runs")
 
 
-@click.command("rm", help="Remove a repository and its hook, also if its forge does not answer; its runs stay.")
+@click.command(
+    "rm", help="Remove a repository and its webhook, even if the Git provider is unreachable. Existing runs are kept."
+)
 @click.argument("name", shell_complete=completion.complete_repository)
 @stdio.result_option
 @connected()

@@ -16,7 +16,7 @@ _KINDS: Final = {"branches": "branch", "pull_requests": "pull_request", "tags": 
 _TITLE_WIDTH_MAX: Final = 40
 
 
-@click.command("ls", help="List repositories, with the state of the default branch of each.")
+@click.command("ls", help="List repositories with the status of their default branches.")
 @stdio.format_option()
 @connected()
 async def list_repositories(client: Client, *, fmt: str) -> None:
@@ -36,14 +36,14 @@ async def list_repositories(client: Client, *, fmt: str) -> None:
 
 @click.command(
     "show",
-    help="""Show a repository: its branches, pull requests, tags and deliveries.
+    help="""Show a repository's branches, pull requests, tags and events.
 
-    Each has the newest run of each file; a delivery without runs says why it made none.
+    Each row has the newest run of each pipeline file. An event that started no run shows the reason.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_repository)
-@click.option("--branch", metavar="NAME", help="Show state and badge of this branch instead of the default one.")
-@click.option("--limit", type=click.IntRange(1, 500), default=10, show_default=True, help="How many of each kind.")
+@click.option("--branch", metavar="NAME", help="Show the status and badge of this branch, not of the default branch.")
+@click.option("--limit", type=click.IntRange(1, 500), default=10, show_default=True, help="Maximum rows per table.")
 @stdio.format_option("table", "json", "yaml")
 @connected()
 async def show_repository(client: Client, *, name: str, branch: str | None, limit: int, fmt: str) -> None:
@@ -93,7 +93,7 @@ def _problem_of(repository: Any) -> str:
 
 
 def _unposted(status: Any) -> str:
-    outcome = "was given up" if status["is_given_up"] else "is not posted yet"
+    outcome = "could not be posted" if status["is_given_up"] else "is not posted yet"
     return f"{status['context']} of {_short(status)} {outcome}: {status['problem']}"
 
 
@@ -136,7 +136,7 @@ def _title_of(one: Any) -> str:
 _OF_HEAD: Final[dict[str, stdio.Cell]] = {
     "STATE": _state_of,
     "COMMIT": _short,
-    "MOVED": stdio.age_of("moved_at"),
+    "UPDATED": stdio.age_of("moved_at"),
     "RUNS": _runs_of,
 }
 _COLUMNS: Final[dict[str, dict[str, stdio.Cell]]] = {
@@ -144,7 +144,7 @@ _COLUMNS: Final[dict[str, dict[str, stdio.Cell]]] = {
     "pull_requests": {"PULL REQUEST": _title_of, **_OF_HEAD},
     "tags": {"TAG": lambda head: str(head["name"]), **_OF_HEAD},
     "deliveries": {
-        "DELIVERY": stdio.age_of("at"),
+        "EVENT": stdio.age_of("at"),
         "CAUSE": lambda one: str(one["cause"]),
         "REF": _title_of,
         "COMMIT": _short,

@@ -25,15 +25,15 @@ if TYPE_CHECKING:
 
 @click.command(
     "approve",
-    help="""Approve a task that waits for a person, or reject it. Without RUN, list the tasks that wait.
+    help="""Approve or reject a task that needs manual approval. Without RUN, list the pending approvals.
 
-    TASK can be left out if only one task of the run waits. A task that is rejected is cancelled.
+    TASK is optional if only one task of the run is waiting. A rejected task is cancelled.
     """,
 )
 @click.argument("what", metavar="[RUN[/TASK]]", required=False, shell_complete=completion.complete_run)
-@click.option("--reject", "is_rejected", is_flag=True, help="Reject it.")
+@click.option("--reject", "is_rejected", is_flag=True, help="Reject the task.")
 @click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="An input of the approval; repeatable.")
-@click.option("--comment", default="", metavar="TEXT", help="A remark that stays with the run.")
+@click.option("--comment", default="", metavar="TEXT", help="Comment to store with the run.")
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
 def approve_verb(
@@ -45,7 +45,7 @@ def approve_verb(
         _print_waiting(ask(config, lambda client: all_items(client.fetch_approvals)), fmt)
         return
     if is_rejected and pairs:
-        raise click.UsageError("--reject takes no --with: say why with --comment")
+        raise click.UsageError("--reject cannot be used with --with; give a reason with --comment")
     run = signals.run(_decide(config, what, documents.texts(pairs), comment, is_rejected=is_rejected))
     if fmt != "table":
         stdio.print_value(run, fmt=fmt)
@@ -54,10 +54,10 @@ def approve_verb(
 def _print_waiting(items: list[Any], fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "TASK": lambda one: f"{one['name']}#{one['number']}/{one['task']}",
-        "ASKED": stdio.age_of("asked_at"),
+        "REQUESTED": stdio.age_of("asked_at"),
         "OWNER": lambda one: str(one["owner"]),
-        "BY": _approvers_of,
-        "YOU": lambda one: "may" if one["may_approve"] else "may not",
+        "APPROVERS": _approvers_of,
+        "CAN APPROVE": lambda one: "yes" if one["may_approve"] else "no",
         "INPUTS": lambda one: ", ".join((one["schema"] or {}).get("properties", ())) or "-",
         "MESSAGE": _message_of,
     }
@@ -67,7 +67,7 @@ def _print_waiting(items: list[Any], fmt: str) -> None:
 def _approvers_of(waiting: Any) -> str:
     """Who decides must be among those of the definition, and among those of each secret."""
     lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
-    return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "any runner"
+    return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "role:runner"
 
 
 def _message_of(waiting: Any) -> str:
@@ -92,7 +92,7 @@ async def _decide(
         said = "has your approval, and waits for a second" if task in (run.get("awaits_approval") or ()) else said
         stdio.say(terminal.one_line(f"{title}/{task} {said}"))
         if connection.is_embedded and not run.get("finished_at"):
-            stdio.say(terminal.one_line(f"no agent runs here now; to go on: pistage watch {shlex.quote(title)}"))
+            stdio.say(terminal.one_line(f"no agent is running here; to continue: pistage watch {shlex.quote(title)}"))
         return run
 
 
@@ -104,7 +104,7 @@ def _naming_the_option() -> Iterator[None]:
     except PistageError as error:
         if error.code is not Code.INVALID:
             raise
-        hint = "; ".join(filter(None, [error.hint, "inputs are given by --with NAME=VALUE"]))
+        hint = "; ".join(filter(None, [error.hint, "pass inputs with --with NAME=VALUE"]))
         raise PistageError(error.code, error.message, hint=hint) from None
 
 

@@ -21,9 +21,9 @@ _LAST_YEAR: Final = "9999"
 
 artifact_verb = CommandGroup(
     "artifact",
-    help="""List, download and remove the files that tasks left under a name ('artifacts').
+    help="""List, download and delete artifacts: the files that tasks upload with `artifacts`.
 
-    They stay as long as the output of their run, or as long as their 'keep' says.
+    An artifact is kept as long as the logs of its run, unless it sets `keep`.
     """,
 )
 
@@ -47,10 +47,10 @@ async def list_artifacts(client: Client, *, run: str, fmt: str) -> None:
 
 @artifact_verb.command(
     "get",
-    help="""Download the files of an artifact, or of all that a run has.
+    help="""Download one artifact, or all artifacts of a run.
 
-    NAME alone means the artifacts of that name, TASK alone those of that task. The files of one artifact go right into
-    the directory, those of several to TASK/NAME there. Files of the same names are replaced.
+    NAME alone selects the artifacts of that name, and TASK alone those of that task. A single artifact is written
+    directly into the directory, several to TASK/NAME below it. Existing files are overwritten.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
@@ -70,7 +70,9 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
     run = (await references.with_run(client.fetch_run, run, is_reading=True))["id"]
     found, downloaded = await _artifacts(client, run, artifact), []
     if not found:
-        raise PistageError(Code.NOT_FOUND, "the run has no artifacts", hint="they go with the output of a run")
+        raise PistageError(
+            Code.NOT_FOUND, "the run has no artifacts", hint="artifacts are deleted with the logs of their run"
+        )
     for one in found:
         place = into or Path()
         if len(found) > 1:
@@ -79,12 +81,12 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
         stdio.say(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
         downloaded.append(one | {"directory": str(place), "left_out": list(saved.left_out)})
         for link in saved.left_out:
-            stdio.say(f"left out, since it leads elsewhere: {link}", fg="yellow")
+            stdio.say(f"skipped a link that points outside the artifact: {link}", fg="yellow")
     if is_json:
         stdio.print_value(downloaded, fmt="json")
 
 
-@artifact_verb.command("rm", help="Remove an artifact before its time.")
+@artifact_verb.command("rm", help="Delete an artifact before it expires.")
 @click.argument("run", shell_complete=completion.complete_run)
 @click.argument("artifact", metavar="TASK/NAME")
 @stdio.result_option
@@ -92,7 +94,9 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
 async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str = "table") -> None:
     found = await _artifacts(client, run, artifact)
     if len(found) > 1:
-        raise PistageError(Code.CONFLICT, f"{artifact!r} means several", hint=f"say which: {_titles(found)}")
+        raise PistageError(
+            Code.CONFLICT, f"{artifact!r} matches several artifacts", hint=f"use one of {_titles(found)}"
+        )
     await client.remove_artifact(run, found[0]["task"], found[0]["name"])
     stdio.say(f"{_title(found[0])}: removed")
     stdio.print_result({"removed": [_title(found[0])]}, fmt=fmt)
@@ -120,7 +124,7 @@ def _title(artifact: dict[str, Any]) -> str:
 
 def _kept(artifact: dict[str, Any]) -> str:
     until = artifact["kept_until"] or ""
-    return "for ever" if until.startswith(_LAST_YEAR) else f"until {until[:10]}" if until else "with the run"
+    return "forever" if until.startswith(_LAST_YEAR) else f"until {until[:10]}" if until else "with the run"
 
 
 def _directory(name: str) -> str:

@@ -19,25 +19,25 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.ref_rules import ref_text
 
 cache_verb = CommandGroup(
-    "cache", help="List and remove the files that steps keep for later runs of their pipeline ('cache')."
+    "cache", help="List and delete caches: the files that steps save with `cache` for later runs of their pipeline."
 )
 
 
 def _ref_options(command: Callable[..., None]) -> Callable[..., None]:
     for option in (
-        click.option("--pull-request", type=click.IntRange(min=1), metavar="NUMBER", help="Only of this pull request."),
-        click.option("--tag", metavar="TAG", help="Only of this tag."),
-        click.option("--branch", metavar="BRANCH", help="Only of this branch of a repository."),
+        click.option("--pull-request", type=click.IntRange(min=1), metavar="NUMBER", help="Only this pull request."),
+        click.option("--tag", metavar="TAG", help="Only this tag."),
+        click.option("--branch", metavar="BRANCH", help="Only this branch."),
     ):
         command = option(command)
     return command
 
 
 @cache_verb.command(
-    "ls", help="List caches, of all pipelines or of one. A key has one for each content of its `files`."
+    "ls", help="List the caches of one pipeline or of all. A key has one cache for each version of its `files`."
 )
 @click.argument("pipeline", required=False)
-@click.option("--repo", "repository", metavar="REPOSITORY", help="Only of this repository.")
+@click.option("--repo", "repository", metavar="REPOSITORY", help="Only this repository.")
 @_ref_options
 @stdio.format_option()
 @options.client_options
@@ -49,7 +49,7 @@ def list_caches(
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["pipeline"]),
         "KEY": lambda one: str(one["key"]),
-        "FOR": _user,
+        "SCOPE": _user,
         "FILES": lambda one: f"{one['files']:,}",
         "SIZE": lambda one: stdio.size(one["size"]),
         "STORED": stdio.age_of("stored_at"),
@@ -59,7 +59,7 @@ def list_caches(
 
 
 @cache_verb.command(
-    "rm", help="Remove the caches of a pipeline, or those of one key. Its next run begins without them."
+    "rm", help="Delete the caches of a pipeline, or only those of KEY. The next run starts without them."
 )
 @click.argument("pipeline")
 @click.argument("key", required=False)

@@ -32,10 +32,11 @@ _BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 
 
 @click.command(
-    "ps", help="List runs, newest first. On a terminal `-o wide` adds queue, owner and id, and cuts no names."
+    "ps",
+    help="List runs, newest first. On a terminal, `-o wide` adds the queue, owner and ID, and does not shorten names.",
 )
 @click.option("--state", metavar="STATE", shell_complete=completion.complete_state, help="Only runs in this state.")
-@click.option("--name", metavar="NAME", help="Only runs of this name.")
+@click.option("--name", metavar="NAME", help="Only runs of this pipeline.")
 @click.option("--queue", metavar="NAME", shell_complete=completion.complete_queue, help="Only runs of this queue.")
 @click.option(
     "--repo",
@@ -46,12 +47,12 @@ _BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 )
 @click.option("--branch", metavar="NAME", help="Only runs of this branch.")
 @click.option("--tag", metavar="NAME", help="Only runs of this tag.")
-@click.option("--commit", metavar="PREFIX", help="Only runs of the commit that begins with these 4 or more digits.")
+@click.option("--commit", metavar="PREFIX", help="Only runs of this commit (at least 4 hex digits).")
 @click.option("--pull-request", type=click.IntRange(1), metavar="NUMBER", help="Only runs of this pull request.")
 @click.option(
     "--event", type=click.Choice(["push", "tag", "pull_request", "schedule", "local"]), help="Only runs of this event."
 )
-@click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="How many runs.")
+@click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="Maximum runs to list.")
 @click.option("--cursor", metavar="CURSOR", help="Continue where the last page ended.")
 @stdio.format_option("table", "wide", "json", "yaml", "name")
 @options.client_options
@@ -78,9 +79,9 @@ def ps_verb(
 
 @click.command(
     "show",
-    help="""Show a run: its tasks, attempts and steps.
+    help="""Show the tasks, attempts and steps of a run.
 
-    RUN is an id, a unique prefix of one, or name#number.
+    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
@@ -92,14 +93,14 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
 
 @click.command(
     "cancel",
-    help="""Cancel a run, or one of its tasks; tasks that need it are skipped.
+    help="""Cancel a run or one of its tasks. Tasks that depend on a cancelled task are skipped.
 
-    A task is `cancelled` once its processes are proven gone. Steps and tasks that run `always` may then clean up for
-    up to five minutes; a second cancel stops them too.
+    A task becomes `cancelled` once its processes have exited. Steps and tasks that run `always` then have up to five
+    minutes to clean up. A second cancel stops them too.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
-@click.option("--now", "is_now", is_flag=True, help="Allow no time for cleanup.")
+@click.option("--now", "is_now", is_flag=True, help="Skip the cleanup.")
 @stdio.format_option()
 @connected()
 async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None:
@@ -121,9 +122,9 @@ async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None
 
 @click.command(
     "priority",
-    help="""Change the priority of a run that has not ended: 0 to 1000, higher goes first.
+    help="""Change the priority of an unfinished run: 0 to 1000, higher runs first.
 
-    It affects tasks that are not placed yet; running ones continue.
+    Only tasks that are not yet assigned to an agent are affected.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
@@ -202,7 +203,7 @@ def _described(run: Run) -> Iterator[str]:
     if group := run.get("concurrency"):
         yield f"  group    {terminal.one_line(group['group'])}, {group['limit']} at once"
     if kept := _output_of(run):
-        yield f"  output   {kept}"
+        yield f"  logs     {kept}"
     if tested := _tests_of(run):
         yield f"  tests    {tested}"
     for note in run.get("notes") or []:
@@ -285,7 +286,7 @@ def _task_lines(task: Task, title: str) -> Iterator[str]:
     if task.get("holds"):
         yield from (f"    {line}" for line in holds.command_lines(title, task["name"]))
     if task.get("has_more_outputs"):
-        yield "    outputs too large to be listed with those of all tasks: GET /api/v1/runs/ID?task=NAME has them"
+        yield "    outputs are too large to list here: see GET /api/v1/runs/ID?task=NAME"
     for name, value in (task.get("outputs") or {}).items():
         text = terminal.one_line(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
         yield f"    output {name}  {text if len(text) <= _OUTPUT_CHARS_MAX else text[:_OUTPUT_CHARS_MAX] + '…'}"
@@ -297,7 +298,7 @@ def _notice_line(notice: NoticeOfRun) -> str:
     about = f"{state} after {tries} tr{'y' if tries == 1 else 'ies'}" if tries else state
     reason = f": {terminal.one_line(notice['reason'])}" if notice["reason"] else ""
     colour = {"delivered": "green", "given up": "red"}.get(state, "yellow")
-    return f"  notice   {to}  {terminal.styled(about + reason, fg=colour)}"
+    return f"  notify   {to}  {terminal.styled(about + reason, fg=colour)}"
 
 
 def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
@@ -312,7 +313,7 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         missing = (step.get("stdout_missing") or 0) + (step.get("stderr_missing") or 0)
         notes = [step.get("reason") or "", step.get("note") or ""]
         notes += holds.notes_of_step(attempt.get("holds") or [], step["id"])
-        notes += [f"{stdio.size(printed)} of output"] if printed else []
+        notes += [f"{stdio.size(printed)} of logs"] if printed else []
         notes += [f"{stdio.size(missing)} of that not kept"] if missing else []
         notes += [_used(usage)] if (usage := step.get("usage")) else []
         about = ", ".join(note for note in notes if note)

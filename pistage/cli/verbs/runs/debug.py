@@ -30,17 +30,19 @@ _LOOK_EVERY_S: Final = 0.5
 
 @click.command(
     "debug",
-    help="""Open a shell beside a step that is held or runs, with its variables, user and directory; or run COMMAND
-    there, and exit with its code. All processes that it starts end with it.
+    help="""Open a shell in a running step, or in a step that is held (paused on failure). With COMMAND, run that
+    command and exit with its code.
 
-    TASK can be left out if only one task is held, or else runs. The run is marked for good: from then on it gets no
-    bound secret and stores no cache.
+    The shell has the step's environment, user and working directory. Processes that it starts are stopped when it
+    exits. TASK is optional if only one task is held, or else running.
+
+    The run is permanently marked as debugged: it gets no more bound secrets and saves no caches.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
 @click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
-@click.option("--step", metavar="STEP", help="Its number or name, if several are held or run.")
-@click.option("--tty", "-t", "wants_terminal", is_flag=True, help="Give COMMAND a terminal, as a shell has.")
+@click.option("--step", metavar="STEP", help="Step number or name, if several are held or running.")
+@click.option("--tty", "-t", "wants_terminal", is_flag=True, help="Allocate a terminal for COMMAND.")
 @options.client_options
 def debug_verb(
     *, what: str, command: tuple[str, ...], step: str | None, wants_terminal: bool, config: Config[ClientConfig]
@@ -62,7 +64,7 @@ async def _debug(
         task = named or _only_task(run)
         title = f"{references.title_of(run)}/{task}"
         if connection.is_embedded and run["state"] == "running":  # this cluster has no agent
-            hint = f"go on with it in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
+            hint = f"continue the run in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
             raise PistageError(Code.UNAVAILABLE, f"the process that ran {title} has ended", hint=hint)
         await _wait_for_agent(connection.client, run, task)
         attachment = ShellAttachment(title, has_terminal=has_terminal)
@@ -79,13 +81,13 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
     deadline = time.monotonic() + _AGENT_WAIT_S
     while absent_agent(told):
         if time.monotonic() >= deadline:
-            raise PistageError(Code.UNAVAILABLE, absent, hint=f"start it, or see what its log says: {UNLESS_BACK}")
+            raise PistageError(Code.UNAVAILABLE, absent, hint=f"start the agent, or check its log: {UNLESS_BACK}")
         await client.pause(_LOOK_EVERY_S)
         told = (await client.fetch_why(run["id"], task=task))["tasks"][0]
         attempt: Any = next((one for one in told["attempts"] if one["number"] == number), {})
         if attempt.get("finished_at"):
             message = f"attempt {number} of {title}/{task} has ended: {attempt['reason'] or attempt['state']}"
-            again = "the task is tried again from its first step; " if attempt["retried_at"] else ""
+            again = "the task is retried from its first step; " if attempt["retried_at"] else ""
             raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, told["state"]))
 
 
@@ -95,8 +97,8 @@ def _only_task(run: Run) -> str:
     names = [task["name"] for task in tasks if task.get("holds")] or [task["name"] for task in tasks]
     if not names:
         hint = hint_without_hold(title, run["state"])
-        raise PistageError(Code.CONFLICT, f"no task of {title} is held or runs", hint=hint)
+        raise PistageError(Code.CONFLICT, f"no task of {title} is held or running", hint=hint)
     if len(names) > 1:
-        message = f"several tasks of {title} are held or run: {', '.join(names[:_NAMED_MAX])}"
+        message = f"several tasks of {title} are held or running: {', '.join(names[:_NAMED_MAX])}"
         raise PistageError(Code.USAGE, message, hint=f"name one: pistage debug {shlex.quote(f'{title}/{names[0]}')}")
     return str(names[0])

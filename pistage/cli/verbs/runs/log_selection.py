@@ -78,7 +78,7 @@ class LogOptions:
         is_styled = self.has_times or self.has_colours or self.is_raw
         yield "--regex and --ignore-case need --grep", (self.is_regex or self.ignores_case) and self.grep is None
         yield (
-            "--follow shows output as it arrives, so --order time is not possible",
+            "--follow shows logs as they arrive, so --order time is not possible",
             self.is_followed and self.order == "time",
         )
         yield "--raw keeps everything, --ansi only colours: use one of them", self.is_raw and self.has_colours

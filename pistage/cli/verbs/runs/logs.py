@@ -30,35 +30,34 @@ if TYPE_CHECKING:
 
 @click.command(
     "logs",
-    help="""Print the output of a run, a task or a step, or search it.
+    help="""Print or search the logs of a run, task or step.
 
-    To a file or a pipe it prints the exact bytes, in order of arrival. On a terminal, and with --grep or --timestamps,
-    it prints lines without control sequences (--raw keeps them), with `task/step | ` before each if several steps
-    print. A TASK with a matrix stands for all of its legs. Without RUN, --grep searches the output of all runs, the
-    newest first.
+    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run. A matrix task selects all
+    its jobs. Without RUN, --grep searches all runs, newest first.
+
+    A file or pipe receives the exact bytes, in order of arrival. On a terminal, and with --grep or --timestamps, the
+    command prints lines without control sequences, each prefixed with its task and step if several steps are shown.
     """,
 )
 @click.argument("what", metavar="[RUN[/TASK[/STEP]]]", required=False, shell_complete=completion.complete_run)
-@click.option("-f", "--follow", "is_followed", is_flag=True, help="Follow the output until the run is over.")
-@moment_option("--since", "since", "Only output since this time: RFC 3339, or 10m, 2h, 1d ago.")
-@moment_option("--until", "until", "Only output before this time.")
+@click.option("-f", "--follow", "is_followed", is_flag=True, help="Follow the logs until the run finishes.")
+@moment_option("--since", "since", "Only logs since this time: RFC 3339, or an age such as 10m, 2h or 1d.")
+@moment_option("--until", "until", "Only logs before this time.")
 @click.option("-n", "--tail", type=click.IntRange(min=0), metavar="LINES", help="Start with the last LINES lines.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="LINES", help="At most LINES lines.")
-@click.option("--grep", metavar="TEXT", help="Only lines that contain this text; without RUN, of all runs.")
-@click.option("-E", "--regex", "is_regex", is_flag=True, help="TEXT is an RE2 expression.")
+@click.option("--grep", metavar="TEXT", help="Only lines that contain TEXT. Without RUN, search all runs.")
+@click.option("-E", "--regex", "is_regex", is_flag=True, help="Treat TEXT as an RE2 regular expression.")
 @click.option("-i", "--ignore-case", "ignores_case", is_flag=True, help="Ignore upper and lower case.")
 @click.option("--stream", type=click.Choice(["stdout", "stderr"]), help="Only this stream.")
 @click.option(
     "--order",
     type=click.Choice(["arrival", "time"]),
-    help="By arrival at the masters, or by the time stamps of the agents.",
+    help="Sort by arrival at the masters or by the agents' timestamps.",
 )
 @click.option("--timestamps", "has_times", is_flag=True, help="Print the time before each line.")
 @click.option("--ansi", "has_colours", is_flag=True, help="Keep colours, but no other control sequences.")
-@click.option(
-    "--raw", "is_raw", is_flag=True, help="Print bytes unchanged, even to a terminal, which steps can then control."
-)
-@click.option("--name", metavar="NAME", help="Without RUN: only runs of this name.")
+@click.option("--raw", "is_raw", is_flag=True, help="Print bytes unchanged. This lets steps control your terminal.")
+@click.option("--name", metavar="NAME", help="Without RUN: only runs of this pipeline.")
 @click.option(
     "--state", metavar="STATE", shell_complete=completion.complete_state, help="Without RUN: only runs in this state."
 )

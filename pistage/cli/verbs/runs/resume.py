@@ -24,15 +24,15 @@ if TYPE_CHECKING:
 
 @click.command(
     "resume",
-    help="""Run the step of a held task again, in the same container, and go on with the rest.
+    help="""Rerun the failed step of a held task in the same container, and continue the run.
 
-    A task is held when a step fails in a run that was started with --hold. If the step fails again it is held again.
-    TASK can be left out if only one task of the run is held.
+    A task is held (paused on failure) when a step fails in a run that was started with --hold. If the step fails again,
+    the task is held again. TASK is optional if only one task is held.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
 @click.option("--step", metavar="STEP", help="Only this step, by number or name, if several are held.")
-@click.option("--fail", "is_failed", is_flag=True, help="Let it fail now, as at the end of its hold.")
+@click.option("--fail", "is_failed", is_flag=True, help="Let the step fail now instead of rerunning it.")
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
 def resume_verb(*, what: str, step: str | None, is_failed: bool, fmt: str, config: Config[ClientConfig]) -> None:
@@ -48,13 +48,14 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         step_id = None if step is None else _id_of(run, task, step)
         absent = absent_agent((await connection.client.fetch_why(run["id"], task=task))["tasks"][0])
         run = await connection.client.resume_task(run["id"], task, step=step_id, is_failed=is_failed)
-        how = "no agent runs here now; to go on" if connection.is_embedded else "to follow it"
+        how = "no agent is running here; to continue" if connection.is_embedded else "to follow it"
         done = "is left to fail" if is_failed else "is resumed"
         stdio.say(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
         if not is_failed and run.get("debugged") and (run.get("git") or {}).get("repository"):
             clean = f"for a result that counts, push the fix, or run: pistage retry {shlex.quote(title)}"
             stdio.say(
-                terminal.one_line(f"note: the run had a shell, so its check cannot turn green; {clean}"), fg="yellow"
+                terminal.one_line(f"note: the run was debugged in a shell, so its check cannot turn green; {clean}"),
+                fg="yellow",
             )
         if absent and not connection.is_embedded:
             stdio.say(f"note: {absent}, so nothing happens yet; {UNLESS_BACK}", fg="yellow")

@@ -27,15 +27,15 @@ _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 retention_verb = CommandGroup(
     "retention",
-    help="""Set how long output of ended runs is kept, by age, size and number of runs.
+    help="""Set how long the logs of finished runs are kept, by age, size and number of runs.
 
-    NAME is a pipeline, or '*' for all pipelines without a setting of their own; the default is 90 days. Pinned runs are
-    kept, and do not count.
+    NAME is a pipeline, or '*' for all pipelines without their own policy. The default is 90 days. Pinned runs are
+    always kept and do not count towards the limits.
     """,
 )
 
 
-@retention_verb.command("ls", help="List the settings for all pipelines and for those with their own.")
+@retention_verb.command("ls", help="List the default retention policy and the policies of individual pipelines.")
 @stdio.format_option()
 @connected()
 async def list_retention(client: Client, *, fmt: str) -> None:
@@ -45,7 +45,7 @@ async def list_retention(client: Client, *, fmt: str) -> None:
         "SIZE": lambda one: "-" if one["bytes_max"] is None else stdio.size(one["bytes_max"]),
         "RUNS": lambda one: "-" if one["runs_max"] is None else str(one["runs_max"]),
         "HISTORY": _history_of,
-        "SET": lambda one: "yes" if one["is_set"] else "-",
+        "CONFIGURED": lambda one: "yes" if one["is_set"] else "-",
         "KEPT": lambda one: f"{_runs(one['runs'])}, {stdio.size(one['output_bytes'])}",
     }
     stdio.print_items(await client.fetch_retention(), columns, fmt=fmt, name="name")
@@ -90,17 +90,17 @@ def _number(value: str) -> int:
 
 @retention_verb.command(
     "set",
-    help="""Set how long output is kept. Options that are not given stay as they are.
+    help="""Set how long logs are kept. Settings that you omit keep their values.
 
-    The runs themselves, with their tasks and events, are kept forever unless --history or --history-runs is set.
+    The runs themselves, with their tasks and events, are kept forever unless you set --history or --history-runs.
     """,
 )
 @click.argument("name")
 @click.option(
-    "--age", type=Parsed(_age), metavar="DURATION|none", help="Keep output this long after the run ended, such as 30d."
+    "--age", type=Parsed(_age), metavar="DURATION|none", help="Keep logs this long after a run finishes, such as 30d."
 )
-@click.option("--size", type=Parsed(_size), metavar="SIZE|none", help="Keep at most this much output, such as 10Gi.")
-@click.option("--runs", type=Parsed(_number), metavar="N|none", help="Keep output of this many of the newest runs.")
+@click.option("--size", type=Parsed(_size), metavar="SIZE|none", help="Maximum size of the logs, such as 10Gi.")
+@click.option("--runs", type=Parsed(_number), metavar="N|none", help="Keep the logs of the newest N runs.")
 @click.option(
     "--history", type=Parsed(_history), metavar="DURATION|none", help="Remove the runs themselves after this time."
 )
@@ -135,7 +135,10 @@ def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table"
 
 
 @retention_verb.command(
-    "rm", help="Remove the setting of a pipeline. It then follows '*'; for '*' itself, 90 days apply again."
+    "rm",
+    help="""Delete a pipeline's retention policy, so that the '*' policy applies. Deleting '*' restores the default of
+    90 days.
+    """,
 )
 @click.argument("name")
 @stdio.result_option
@@ -148,10 +151,10 @@ async def remove_retention(client: Client, *, name: str, fmt: str = "table") -> 
 
 @click.command(
     "rm",
-    help="""Remove ended runs with their output and everything known about them.
+    help="""Delete finished runs with their logs and all other data.
 
-    Pinned runs stay, and so do runs whose tasks are shown by a retry. `pistage retention set` removes old runs
-    automatically.
+    RUN is an ID or the full NAME#NUMBER. Pinned runs, and runs whose tasks a retry reuses, cannot be deleted. To delete
+    old runs automatically, use `pistage retention set`.
     """,
 )
 @click.argument("runs", metavar="RUN…", nargs=-1, required=True, shell_complete=completion.complete_run)
@@ -176,23 +179,23 @@ async def rm_verb(client: Client, runs: tuple[str, ...], fmt: str = "table") -> 
         raise refusals[-1]
 
 
-@click.command("pin", help="Keep the output of a run, regardless of retention.")
+@click.command("pin", help="Keep the logs of a run regardless of retention.")
 @click.argument("run", shell_complete=completion.complete_run)
 @stdio.result_option
 @connected()
 async def pin_verb(client: Client, run: str, fmt: str = "table") -> None:
     pinned = await references.with_run(client.pin_run, run)
-    stdio.say(f"{references.title_of(pinned)}: its output is kept, regardless of retention")
+    stdio.say(f"{references.title_of(pinned)}: its logs are kept, regardless of retention")
     stdio.print_result(pinned, fmt=fmt)
 
 
-@click.command("unpin", help="Let retention remove the output of a run again, perhaps at once.")
+@click.command("unpin", help="Apply retention to a pinned run again. Its logs may be deleted immediately.")
 @click.argument("run", shell_complete=completion.complete_run)
 @stdio.result_option
 @connected()
 async def unpin_verb(client: Client, run: str, fmt: str = "table") -> None:
     unpinned = await references.with_run(client.unpin_run, run)
-    stdio.say(f"{references.title_of(unpinned)}: its output is subject to retention again")
+    stdio.say(f"{references.title_of(unpinned)}: its logs are subject to retention again")
     stdio.print_result(unpinned, fmt=fmt)
 
 
@@ -213,7 +216,7 @@ def _describe(said: Retention) -> str:
     told = [] if said["age_s"] is None else [f"for {_age_of(said['age_s'])}"]
     told += [] if said["bytes_max"] is None else [f"at most {stdio.size(said['bytes_max'])}"]
     told += [] if said["runs_max"] is None else [f"of the newest {_runs(said['runs_max'])}"]
-    output_told = f"output is kept {', '.join(told)}" if told else "all output is kept"
+    output_told = f"logs are kept {', '.join(told)}" if told else "all logs are kept"
     history = _history_of(said)
     return output_told if history == "-" else f"{output_told}; the runs themselves for {history}"
 

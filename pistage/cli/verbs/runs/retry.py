@@ -21,26 +21,21 @@ if TYPE_CHECKING:
 
 _NAMED_MAX = 5
 _WHY_AGAIN = (
-    "volumes, networks and removed artifacts are made anew for the tasks that use them, "
-    "and what needs a task runs after it"
+    "volumes, networks and deleted artifacts are recreated for the tasks that use them, "
+    "and the dependents of a rerun task also run again"
 )
 
 
 @click.command(
     "retry",
-    help="""Run an ended run again as a new run with the same plan, and follow it to its end.
+    help="""Rerun a finished run as a new run with the same plan, and follow it until it finishes.
 
-    Tasks that need not run again are kept with their attempts and output. Exit code: 0 succeeded, 1 failed, 3
-    cancelled.
+    Tasks that are not rerun keep their attempts and logs. Exit codes: 0 succeeded, 1 failed, 3 cancelled.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
-@click.option(
-    "--failed", "is_failed_only", is_flag=True, help="Only tasks that did not succeed, and those that depend on them."
-)
-@click.option(
-    "--from", "start", metavar="TASK", help="This task, those that depend on it, and those that did not succeed."
-)
+@click.option("--failed", "is_failed_only", is_flag=True, help="Rerun only unsuccessful tasks and their dependents.")
+@click.option("--from", "start", metavar="TASK", help="Rerun this task, its dependents and all unsuccessful tasks.")
 @hold_option
 @add_follow_options
 @stdio.result_option
@@ -56,7 +51,9 @@ def retry_verb(
     fmt: str = "table",
 ) -> int:
     if is_failed_only and start is not None:
-        raise click.UsageError("--failed and --from exclude each other; --from also retries tasks that did not succeed")
+        raise click.UsageError(
+            "--failed and --from cannot be used together; --from also retries tasks that did not succeed"
+        )
     return signals.run(
         _retry(config, run, follow.in_format(fmt), is_failed_only=is_failed_only, start=start, hold_s=hold_s or 0)
     )

@@ -35,23 +35,25 @@ _DECLINED = 3  # the exit code for what was cancelled
 
 @click.command(
     "run",
-    help="""Run a definition or a registered action and follow it to its end.
+    help="""Run a pipeline file or a registered action, and follow the run until it finishes.
 
-    Without a configured server or a running `pistage dev` it uses an embedded cluster. `-` reads the definition from
-    stdin. A definition with a schedule (`schedule`, `crontab`) or `after` is registered to run by that, and does not
-    run now unless --now or --hold is given. If that replaces a schedule, the changes are listed; a terminal asks first
-    if --with is given or the schedule belongs to somebody else.
+    FILE `-` reads stdin. Without a configured server or a running `pistage dev`, the command starts an embedded
+    cluster. Ctrl-C detaches and the run continues, except in an embedded cluster, where the run is cancelled.
 
-    Exit code: 0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no existing agent can ever take a task. Ctrl-C
-    detaches and the run continues; in an embedded cluster it is cancelled.
+    Without FILE, in a Git working tree, the command runs the files in .pistage/ that a push or pull request of the
+    branch would start. Files in .pistage/ always run on this machine and see your uncommitted changes.
 
-    In a working tree of Git, without FILE, it runs those files of .pistage/ that a push of the branch or its pull
-    request would start. They run on this machine, on the files as they are; so does a FILE in .pistage/.
+    A pipeline with `schedule`, `crontab` or `after` is registered instead of run, unless you pass --now or --hold. If
+    this replaces a schedule, the changes are listed. On a terminal, the command asks first if you pass --with or if
+    another user owns the schedule.
+
+    JSON and YAML output implies --wait unless you pass --detach, and is a list of runs if there is no FILE. Exit codes:
+    0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no registered agent can run a task.
     """,
 )
 @click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
 @options.submission_options
-@click.option("--now", "is_now", is_flag=True, help="Run it now, even if it has a schedule or runs after others.")
+@click.option("--now", "is_now", is_flag=True, help="Run now, even if the pipeline has a schedule or `after`.")
 @click.option(
     "--mount",
     "mounts",
@@ -60,7 +62,7 @@ _DECLINED = 3  # the exit code for what was cancelled
     type=Parsed(documents.mount),
     help="Mount a directory or file of this machine into every step, such as .:/src; repeatable.",
 )
-@click.option("--untrusted", "is_untrusted", is_flag=True, help="Run it now as that of a stranger: without secrets.")
+@click.option("--untrusted", "is_untrusted", is_flag=True, help="Run now as an untrusted run, without secrets.")
 @hold_option
 @add_follow_options
 @click.option("-v", "--verbose", count=True, help="Log more to stderr.")
@@ -176,7 +178,7 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
     if body.get("with") or any(one["field"] == "owner" for one in changes):
         from pistage.cli.screen.trigger_changes import print_changes
 
-        print_changes(changes, "this runs nothing now, and changes")
+        print_changes(changes, "this starts no run, but changes")
         stdio.say(f"to run it once instead: {again}")
         if not terminal.confirms("Apply these changes to all future runs?"):
             return None
@@ -231,6 +233,6 @@ def _refuse_triggers(target: str, body: dict[str, Any], again: str) -> None:
         what = "has a schedule" if found.schedules else "runs after other runs"
         raise PistageError(
             Code.USAGE,
-            f"{target} {what}, but the cluster of this command ends with it",
+            f"{target} {what}, but the embedded cluster stops when this command exits",
             hint=f"run it once with: {again}; or start `pistage dev`, which keeps running",
         )

@@ -40,23 +40,25 @@ _SLOW_S = 2.0  # after this, say what the verb waits for
 @click.command(
     "script",
     context_settings={"allow_interspersed_args": False},
-    help="""Run a script on the cluster, in the image of its language or in a sandbox.
+    help="""Run a script on the cluster, in the image for its language or in a sandbox.
 
-    Its stdout and stderr are passed on unchanged, and its exit code is that of this command. With FILE `-` the script
-    is read from standard input; otherwise a file or pipe on standard input is passed to the script, up to 1 MiB.
-    Options go before FILE; everything after it belongs to the script. Exit code 124: it exceeded its timeout; 3: it was
-    cancelled; 1 with a message on stderr: it could not run. Ctrl-C detaches, and the run continues.
+    The script's stdout, stderr and exit code are passed through. FILE `-` reads the script from stdin. Otherwise, a
+    file or pipe on stdin is passed to the script, up to 1 MiB. Put options before FILE: everything after FILE goes to
+    the script.
+
+    Exits with 124 on timeout, with 3 if cancelled, and with 1 and a message if the script could not run. Ctrl-C
+    detaches, and the run continues.
     """,
 )
 @click.argument("file", metavar="FILE")
 @click.argument("args", metavar="[ARGS]...", nargs=-1)
-@click.option("-l", "--language", metavar="NAME", help="Its language, if neither its name nor `#!` tells.")
+@click.option("-l", "--language", metavar="NAME", help="Language, if the file name and `#!` line do not show it.")
 @click.option(
-    "-r", "--require", "requirements", multiple=True, metavar="PACKAGE", help="A package it requires; repeatable."
+    "-r", "--require", "requirements", multiple=True, metavar="PACKAGE", help="Package to install; repeatable."
 )
 @click.option("-e", "--env", "pairs", multiple=True, metavar="NAME=VALUE", help="An environment variable; repeatable.")
-@click.option("--image", metavar="IMAGE", help="The image to run it in; by default that of its language.")
-@click.option("--name", metavar="NAME", help="Name of the run; by default that of the file.")
+@click.option("--image", metavar="IMAGE", help="Image to run in. Default: the image for the language.")
+@click.option("--name", metavar="NAME", help="Name of the run. Default: the file name.")
 @click.option(
     "--agent-label",
     "labels",
@@ -64,17 +66,15 @@ _SLOW_S = 2.0  # after this, say what the verb waits for
     metavar="LABEL",
     help="Label that the agent must have, as in `agent:`; repeatable.",
 )
-@options.duration_option("--timeout", "timeout_s", "How long it may run; 1h by default.")
-@click.option(
-    "--retry", type=click.IntRange(0, limits.RETRY_MAX), default=0, help="How often to retry it after a failure."
-)
+@options.duration_option("--timeout", "timeout_s", "Time limit. Default: 1h.")
+@click.option("--retry", type=click.IntRange(0, limits.RETRY_MAX), default=0, help="Number of retries after a failure.")
 @click.option(
     "--stdin/--no-stdin",
     "has_stdin",
     default=None,
-    help="Pass standard input to it; by default if that is a file or a pipe.",
+    help="Pass stdin to the script. Default: if stdin is a file or a pipe.",
 )
-@click.option("--document", "is_shown", is_flag=True, help="Print the equivalent definition and run nothing.")
+@click.option("--document", "is_shown", is_flag=True, help="Print the equivalent pipeline file without running it.")
 @add_follow_options
 @click.option("-v", "--verbose", count=True, help="Log more to stderr.")
 @options.client_options

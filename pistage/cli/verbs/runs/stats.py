@@ -24,17 +24,17 @@ _MARKS_MAX: Final = 10
 
 @click.command(
     "stats",
-    help="""List the pipelines with their rate of success, usual duration and wait, and next time. With PIPELINE, add
-    the trend of each of its tasks, its slowest steps and its flaky tests.
+    help="""List pipelines with their success rate, median duration, wait time and next scheduled run. With PIPELINE,
+    also show task trends, the slowest steps and flaky tests.
 
-    The figures are of the last runs; for a repository, of those on its default branch. RUNS has the newest on the
-    right: + succeeded, x failed, - cancelled, d debugged, . has not ended. TREND is how much longer the newer half
-    took.
+    The statistics cover the latest runs; for a repository, those of the default branch. RUNS shows the newest run on
+    the right: + succeeded, x failed, - cancelled, d debugged, . unfinished. TREND compares the duration of the newer
+    half of the runs with the older half.
     """,
 )
 @click.argument("pipeline", required=False, shell_complete=completion.complete_pipeline)
 @click.option("--branch", metavar="NAME", help="Count the runs of PIPELINE on this branch.")
-@click.option("--last", type=click.IntRange(1, 100), default=30, show_default=True, help="How many runs count.")
+@click.option("--last", type=click.IntRange(1, 100), default=30, show_default=True, help="Number of runs to include.")
 @stdio.format_option()
 @options.client_options
 def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str, config: Config[ClientConfig]) -> None:
@@ -70,7 +70,7 @@ def _print_details(pipeline: PipelineDetails) -> None:
             terminal.echo("")
             stdio.print_items(items, columns, fmt="table")
     if more := pipeline["more_tasks"]:
-        stdio.say(f"{more:,} shorter tasks are left out")
+        stdio.say(f"{more:,} shorter tasks are not shown")
 
 
 def _cell(key: str, written: stdio.Cell) -> stdio.Cell:
@@ -80,7 +80,7 @@ def _cell(key: str, written: stdio.Cell) -> stdio.Cell:
 _FIGURES: Final[dict[str, stdio.Cell]] = {
     "RUNS": lambda one: "".join(map(_mark_of, reversed(one["runs"][:_MARKS_MAX]))),
     "SUCCESS": _cell("success_rate", "{:.0%}".format),
-    "USUALLY": _cell("usual_s", stdio.duration),
+    "MEDIAN": _cell("usual_s", stdio.duration),
     "TREND": _cell("change", "{:+.0%}".format),
 }
 _PIPELINE: Final[dict[str, stdio.Cell]] = {
@@ -92,7 +92,7 @@ _PIPELINE: Final[dict[str, stdio.Cell]] = {
 }
 _TASK: Final[dict[str, stdio.Cell]] = {"TASK": _cell("name", str), **_FIGURES}
 _STEP: Final[dict[str, stdio.Cell]] = {
-    "USUALLY": _cell("usual_s", stdio.duration),
+    "MEDIAN": _cell("usual_s", stdio.duration),
     "CPU": _cell("cpu_s", stdio.duration),
     "MEMORY": _cell("memory_bytes", stdio.size),
     "SLOWEST STEP": lambda step: f"{step['task']}: {step['name']}",

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 @click.command(
     "watch",
-    help="""Follow a run until it is over, and exit with its code.
+    help="""Follow a run until it finishes, and exit with its result.
 
-    RUN is an id, a unique prefix of one, or name#number.
+    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
-@click.option("--plain", is_flag=True, help="Plain lines, even on a terminal.")
+@click.option("--plain", is_flag=True, help="Print plain lines instead of the live view.")
 @stdio.result_option
 @options.client_options
 def watch_verb(run: str, plain: bool, config: Config[ClientConfig], fmt: str = "table") -> int:
@@ -48,10 +48,9 @@ async def _watch(config: Config[ClientConfig], name: str, *, is_plain: bool, fmt
 
 @click.command(
     "wait",
-    help="""Wait until a run is over and exit with its code: 0 succeeded, 1 failed, 3 cancelled.
+    help="""Wait for a run to finish, and exit with its result: 0 succeeded, 1 failed, 3 cancelled.
 
-    Exit code 6: a task waits that no existing agent can ever take. Exit code 8: the wait timed out. In both cases the
-    run continues.
+    Exits with 6 if no registered agent can run a task, and with 8 on timeout. In both cases the run continues.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
@@ -81,6 +80,6 @@ async def _wait(config: Config[ClientConfig], name: str, timeout_s: float | None
         except TimeoutError:
             raise PistageError(
                 Code.TIMEOUT,
-                f"{run['name']}#{run['number']} is not over after {timeout_s:g} s",
-                hint="it continues; `pistage watch` follows it",
+                f"{run['name']}#{run['number']} has not finished after {timeout_s:g} s",
+                hint="the run continues; `pistage watch` follows it",
             ) from None

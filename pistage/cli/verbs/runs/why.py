@@ -21,12 +21,12 @@ from pistage.config.layers import Config
 if TYPE_CHECKING:
     from pistage.client import Why
 
-_NO_OBSTACLE = "suitable, waits for its turn"
+_NO_OBSTACLE = "suitable, the task is waiting for its turn"
 
 
 @click.command(
     "why",
-    help="""Explain the state of a run's tasks: what they wait for on each agent, why they were retried or skipped.
+    help="""Explain why tasks are waiting, agent by agent, or why they were retried, skipped or cancelled.
 
     Without TASK, explains all tasks that have not succeeded.
     """,
@@ -81,7 +81,7 @@ def _state(task: Any) -> str:
         return _state_on_agent(task, running)
     if waiting:
         left = stdio.elapsed_s({"started_at": waiting["until"]}) if waiting.get("until") else None
-        gives_up = f", gives up in {stdio.duration(-left)}" if left is not None else ""
+        gives_up = f", times out in {stdio.duration(-left)}" if left is not None else ""
         since_s = stdio.elapsed_s({"started_at": waiting["since"]}) or 0.0  # in the future during backoff
         return (f"queued for {stdio.duration(since_s)}" if since_s >= 0 else "queued") + gives_up
     if task["state"] == "queued":
@@ -96,7 +96,7 @@ def _state_on_agent(task: Any, running: Any) -> str:
         return f"held on {where}, where it keeps its reservation"
     if task.get("reason"):
         return f"waits on {where}, for {since}: {task['reason']}"
-    return f"running on {where}, for {since}" if running["is_accepted"] else f"given to {where}, {since} ago"
+    return f"running on {where}, for {since}" if running["is_accepted"] else f"assigned to {where}, {since} ago"
 
 
 def _holds(task: Any, title: str) -> Iterator[str]:

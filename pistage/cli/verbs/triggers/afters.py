@@ -17,30 +17,29 @@ from pistage.client import Client, all_items
 from pistage.core.repositories.ref_rules import refs_text
 
 after_verb = CommandGroup(
-    "after", help="List and remove definitions that run after other runs. `pistage run FILE` sets one that has `after`."
+    "after",
+    help="""Manage pipelines that run after other pipelines. To register one, pass a file with `after` to `pistage run`.
+    """,
 )
 
 
 @after_verb.command(
     "ls",
-    help="""List definitions that run after other runs.
-
-    Shows the latest result of each.
-    """,
+    help="List the pipelines that run after other pipelines, with their latest results.",
 )
 @stdio.format_option()
 @connected()
 async def list_afters(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
-        "DEFINITION": lambda one: str(one["name"]),
+        "PIPELINE": lambda one: str(one["name"]),
         "AFTER": _afters,
-        "BY": lambda one: str(one.get("owner") or "-"),
+        "OWNER": lambda one: str(one.get("owner") or "-"),
         "LAST": lambda one: _describe_latest(one["latest"][0]) if one["latest"] else "-",
     }
     stdio.print_items(await all_items(client.fetch_afters), columns, fmt=fmt, name="name")
 
 
-@after_verb.command("rm", help="Stop running a definition after other runs; its existing runs stay.")
+@after_verb.command("rm", help="Stop running a pipeline after other pipelines. Existing runs are kept.")
 @click.argument("name", shell_complete=completion.complete_after)
 @stdio.result_option
 @connected()

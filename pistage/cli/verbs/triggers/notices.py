@@ -23,62 +23,67 @@ _ENDS = ("succeeded", "failed", "cancelled", "lost", "always", "approval")
 
 notice_verb = CommandGroup(
     "notification",
-    help="""Notify receivers when runs end: a signed POST to a URL, retried until it is accepted.
+    help="""Send notifications about runs. A notification channel is a URL that receives a POST request, which can be
+    signed and is retried if delivery fails.
 
-    `pistage show RUN` shows what became of the notices of a run.
+    `pistage show RUN` shows the delivery status of a run's notifications.
     """,
 )
 
 
-@notice_verb.command("ls", help="List receivers, and what each is notified of.")
+@notice_verb.command("ls", help="List notification channels and their events.")
 @stdio.format_option()
 @connected()
 async def list_receivers(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
-        "RECEIVER": lambda one: str(one["name"]),
+        "CHANNEL": lambda one: str(one["name"]),
         "URL": lambda one: str(one["url"]),
         "ON": lambda one: ",".join(one["on"]),
         "PIPELINES": _pipelines_cell,
         "SIGNED": lambda one: "yes" if one["has_secret"] else "-",
-        "BY": lambda one: str(one.get("owner") or "-"),
+        "OWNER": lambda one: str(one.get("owner") or "-"),
         "UNTRUSTED": lambda one: "yes" if one.get("allows_untrusted") else "-",
     }
     stdio.print_items(await client.fetch_receivers(), columns, fmt=fmt, name="name")
 
 
-@notice_verb.command("add", help="Notify URL when runs end; replaces a receiver of the same name.")
+@notice_verb.command("add", help="Add a notification channel that posts to URL, or replace the channel of that name.")
 @click.argument("name")
 @click.argument("url")
 @click.option(
     "--on",
     multiple=True,
     type=click.Choice(_ENDS),
-    help="Ends to notify of, by default failed and lost; `approval`: a task waits for one.",
+    help="Event to send; repeatable. Default: failed and lost. `approval`: a task needs approval.",
 )
 @click.option(
     "--pipeline",
     "pipelines",
     multiple=True,
     metavar="NAME",
-    help="Only for this pipeline; repeatable. By default for all.",
+    help="Only for this pipeline; repeatable. Default: all pipelines.",
 )
-@click.option("--when-named", is_flag=True, help="Only for definitions that name it in `notify`.")
+@click.option("--when-named", is_flag=True, help="Only for pipelines that list the channel under `notify`.")
 @click.option(
-    "--body-file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), help="Template of the body."
+    "--body-file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), help="Request body template."
 )
 @click.option(
-    "--header", "headers", multiple=True, metavar="NAME:VALUE", help="A header to send; its value is not shown again."
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="NAME:VALUE",
+    help="HTTP header to send; its value is never shown again.",
 )
 @click.option(
     "--secret-file",
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
-    help="File with the key to sign with.",
+    help="File with the signing key.",
 )
 @click.option(
     "--untrusted",
     "allows_untrusted",
     is_flag=True,
-    help="Let untrusted runs name it in `notify`, with a body of theirs.",
+    help="Let untrusted runs use the channel in `notify`, with their own body.",
 )
 @stdio.result_option
 @options.client_options
@@ -97,7 +102,7 @@ def add_receiver(
     fmt: str = "table",
 ) -> None:
     if when_named and pipelines:
-        raise click.UsageError("--when-named and --pipeline exclude each other")
+        raise click.UsageError("--when-named and --pipeline cannot be used together")
     asked: dict[str, Any] = {"url": url, "headers": dict(map(_header, headers))}
     asked |= {"allows_untrusted": True} if allows_untrusted else {}
     asked |= {"on": list(on)} if on else {}
@@ -105,13 +110,15 @@ def add_receiver(
     asked |= {"body": read_text(body_file, code=Code.USAGE)} if body_file is not None else {}
     asked |= {"secret": read_secret(secret_file)} if secret_file is not None else {}
     said = ask(config, lambda client: client.put_receiver(name, asked), may_found=True)
-    stdio.say(f"{name}: {said['url']} is notified of {', '.join(said['on'])}; to test it: pistage notice test {name}")
+    stdio.say(
+        f"{name}: {said['url']} is notified of {', '.join(said['on'])}; to test it: pistage notification test {name}"
+    )
     stdio.print_result(said, fmt=fmt)
 
 
-@notice_verb.command("rm", help="Remove a receiver and its undelivered notices. One that definitions name stays.")
+@notice_verb.command("rm", help="Delete a notification channel and its undelivered notifications.")
 @click.argument("name", shell_complete=completion.complete_receiver)
-@click.option("--force", is_flag=True, help="Remove it even if definitions name it in `notify`.")
+@click.option("--force", is_flag=True, help="Delete even if pipelines list the channel under `notify`.")
 @stdio.result_option
 @connected()
 async def remove_receiver(client: Client, *, name: str, force: bool, fmt: str = "table") -> None:
@@ -121,10 +128,7 @@ async def remove_receiver(client: Client, *, name: str, force: bool, fmt: str = 
 
 @notice_verb.command(
     "test",
-    help="""Send a test notice to a receiver, once.
-
-    It is about a made-up run. Exits with 1 unless the notice is accepted.
-    """,
+    help="Send one test notification about a sample run. Exits with 1 if the delivery fails.",
 )
 @click.argument("name", shell_complete=completion.complete_receiver)
 @stdio.result_option
@@ -135,7 +139,7 @@ async def test_receiver(client: Client, *, name: str, fmt: str = "table") -> int
     if not said["is_delivered"]:
         stdio.say(f"{name}: not delivered: {said['reason']}", fg="red")
         return 1
-    stdio.say(f"{name}: delivered, it answered {said['status']}")
+    stdio.say(f"{name}: delivered, HTTP status {said['status']}")
     return 0
 
 
@@ -149,4 +153,4 @@ def _header(text: str) -> tuple[str, str]:
 def _pipelines_cell(one: Any) -> str:
     if one["pipelines"] is None:
         return "all"
-    return ", ".join(one["pipelines"]) or "those that name it"
+    return ", ".join(one["pipelines"]) or "only with notify"

@@ -29,30 +29,30 @@ if TYPE_CHECKING:
     from pistage.client import Schedule
 
 _FIELDS = range(5, 8)  # numbers of fields in a cron expression
-_NO_TIME = ": it has no future time"
+_NO_TIME = ": no future date matches"
 
 
 cron_verb = CommandGroup(
     "schedule",
-    help="""Run definitions and actions on a schedule.
+    help="""Run pipelines and actions on a cron schedule.
 
-    `pistage run FILE` registers a definition with a `schedule` or a `crontab`; use `pistage cron add` for anything
-    else.
+    If a pipeline file has a `schedule` or `crontab` key, register it with `pistage run FILE`. For anything else, use
+    `pistage schedule add`.
     """,
 )
 
 
-@cron_verb.command("ls", help="List schedules, with the parameters, the next time and the latest result of each.")
+@cron_verb.command("ls", help="List schedules with their parameters, next run and latest result.")
 @stdio.format_option()
 @connected()
 async def list_schedules(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "SCHEDULE": lambda one: str(one["name"]),
         "CRON": lambda one: str(one["cron"]),
-        "ZONE": lambda one: str(one["timezone"]),
+        "TIMEZONE": lambda one: str(one["timezone"]),
         "RUNS": _runs_cell,
         "WITH": _parameters_cell,
-        "BY": lambda one: str(one.get("owner") or "-"),
+        "OWNER": lambda one: str(one.get("owner") or "-"),
         "NEXT": _next_cell,
         "LAST": lambda one: "-" if one["last"] is None else _last_cell(one["last"]),
     }
@@ -60,23 +60,23 @@ async def list_schedules(client: Client, *, fmt: str) -> None:
 
 
 @cron_verb.command(
-    "add", help="Run a definition, a script or an action on a schedule. A schedule of the same name is replaced."
+    "add", help="Run a pipeline file, script or action on a schedule. Replaces a schedule of the same name."
 )
 @click.argument("name")
 @click.argument("target", metavar="FILE|ACTION", shell_complete=completion.complete_definition)
-@click.option("--cron", required=True, metavar="EXPRESSION", help="Five fields, six with seconds, Quartz, or a macro.")
-@click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin; UTC by default.")
+@click.option("--cron", required=True, metavar="EXPRESSION", help="Five fields, six with seconds, Quartz or a macro.")
+@click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. Default: UTC.")
 @click.option(
     "--overlap",
     type=click.Choice(["skip", "queue", "cancel-old"]),
-    help="What to do while its last run is unfinished; skip by default, or queue with --catch-up all.",
+    help="What to do if the previous run is unfinished. Default: skip, or queue with --catch-up all.",
 )
-@click.option("--catch-up", type=click.Choice(["none", "last", "all"]), help="Which missed times to make up for.")
+@click.option("--catch-up", type=click.Choice(["none", "last", "all"]), help="Which missed runs to start later.")
 @click.option(
-    "--jitter", metavar="DURATION", help="Delay its starts by an amount up to this, which differs between schedules."
+    "--jitter", metavar="DURATION", help="Delay runs by up to this duration. The delay differs between schedules."
 )
-@click.option("--once", is_flag=True, help="Pause it after its first run.")
-@click.option("--paused", is_flag=True, help="Create it paused.")
+@click.option("--once", is_flag=True, help="Pause the schedule after its first run.")
+@click.option("--paused", is_flag=True, help="Create the schedule paused.")
 @options.submission_options
 @stdio.result_option
 @options.client_options
@@ -114,17 +114,17 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again:
     """Print the registered schedules with their next times, and how to run them now: `again`, or else `target`."""
     for one in schedules:
         upcoming = one["next"]
-        first = f"next {second_of(upcoming[0])}" if upcoming else "it does not fire" + _why_not(one)
+        first = f"next {second_of(upcoming[0])}" if upcoming else "will not run" + _why_not(one)
         stdio.say(f"schedule {one['name']}: {one['cron']} in {one['timezone']}, {first}")
         if fmt == "table":
             terminal.echo(one["name"])
     if schedules:
         name = schedules[0]["name"]
-        verb = f"run --now {shlex.quote(target)}" if target != "-" else f"cron run {shlex.quote(name)}"
+        verb = f"run --now {shlex.quote(target)}" if target != "-" else f"schedule run {shlex.quote(name)}"
         stdio.say(f"nothing ran; to run it now: {again or f'pistage {verb}'}")
 
 
-@cron_verb.command("rm", help="Remove a schedule; its runs stay.")
+@cron_verb.command("rm", help="Delete a schedule. Existing runs are kept.")
 @click.argument("name", shell_complete=completion.complete_schedule)
 @stdio.result_option
 @connected()
@@ -144,7 +144,7 @@ async def pause_schedule(client: Client, *, name: str, fmt: str = "table") -> No
     stdio.print_result(schedule, fmt=fmt)
 
 
-@cron_verb.command("resume", help="Resume a schedule. Times that passed in the meantime are not made up for.")
+@cron_verb.command("resume", help="Resume a schedule. Runs that were missed during the pause are not started.")
 @click.argument("name", shell_complete=completion.complete_schedule)
 @stdio.result_option
 @connected()
@@ -155,7 +155,9 @@ async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> N
     stdio.print_result(schedule, fmt=fmt)
 
 
-@cron_verb.command("run", help="Run now what a schedule runs, even if it is paused, and print the name of the run.")
+@cron_verb.command(
+    "run", help="Start a run of a schedule now, even if the schedule is paused, and print the run's name."
+)
 @click.argument("name", shell_complete=completion.complete_schedule)
 @stdio.result_option
 @connected()
@@ -168,15 +170,14 @@ async def run_schedule(client: Client, *, name: str, fmt: str = "table") -> None
 
 @cron_verb.command(
     "next",
-    help="""Show the next times of a schedule or expression.
+    help="""Show the next run times of a schedule or cron expression, in its time zone and in UTC.
 
-    They are shown in its time zone and in UTC. A cron expression has 5 to 7 fields or begins with @, and needs no
-    server.
+    A cron expression has 5 to 7 fields or begins with @, and needs no server.
     """,
 )
 @click.argument("subject", metavar="NAME|EXPRESSION")
 @click.option("--timezone", metavar="ZONE", default="UTC", help="Time zone of an expression.")
-@click.option("-n", "count", type=click.IntRange(1, 100), default=10, help="How many times to show; 10 by default.")
+@click.option("-n", "count", type=click.IntRange(1, 100), default=10, help="Number of times to show. Default: 10.")
 @stdio.result_option
 @options.client_options
 def next_times(*, subject: str, timezone: str, count: int, config: Config[ClientConfig], fmt: str = "table") -> None:
@@ -210,16 +211,16 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
     return times
 
 
-@cron_verb.command("history", help="Show past times and their results, latest first.")
+@cron_verb.command("history", help="Show past scheduled runs and their results, newest first.")
 @click.argument("name", shell_complete=completion.complete_schedule)
-@click.option("-n", "count", type=click.IntRange(1, 500), default=20, help="How many to show; 20 by default.")
+@click.option("-n", "count", type=click.IntRange(1, 500), default=20, help="Number of entries. Default: 20.")
 @stdio.format_option()
 @connected()
 async def show_history(client: Client, *, name: str, count: int, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "TIME": lambda one: second_of(one["nominal"]),
         "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else second_of(one["until"]),
-        "TIMES": lambda one: "many" if one["count"] is None else str(one["count"]),
+        "COUNT": lambda one: "many" if one["count"] is None else str(one["count"]),
         "OUTCOME": lambda one: str(one["outcome"]),
         "RUN": lambda one: "-" if one["run"] is None else _run_told(one["run"]),
         "REASON": lambda one: str(one["reason"]) or "-",
@@ -230,7 +231,7 @@ async def show_history(client: Client, *, name: str, count: int, fmt: str) -> No
 def _runs_cell(schedule: dict[str, Any]) -> str:
     if schedule.get("file"):
         return f"{schedule['file']} of {schedule['repository']}"
-    return str(schedule["action"] or schedule["definition"] or "a definition")
+    return str(schedule["action"] or schedule["definition"] or "a pipeline")
 
 
 def _parameters_cell(schedule: dict[str, Any]) -> str:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 webhook_verb = CommandGroup(
-    "webhook", help="Run definitions and actions on requests from outside, signed with a secret as GitHub does."
+    "webhook", help="Start runs from HTTP requests. Requests are signed with a secret, like GitHub's webhooks."
 )
 
 
@@ -38,12 +38,12 @@ webhook_verb = CommandGroup(
 async def list_webhooks(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "WEBHOOK": lambda one: str(one["name"]),
-        "RUNS": lambda one: str(one["action"] or one.get("definition") or "a definition"),
+        "RUNS": lambda one: str(one["action"] or one.get("definition") or "a pipeline"),
         "EVENTS": lambda one: ", ".join(one["events"]) or "any",
         "PATH": lambda one: str(one["path"]),
         "WHEN": lambda one: _conditions(one["when"]) or "always",
         "UNTRUSTED": lambda one: _conditions(one.get("untrusted", False)) or "none",
-        "BY": lambda one: str(one.get("owner") or "-"),
+        "OWNER": lambda one: str(one.get("owner") or "-"),
     }
     stdio.print_items(await all_items(client.fetch_webhooks), columns, fmt=fmt, name="name")
 
@@ -56,10 +56,7 @@ def _conditions(rule: bool | dict[str, list[Any]]) -> str:
 
 @webhook_verb.command(
     "show",
-    help="""Show a webhook and its latest deliveries.
-
-    Shows its settings and the deliveries that started runs, but not its secret.
-    """,
+    help="Show a webhook's settings and the latest deliveries that started runs. The secret is not shown.",
 )
 @click.argument("name", shell_complete=completion.complete_webhook)
 @stdio.format_option("yaml", "json")
@@ -70,9 +67,10 @@ async def show_webhook(client: Client, *, name: str, fmt: str = "yaml") -> None:
 
 @webhook_verb.command(
     "add",
-    help="""Run a definition, a script or an action by a webhook.
+    help="""Add a webhook that runs a pipeline file, script or action.
 
-    Replaces one of the same name, which keeps its secret unless it has stopped because its maker left.
+    Replaces a webhook of the same name and keeps its secret, unless that webhook stopped because its creator was
+    removed.
     """,
 )
 @click.argument("name")
@@ -84,34 +82,36 @@ async def show_webhook(client: Client, *, name: str, fmt: str = "yaml") -> None:
     metavar="NAME=EXPRESSION",
     help="Take an input from the payload: tag=release.tag_name, id='commits[0].id ?? \"none\"'.",
 )
-@click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="A parameter for all its runs; repeatable.")
-@options.with_file_option("Parameters for all its runs, from a file.")
+@click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Parameter for every run; repeatable.")
+@options.with_file_option("File with parameters for every run.")
 @click.option(
     "--when",
     multiple=True,
     metavar="PATH=VALUE",
-    help="Start a run only if this holds: ref=refs/heads/main. For one path given twice, either value will do.",
+    help="Start a run only if the payload matches, such as ref=refs/heads/main. Repeat a path to accept several"
+    " values.",
 )
 @click.option(
     "--untrusted",
     multiple=True,
     metavar="PATH=VALUE|all",
-    help="Runs of strangers: pull_request.head.repo.fork=true, or all. So is a run whose payload lacks the path.",
+    help="Mark runs as untrusted if the payload matches or lacks the path, such as"
+    " pull_request.head.repo.fork=true; or all runs.",
 )
 @click.option(
-    "--event", "events", multiple=True, metavar="EVENT", help="Only for this event, as GitHub names it: push."
+    "--event", "events", multiple=True, metavar="EVENT", help="Only for this GitHub event name, such as push."
 )
 @click.option(
     "--changes",
     multiple=True,
     metavar="PATTERN",
-    help="Only for a push that changes such a file: web/, 'docs/**/*.md'; repeatable.",
+    help="Only for pushes that change a matching file, such as web/ or 'docs/**/*.md'; repeatable.",
 )
-@options.duration_option("--window", "window_s", "Recognise repeated deliveries for this long; 24h by default.")
+@options.duration_option("--window", "window_s", "Ignore duplicate deliveries for this long. Default: 24h.")
 @click.option(
     "--secret-file",
     type=click.Path(dir_okay=False, exists=True, path_type=Path),
-    help="File with the secret, without its last newline; by default one is generated and printed.",
+    help="File with the secret; a trailing newline is ignored. Default: generate and print a secret.",
 )
 @stdio.result_option
 @options.client_options
@@ -150,7 +150,7 @@ def add_webhook(
         with documents.named(target):
             return await client.put_webhook(name, body), made
 
-    shown, made = ask(config, put, lasting=f"{name} is called from outside")
+    shown, made = ask(config, put, lasting=f"{name} must accept requests at any time")
     for finding in shown.get("warnings") or []:
         stdio.say(findings.line(finding, target), fg="yellow")
     which = f"the event {' or '.join(shown['events'])}" if shown["events"] else "any event"
@@ -160,11 +160,11 @@ def add_webhook(
     if not shown["is_new"]:
         stdio.say(f"it replaces the previous webhook {name}")
     if made is not None:
-        stdio.say("its secret, which is not shown again:")
+        stdio.say("the secret, which is not shown again:")
     stdio.print_result({**shown, "secret": made}, fmt=fmt, text=made)
 
 
-@webhook_verb.command("rm", help="Remove a webhook and its secret; its runs stay.")
+@webhook_verb.command("rm", help="Delete a webhook and its secret. Existing runs are kept.")
 @click.argument("name", shell_complete=completion.complete_webhook)
 @stdio.result_option
 @connected()

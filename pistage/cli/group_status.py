@@ -93,7 +93,7 @@ def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
         "CONTACT": lambda master: _ago(master["last_heard_ms"]),
         "CLOCK": lambda master: clock(master["clock_offset_ms"]),
         "DISK": _disk,
-        "REACHABLE": lambda master: "yes" if master["error"] is None else f"no: {master['error']}",
+        "ANSWERS": lambda master: "yes" if master["error"] is None else f"no: {master['error']}",
     }
 
 
@@ -204,7 +204,7 @@ def _fetch_all_at(urls: Sequence[str], token: str | None, authorities: str) -> d
 async def fetch_group(urls: Sequence[str], token: str | None, authorities: str = "") -> tuple[str, dict[str, str]]:
     """The group of the masters at `urls`: its id, and the ids and URLs of its members.
 
-    PistageError if none of them answers, `conflict` if they belong to different clusters.
+    PistageError if none of them answers, `conflict` if they belong to different groups.
     """
     answers = _fetch_all_at(urls, token, authorities)
     said = {url: answer for url, answer in answers.items() if isinstance(answer, dict)}
@@ -220,7 +220,7 @@ async def fetch_group(urls: Sequence[str], token: str | None, authorities: str =
     if len({answer["group_id"] for answer in said.values()}) > 1:
         raise PistageError(
             Code.CONFLICT,
-            f"the peers belong to different clusters: {', '.join(sorted(said))}",
+            f"the peers belong to different groups: {', '.join(sorted(said))}",
             hint="list the masters of one cluster in peers, and join the others one by one",
         )
     # The most advanced master has the latest list of members.

@@ -21,6 +21,22 @@ if TYPE_CHECKING:
 
 INTERRUPTED: Final = 130
 CLOSED_PIPE: Final = 141  # the shell's exit code for a program that SIGPIPE ended
+#: What each exit code means, for the manual. `errors.TABLE` has the exit code of each error.
+EXIT_CODES: Final = {
+    0: "The command or the run succeeded.",
+    1: "The run failed or was lost, or a check such as `doctor` found a problem.",
+    2: "The command line, the pipeline or the request is invalid, or conflicts with the current state.",
+    3: "The run was cancelled.",
+    4: "Authentication failed, or the user lacks the permission.",
+    5: "The run, file or other object was not found.",
+    6: "No registered agent can run a task.",
+    7: "No master is reachable, the cluster has no leader, or a disk is full or failing.",
+    8: "A wait timed out.",
+    70: "Internal error: a bug in Pistage.",
+    124: "The script of `pistage script` exceeded its timeout.",
+    INTERRUPTED: "The command was interrupted with Ctrl-C.",
+    CLOSED_PIPE: "The reader of standard output closed the pipe, as `head` does.",
+}
 #: A group that has one word of a row accepts all of them.
 _SYNONYMS: Final = (("add", "create"), ("rm", "delete", "remove"), ("ls", "list"))
 _SUMMARY_MAX: Final = 120

@@ -14,9 +14,10 @@ from typing import Any, Final
 
 import click
 
-from pistage.cli.root import VERBS, declared
+from pistage.cli.root import CONNECTION_OPTIONS, EXIT_CODES, VERBS, CommandGroup, cli, declared
 from pistage.config.client import ClientConfig
 from pistage.config.services import AgentConfig, MasterConfig, as_written
+from pistage.errors import TABLE
 from pistage.master.api.declaration import routes_in
 from pistage.master.api.routes import ROUTE_CLASSES
 from pistage.master.web.permissions import INTERNAL, Permission
@@ -40,16 +41,6 @@ def with_reference(text: str) -> str:
 # --- the command line ---------------------------------------------------------------------------------------
 
 
-def commands() -> Iterator[tuple[str, str, click.Command]]:
-    """Each command there is, by its family, and as it is called."""
-    for name, entry in VERBS.items():
-        found = declared(name)
-        if isinstance(found, click.Group):
-            yield from ((entry.family, f"{name} {part}", command) for part, command in found.commands.items())
-        else:
-            yield entry.family, name, found
-
-
 def usage(name: str, command: click.Command) -> str:
     """How it is called: `pistage NAME` and its arguments."""
     words = []
@@ -63,43 +54,55 @@ def usage(name: str, command: click.Command) -> str:
     return " ".join(["pistage", name, *words]).replace("...", "…")
 
 
-def verbs() -> str:
-    """A table for each family of verbs."""
-    families: dict[str, list[tuple[str, str]]] = {}
-    for family, name, command in commands():
-        first = re.split(r"(?<=\w\w\.) |\n\n", inspect.cleandoc(command.help or ""))[0]
-        families.setdefault(family, []).append((code(usage(name, command)), cell(sentence(first))))
-    return "\n\n".join(f"**{family}**\n\n{table(('verb', 'does'), *rows)}" for family, rows in families.items())
+def command_reference() -> str:
+    """An index by family, then one section for each command."""
+    families: dict[str, list[str]] = {}
+    for name, entry in VERBS.items():
+        families.setdefault(entry.family, []).append(f"[`{name}`](#pistage-{name})")
+    parts = [table(("topic", "commands"), *((family, ", ".join(links)) for family, links in families.items()))]
+    for name in VERBS:
+        found = declared(name)
+        parts += [f"### pistage {name}", *_described(name, found, cli.aliases_of(name))]
+        if isinstance(found, CommandGroup):
+            for part, command in found.commands.items():
+                parts += [f"#### pistage {name} {part}", *_described(f"{name} {part}", command, found.aliases_of(part))]
+    return "\n\n".join(parts)
 
 
-def options() -> str:
-    """What each verb promises, and its options; what most of them share stands once."""
-    parts, apart, told = [], [], ""
-    for _, name, command in commands():
-        verb_name, _, part = name.partition(" ")
-        if part and verb_name != told:
-            parts.append(f"### pistage {verb_name}")
-        told = verb_name
-        parts += [f"{'#### ' if part else '### '}pistage {name}", *_described(command)]
-        if not _keys_in(command, ClientConfig):
-            apart.append(f"`{name}`")
-    last = apart.pop()
-    shared = f"All but {', '.join(apart)} and {last} also take [the options of a cluster](#which-cluster)."
-    return "\n\n".join([shared, *parts])
+def connection_options() -> str:
+    """The options of every command that connects to a cluster."""
+    rows = ((code(option), cell(text)) for option, text in CONNECTION_OPTIONS.items())
+    return table(("connection option", "description"), *rows)
 
 
-def _described(command: click.Command) -> Iterator[str]:
+def exit_codes() -> str:
+    """Each exit code, with the error codes that lead to it."""
+    rows = []
+    for number, meaning in sorted(EXIT_CODES.items()):
+        errors = [code(name) for name, row in TABLE.items() if row.exit == number]
+        rows.append((str(number), cell(meaning), ", ".join(errors)))
+    return table(("exit code", "meaning", "error codes"), *rows)
+
+
+def _described(name: str, command: click.Command, aliases: list[str]) -> Iterator[str]:
+    if not isinstance(command, click.Group):
+        yield f"`{usage(name, command)}`"
     yield from map(prose, re.split(r"\n\s*\n", inspect.cleandoc(command.help or "")))
+    if aliases:
+        yield f"Alias{'es' * (len(aliases) > 1)}: {', '.join(map(code, aliases))}."
     services = {"masters": _keys_in(command, MasterConfig), "agents": _keys_in(command, AgentConfig)}
-    keys = {"config_file", "fmt", "is_json", *_keys_in(command, ClientConfig)}.union(*services.values())
-    shown = [one for one in command.params if isinstance(one, click.Option)]
-    if own := [one for one in shown if one.name not in keys]:
-        yield table(("option", "does"), *((code(_spelt(one)), _help(one)) for one in own))
-    shared = [f"`{_spelt(one)}`" for one in shown if one.name == "fmt"]
-    if owners := " and of ".join(owner for owner, found in services.items() if found):
-        shared.append(f"`--config FILE`, and each [key of {owners}](configuration.md)")
+    keys = {"config_file", *_keys_in(command, ClientConfig)}.union(*services.values())
+    shown = [one for one in command.params if isinstance(one, click.Option) and one.name not in keys]
+    formats = [one for one in shown if one.name == "fmt"]
+    if own := [one for one in shown if not (formats and one.name in {"fmt", "is_json"})]:
+        yield table(("option", "description"), *((code(_spelt(one)), _help(one)) for one in own))
+    shared = [f"`--json`, `-o {_choices(one)}`" for one in formats]
+    if _keys_in(command, ClientConfig):
+        shared.append("the [connection options](#connection-options)")
+    if owners := " and ".join(owner for owner, found in services.items() if found):
+        shared.append(f"`--config FILE`, the [configuration keys of {owners}](configuration.md)")
     if shared:
-        yield f"Also: {'; '.join(shared)}."
+        yield f"Also accepts {', '.join(shared)}."
 
 
 def _keys_in(command: click.Command, kind: Any) -> set[str]:
@@ -201,8 +204,9 @@ def _marked(text: str) -> str:
 
 PARTS: Final[dict[str, Callable[[], str]]] = {
     "predefined actions": actions,
-    "verbs": verbs,
-    "options": options,
+    "commands": command_reference,
+    "connection options": connection_options,
+    "exit codes": exit_codes,
     "keys of masters": keys_of(MasterConfig, "master"),
     "keys of agents": keys_of(AgentConfig, "agent"),
     "keys of commands": keys_of(ClientConfig, "client"),

@@ -10,6 +10,8 @@ import click
 import pytest
 
 from pistage.cli.root import CLOSED_PIPE, INTERRUPTED, VERBS, cli
+from pistage.cli.run_follower import EXIT_CODES
+from pistage.cli.verbs.runs.script import TIMED_OUT
 from pistage.config import AgentConfig, ClientConfig, MasterConfig
 from pistage.errors import TABLE
 from pistage.master.api.routes import declared_routes
@@ -33,8 +35,8 @@ def commands() -> Iterator[str]:
 
 
 def test_every_verb_is_documented() -> None:
-    cells = [cell for cell, _ in TABLES["verb"]]
-    assert_none(one for one in commands() if not any(re.match(rf"pistage {one}( |$)", cell) for cell in cells))
+    sections = re.findall(r"(?m)^####? pistage (.+)$", (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8"))
+    assert_none(one for one in commands() if sections.count(one) != 1)
 
 
 @pytest.mark.parametrize(
@@ -69,8 +71,10 @@ async def test_the_bodies_that_it_shows_are_taken(tmp_path: Path) -> None:
 
 
 def test_every_exit_code_is_documented() -> None:
-    codes = {str(row.exit) for row in TABLE.values()} | {"0", "1", "3", str(INTERRUPTED), str(CLOSED_PIPE)}
-    assert codes <= {code for code, _ in TABLES["exit code"]}
+    codes = {str(row.exit) for row in TABLE.values()} | set(
+        map(str, (*EXIT_CODES.values(), TIMED_OUT, INTERRUPTED, CLOSED_PIPE))
+    )
+    assert codes <= {code for code, *_ in TABLES["exit code"]}
 
 
 def test_every_message_that_it_explains_is_one_of_the_program() -> None:

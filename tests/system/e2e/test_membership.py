@@ -54,7 +54,7 @@ async def test_what_cannot_be_is_refused_and_says_why(tmp_path: Path) -> None:
         code, told = await masters.offline("join", silent)
         assert (code, "which is a member of the group and not damaged" in told) == (2, True), told
         code, told = await masters.offline("recover", silent, "--force-new")
-        assert (code, "the group is alive" in told) == (2, True), told
+        assert (code, "the cluster is running" in told) == (2, True), told
         code, _, said = await masters.cli("cluster", "remove", "nobody")
         assert (code, b"no master 'nobody'" in said) == (5, True), said
         await ask.submit(5, leader, other)

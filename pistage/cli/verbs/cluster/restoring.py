@@ -40,7 +40,7 @@ def restore_backup(
             raise PistageError(
                 Code.CONFLICT,
                 f"the cluster of this backup is running at {alive}",
-                hint="stop all its masters first; to bring back a master that lost its data, use `pistage cluster join`",
+                hint="stop all its masters first; if a master lost its data, use `pistage cluster join`",
             )
         made = recovery.restore(
             settings.data_dir,
@@ -116,7 +116,7 @@ def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> N
         if not is_lost:
             raise PistageError(
                 Code.USAGE,
-                f"the secrets in the backup need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
+                f"the backup's secrets need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
                 hint="name the file with that key; if it is lost, add --without-key",
             )
         stdio.say(

@@ -217,7 +217,7 @@ async def test_a_restore_beside_its_living_cluster_is_a_trial(
         await back_up(api, tmp_path / "backups")
         assert await restored_by_verb(tmp_path / "new", tmp_path / "backups", "--replace") == 2
         assert await restored_by_verb(tmp_path / "new", tmp_path / "backups") == 0
-    assert f"is running at {api.url}, so this is a trial" in capsys.readouterr().err
+    assert f"is running at {api.url}, so this is a test restore" in capsys.readouterr().err
     async with a_master(tmp_path / "new") as api:
         assert (await api.call("GET", "/api/v1/cluster"))[1]["restore"]["is_trial"]
 

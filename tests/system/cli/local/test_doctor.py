@@ -58,5 +58,5 @@ async def test_the_engine_finds_an_image_without_pulling_it(engine: str) -> None
     async with FakeRegistry.serving() as registry:
         there = registry.push("small", [Layer.of(entry("file"))])
         for _ in range(2):  # the second time the engine would have it
-            assert (await probes.probe_image(there, engine)).reason == "its registry has it"
+            assert (await probes.probe_image(there, engine)).reason == "available in the registry"
         assert not (await probes.probe_image(f"{registry.address}/missing", engine)).is_usable

@@ -74,7 +74,7 @@ async def environ(tmp_path: Path) -> AsyncIterator[dict[str, str]]:
 
 async def test_a_terminal_passes_size_keys_and_code_and_is_always_restored(environ: dict[str, str]) -> None:
     with at_terminal(environ, "debug", "Waits#1") as verb:
-        await verb.shows(b"you are the agent's user on its machine")
+        await verb.shows(b"runs as the agent's user on the agent's machine")
         await verb.shows(b"main vt100 24 91", after=b"echo $PISTAGE_TASK $TERM $(stty size)\n")
         waits = b"""sh -c 'until test "$(stty size)" = "50 132"; do sleep 0.1; done; echo re""sized; exec cat'\n"""
         verb.resize(50, 132)

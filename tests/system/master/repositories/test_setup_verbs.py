@@ -36,14 +36,14 @@ async def test_the_verbs_set_up_and_take_down(tmp_path: Path, monkeypatch: pytes
         assert "expected FORGE/OWNER/REPOSITORY" in await said("repo add shop/prices", 2)
         text = await said("repo add hub/shop/prices.git --name prices --forks ignore")
         assert f"hook {api.url}/hooks/repositories/prices: a test delivery has arrived" in text
-        assert "if you have several, set their public_url" in text
+        assert "with several masters, set public_url" in text
         assert ".pistage/ci.yaml: ok" in text
         assert ".pistage/docs.yaml:5:1: error" in text
         assert (await said("forge ls")).splitlines()[2].split()[:5] == ["hub", "github", forge.url, "token", "1"]
         assert "has repositories: prices" in await said("forge rm hub", 2)
 
         by_url = f"repo add tools --url {forge.url}/shop/prices.git --poll 2m"
-        assert "was not read" in await said(by_url, 2)
+        assert "could not be read" in await said(by_url, 2)
         text = await said(f"{by_url} --username ada --password-file {tmp_path}/bot.token")
         assert "every 120 s\n.pistage/ci.yaml: ok" in text
 

@@ -29,14 +29,21 @@ async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptio
     """Follow a run that was just submitted, or detach from it; returns the exit code."""
     title = f"{run['name']}#{run['number']}"
     if follow.is_detached:
-        terminal.echo(run["id"])
+        _report(run, follow, text=run["id"])
         stdio.say(f"to follow it: pistage watch {shlex.quote(title)}{follow.server_hint}")
         return 0
     stdio.say(f"run {title} {run['id']}")
     ended = await follow_to_end(connection, run, follow)
     if follow.is_quiet:
-        terminal.echo(f"{title} {ended['state']}")
+        _report(ended, follow, text=f"{title} {ended['state']}")
     return run_follower.print_result(ended, server_hint=follow.server_hint)
+
+
+def _report(run: Run, follow: FollowOptions, *, text: str) -> None:
+    if follow.report is None:
+        terminal.echo(text)
+    else:
+        follow.report(run)
 
 
 async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions) -> Run:
@@ -65,7 +72,7 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
     except KeyboardInterrupt:
         if connection.is_embedded:
             stdio.say(
-                f"interrupted: cancelling {title}, because its cluster ends with this command (again: exit at once)"
+                f"interrupted: cancelling {title}, because the embedded cluster stops (Ctrl-C again exits at once)"
             )
             await _cancel(connection.client, run)
         else:
@@ -87,7 +94,7 @@ async def _cancel(client: Client, run: Run) -> None:
     """Cancel the run and wait for its end."""
     with suppress(PistageError, TimeoutError), Workers(client) as workers:
         cancelled = await client.cancel_run(run["id"])
-        if going_on := cleaning(cancelled, ending="again: exit at once"):
+        if going_on := cleaning(cancelled, ending="Ctrl-C again exits at once"):
             stdio.say(f"{cancelled['name']}#{cancelled['number']} is being cancelled{going_on}")
         patience_s = cleanup_left_s(cancelled.get("tasks") or []) + _CANCEL_S
         ended = await run_follower.wait_until_over(workers, cancelled, timeout_s=patience_s)

@@ -21,6 +21,22 @@ if TYPE_CHECKING:
 
 INTERRUPTED: Final = 130
 CLOSED_PIPE: Final = 141  # the shell's exit code for a program that SIGPIPE ended
+#: What each exit code means, for the manual. `errors.TABLE` has the exit code of each error.
+EXIT_CODES: Final = {
+    0: "The command or the run succeeded.",
+    1: "The run failed or was lost, or a check such as `doctor` found a problem.",
+    2: "The command line, the pipeline or the request is invalid, or conflicts with the current state.",
+    3: "The run was cancelled.",
+    4: "Authentication failed, or the user lacks the permission.",
+    5: "The run, file or other object was not found.",
+    6: "No registered agent can run a task.",
+    7: "No master is reachable, the cluster has no leader, or a disk is full or failing.",
+    8: "A wait timed out.",
+    70: "Internal error: a bug in Pistage.",
+    124: "The script of `pistage script` exceeded its timeout.",
+    INTERRUPTED: "The command was interrupted with Ctrl-C.",
+    CLOSED_PIPE: "The reader of standard output closed the pipe, as `head` does.",
+}
 #: A group that has one word of a row accepts all of them.
 _SYNONYMS: Final = (("add", "create"), ("rm", "delete", "remove"), ("ls", "list"))
 _SUMMARY_MAX: Final = 120
@@ -101,6 +117,16 @@ VERBS: Final[dict[str, Verb]] = {
     "completion": Verb("setup", "Print the completion script for a shell.", _SETUP),
     "systemd": Verb("setup", "Print the systemd unit of a master or an agent.", _SETUP),
     "version": Verb("setup", "Print the version.", _SETUP),
+}
+#: The options of `options.client_options`. They are written out here because the overview imports no configuration.
+CONNECTION_OPTIONS: Final = {
+    "--server URL,...": "URLs of the masters. Default: your last login, else the local cluster.",
+    "--project NAME": "Project to work in. Default: the token's project, else `default`.",
+    "--token-file FILE": "File that contains a user's token or the cluster token.",
+    "--token TOKEN": "The token itself. Other users of the machine can see it, so prefer a file.",
+    "--tls-ca CA": "CA certificate of the masters, or a file with it. Default: the system's CAs.",
+    "--data-dir DIR": "Data directory of the local cluster. Default: ~/.local/share/pistage.",
+    "--config FILE": "Configuration file. Default: ~/.config/pistage/client.yaml.",
 }
 #: What other tools call these verbs.
 _ALIASES_ELSEWHERE: Final = {
@@ -187,6 +213,12 @@ class LazyGroup(CommandGroup):
         name = self.aliases.get(cmd_name, cmd_name)
         return declared(name) if name in VERBS else None
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self.format_commands(ctx, formatter)
+        with formatter.section("Connection options (put them after the command)"):
+            formatter.write_dl(list(CONNECTION_OPTIONS.items()))
+        click.Command.format_options(self, ctx, formatter)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for family in dict.fromkeys(verb.family for verb in VERBS.values()):
             summaries = {name: verb.summary for name, verb in VERBS.items() if verb.family == family}
@@ -204,10 +236,9 @@ class LazyGroup(CommandGroup):
     cls=LazyGroup,
     aliases={verb.first_name: name for name, verb in VERBS.items() if verb.first_name},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
-    help="""Pipelines of containers on many machines.
+    help="""Run CI pipelines in containers, on one machine or on a cluster.
 
-    Start with `pistage run FILE`: without a server it runs in an embedded cluster of its own.
-    `pistage help VERB` explains a verb and its options.
+    Start with `pistage init` and `pistage run FILE`, which need no server. `pistage help COMMAND` explains a command.
     """,
 )
 @click.version_option(__version__, "--version", message="pistage %(version)s")
@@ -281,7 +312,7 @@ def _report_error(error: BaseException) -> int:
         # Files of our own are reported where they are written.
         case OSError(errno=errno.ENOSPC | errno.EDQUOT | errno.EIO):
             full = PistageError(
-                Code.STORAGE, f"cannot write the output: {error.strerror}", hint="make room where it is written to"
+                Code.STORAGE, f"cannot write the output: {error.strerror}", hint="free some space on that disk"
             )
             _show(full)
             code = full.exit_code

@@ -11,7 +11,7 @@ import click
 from pistage.cli import references
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.calls import quoted
 from pistage.config.client import ClientConfig
@@ -21,34 +21,39 @@ from pistage.errors import Code, PistageError
 
 @click.command(
     "open",
-    help="""Open the web console in a browser, or the page of a run, and print the address.
+    help="""Open the web console, or the page of a run, in a browser, and print the URL.
 
-    With the cluster's token the address logs in one browser, once, within ten minutes; a user logs in at the page.
-    Unless told otherwise, a browser is started where there is a display.
+    With the cluster token, the URL is a single-use login link that is valid for ten minutes. Users log in on the page.
     """,
 )
 @click.argument("what", metavar="[RUN[/TASK]]", required=False)
-@click.option("--browser/--no-browser", "has_browser", default=None, help="Start a browser, or only print the address.")
+@click.option(
+    "--browser/--no-browser",
+    "has_browser",
+    default=None,
+    help="Start a browser, or only print the URL. Default: start one if there is a display.",
+)
+@stdio.result_option
 @options.client_options
-def open_verb(*, what: str | None, has_browser: bool | None, config: Config[ClientConfig]) -> None:
+def open_verb(*, what: str | None, has_browser: bool | None, config: Config[ClientConfig], fmt: str = "table") -> None:
     project = config.settings.project
     url = ask(config, lambda client: _make_link(client, what, project), lasting="the console needs a master")
-    terminal.echo(url)
+    stdio.print_result({"url": url}, fmt=fmt, text=url)
     if is_unknown_to_browsers(url, config.settings.tls_ca):
         stdio.say(
-            "if the browser warns of the certificate: it is the cluster's own; `tls_cert` of the masters names another"
+            "the browser may warn about the cluster's own certificate; set `tls_cert` on the masters to use another"
         )
     if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
         import webbrowser
 
         if not webbrowser.open(url):
-            stdio.say("no browser could be started: open the address in one")
+            stdio.say("could not start a browser: open the URL yourself")
 
 
 async def _make_link(client: Client, what: str | None, project: str | None) -> str:
     path = ""
     if what is not None:
-        run, task = await references.find_task(client, what)
+        run, task = await references.find_task(client, what, is_reading=True)
         path = f"/runs/{run['id']}" + (f"?task={quoted(task)}" if task else "")
     if project is not None:
         path = f"{path or '/'}{'&' if '?' in path else '?'}project={quoted(project)}"

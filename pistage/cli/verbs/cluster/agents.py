@@ -14,7 +14,7 @@ from pistage.cli import completion, group_status
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connected
 from pistage.cli.root import CommandGroup
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -29,9 +29,9 @@ _NAMED_MAX: Final = 10  # agents in a message
 
 agent_verb = CommandGroup(
     "agent",
-    help="""List, show, drain, assign, remove, invite and revoke agents.
+    help="""Manage agents and create join tokens.
 
-    An agent is named by its name, its id or a prefix of its id.
+    Refer to an agent by its name, its ID or an ID prefix.
     """,
 )
 
@@ -60,7 +60,7 @@ async def list_agents(client: Client, *, fmt: str) -> None:
     stdio.print_items((await client.fetch_agents())["items"], columns, fmt=fmt)
 
 
-@agent_verb.command("show", help="Print everything known about an agent.")
+@agent_verb.command("show", help="Show the details of an agent.")
 @click.argument("name", shell_complete=completion.complete_agent)
 @stdio.format_option("yaml", "json")
 @connected()
@@ -70,20 +70,27 @@ async def show_agent(client: Client, *, name: str, fmt: str) -> None:
 
 @agent_verb.command(
     "drain",
-    help="""Give an agent no new work. Current work continues, at most until the deadline.
+    help="""Stop giving new tasks to an agent. Running tasks continue until the deadline, if there is one.
 
-    Exit code 8: it was still busy after --timeout, and continues to drain.
+    Exits with 8 if the agent is still busy after --timeout. The agent keeps draining.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
 @options.duration_option(
-    "--deadline", "deadline_s", "Stop work that still runs after this time and retry it elsewhere: 90s, 10m."
+    "--deadline", "deadline_s", "Stop tasks that are still running after this duration, and retry them elsewhere."
 )
 @click.option("--wait", "is_waiting", is_flag=True, help="Wait until the agent is idle.")
 @options.duration_option("--timeout", "timeout_s", "With --wait: stop waiting after this time.")
+@stdio.result_option
 @options.client_options
 def drain_agent(
-    *, name: str, deadline_s: float | None, is_waiting: bool, timeout_s: float | None, config: Config[ClientConfig]
+    *,
+    name: str,
+    deadline_s: float | None,
+    is_waiting: bool,
+    timeout_s: float | None,
+    config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     if timeout_s is not None and not is_waiting:
         raise click.UsageError("--timeout needs --wait")
@@ -96,6 +103,7 @@ def drain_agent(
         if is_waiting:
             await _until_idle(client, agent, timeout_s)
             stdio.say(f"{agent['name']}: is idle")
+        await _print_changed(client, agent, fmt)
 
     ask(config, drain)
 
@@ -122,27 +130,33 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
         await client.pause(min(_LOOK_EVERY_S, left_s))
 
 
-@agent_verb.command("resume", help="Let a drained agent take work again.")
+@agent_verb.command("resume", help="Let a drained agent accept tasks again.")
 @click.argument("name", shell_complete=completion.complete_agent)
+@stdio.result_option
 @connected()
-async def resume_agent(client: Client, *, name: str) -> None:
+async def resume_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.resume_agent(agent["id"])
     stdio.say(f"{agent['name']}: takes work again")
+    await _print_changed(client, agent, fmt)
 
 
 @agent_verb.command(
     "assign",
-    help="""Give an agent to projects, in place of those it had: it takes only their tasks. Current work continues.
+    help="""Dedicate an agent to projects, replacing its previous assignment. Running tasks continue.
 
-    A shared agent is given to no project, and takes tasks of all that do not keep off it.
+    A dedicated agent runs only the tasks of its projects. A shared agent runs the tasks of every project that allows
+    shared agents.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
 @click.argument("projects", metavar="[PROJECT…]", nargs=-1, shell_complete=completion.complete_project)
-@click.option("--shared", "is_shared", is_flag=True, help="Share it again.")
+@click.option("--shared", "is_shared", is_flag=True, help="Make the agent shared again.")
+@stdio.result_option
 @options.client_options
-def assign_agent(*, name: str, projects: Sequence[str], is_shared: bool, config: Config[ClientConfig]) -> None:
+def assign_agent(
+    *, name: str, projects: Sequence[str], is_shared: bool, config: Config[ClientConfig], fmt: str = "table"
+) -> None:
     if is_shared == bool(projects):
         raise click.UsageError("give either projects or --shared")
 
@@ -152,55 +166,56 @@ def assign_agent(*, name: str, projects: Sequence[str], is_shared: bool, config:
 
     agent = ask(config, assign)
     stdio.say(f"{agent['name']}: {'is shared' if is_shared else f'takes only tasks of {projects_of(agent)}'}")
+    stdio.print_result(agent, fmt=fmt)
 
 
 @agent_verb.command(
     "rm",
-    help="""Remove an agent that will not come back. Stop a connected agent first, or it registers again.
+    help="""Remove an agent permanently. Stop a connected agent first, or it registers again.
 
-    With --force its work is lost, and retried elsewhere as the retry limits allow.
+    With --force, the agent's running attempts are lost, and their tasks are retried elsewhere within their retry
+    limits.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
-@click.option(
-    "--force", "is_forced", is_flag=True, help="Remove it even if it is connected or busy, and give up its work."
-)
+@click.option("--force", "is_forced", is_flag=True, help="Remove the agent even if it is connected or busy.")
+@stdio.result_option
 @connected()
-async def remove_agent(client: Client, *, name: str, is_forced: bool) -> None:
+async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str = "table") -> None:
     agent = await _find(client, name)
     removed = await client.remove_agent(agent["id"], is_forced=is_forced)
     lost = len(removed["attempts_lost"])
-    stdio.say(f"{removed['name']}: removed{f', {_tasks(lost)} given up' if lost else ''}")
+    stdio.say(f"{removed['name']}: removed{f', {_tasks(lost)} abandoned' if lost else ''}")
     if removed["was_connected"]:
-        stdio.say("it was connected: stop it, or it registers again", fg="yellow")
+        stdio.say("the agent was connected: stop it, or it registers again", fg="yellow")
+    stdio.print_result(removed, fmt=fmt)
 
 
 @agent_verb.command(
     "token",
     help="""Print a join token for a new agent: `pistage serve --role agent --join JOIN_TOKEN`.
 
-    It has the addresses of the masters, the authority of their certificates, and a secret for this purpose alone. From
-    then on the agent has a secret of its own, and not the cluster's token.
+    The token contains the masters' addresses, their CA certificate and a secret that is only good for joining. The
+    agent then gets its own credential and never needs the cluster token.
 
-    The agent has the labels of --label, and none of its own but os, arch, gpu and gpu_vendor.
+    The agent gets the labels given by --label. The only labels that it can set itself are os, arch, gpu and gpu_vendor.
     """,
 )
 @click.option(
-    "--agents", type=click.IntRange(min=1), default=1, metavar="N", help="How many agents may use it; one by default."
+    "--agents", type=click.IntRange(min=1), default=1, metavar="N", help="Number of agents that can join. Default: 1."
 )
-@options.duration_option("--for", "age_s", "How long it is valid; ten minutes by default.")
-@click.option("--name", default="", metavar="NAME", help="The name of its agents; by default their own.")
-@click.option(
-    "--label", "labels", multiple=True, metavar="LABEL=VALUE", help="A label that its agents have; repeatable."
-)
+@options.duration_option("--for", "age_s", "Lifetime of the token. Default: 10m.")
+@click.option("--name", default="", metavar="NAME", help="Name for the agents. Default: each agent's own name.")
+@click.option("--label", "labels", multiple=True, metavar="LABEL=VALUE", help="Label for the agents; repeatable.")
 @click.option(
     "--assign",
     "projects",
     multiple=True,
     metavar="PROJECT",
     shell_complete=completion.complete_project,
-    help="A project to which its agents are given; repeatable.",
+    help="Dedicate the agents to this project; repeatable.",
 )
+@stdio.result_option
 @options.client_options
 def make_token(
     *,
@@ -210,6 +225,7 @@ def make_token(
     labels: Sequence[str] = (),
     projects: Sequence[str] = (),
     config: Config[ClientConfig],
+    fmt: str = "table",
 ) -> None:
     pairs = (label.partition("=") for label in labels)
     granted = {key.strip(): value.strip() if equals else "true" for key, equals, value in pairs}
@@ -219,24 +235,33 @@ def make_token(
             agents=agents, age_s=age_s, name=name, labels=granted, projects=projects
         ),
     )
-    terminal.echo(made["line"])
+    stdio.print_result(made, fmt=fmt, text=made["line"])
     who = "one agent" if agents == 1 else f"{agents} agents"
     stdio.say(f"for {who}, until {made['expires_at']}")
 
 
 @agent_verb.command(
     "revoke",
-    help="""Revoke an agent that joined with a join token. Its work is retried elsewhere.
+    help="""Revoke an agent that joined with a join token. Its tasks are retried elsewhere.
 
-    That join token becomes invalid; other agents that joined with it stay.
+    The join token becomes invalid. Other agents that joined with it are not affected.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_agent)
+@stdio.result_option
 @connected()
-async def revoke_agent(client: Client, *, name: str) -> None:
+async def revoke_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.revoke_agent(agent["id"])
-    stdio.say(f"{agent['name']}: revoked; the join token with which it joined is invalid")
+    stdio.say(f"{agent['name']}: revoked, together with its join token")
+    stdio.print_result({"removed": [agent["id"]]}, fmt=fmt)
+
+
+async def _print_changed(client: Client, agent: Agent, fmt: str) -> None:
+    """Print an agent as it is after a change, if data is asked for; as it was, if it is gone."""
+    if fmt != "table":
+        agents: list[Agent] = (await client.fetch_agents())["items"]
+        stdio.print_value(next((one for one in agents if one["id"] == agent["id"]), agent), fmt=fmt)
 
 
 async def _find(client: Client, name: str) -> Agent:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from pistage.cli import completion, run_follower
+from pistage.cli import completion, references, run_follower
 from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
@@ -22,34 +22,35 @@ if TYPE_CHECKING:
 
 @click.command(
     "watch",
-    help="""Follow a run until it is over, and exit with its code.
+    help="""Follow a run until it finishes, and exit with its result.
 
-    RUN is an id, a unique prefix of one, or name#number.
+    RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
-@click.option("--plain", is_flag=True, help="Plain lines, even on a terminal.")
+@click.option("--plain", is_flag=True, help="Print plain lines instead of the live view.")
+@stdio.result_option
 @options.client_options
-def watch_verb(run: str, plain: bool, config: Config[ClientConfig]) -> int:
-    return signals.run(_watch(config, run, is_plain=plain))
+def watch_verb(run: str, plain: bool, config: Config[ClientConfig], fmt: str = "table") -> int:
+    return signals.run(_watch(config, run, is_plain=plain, fmt=fmt))
 
 
-async def _watch(config: Config[ClientConfig], name: str, *, is_plain: bool) -> int:
+async def _watch(config: Config[ClientConfig], name: str, *, is_plain: bool, fmt: str) -> int:
     from pistage.cli.follow_options import FollowOptions
     from pistage.cli.foreground import follow_to_end
 
     async with connect(config, needs_agent=True) as connection:
-        run = await connection.client.fetch_run(name)
-        ended = await follow_to_end(connection, run, FollowOptions(is_plain=is_plain))
+        run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
+        ended = await follow_to_end(connection, run, FollowOptions(is_plain=is_plain).in_format(fmt))
+        stdio.print_result(ended, fmt=fmt)
         return run_follower.print_result(ended)
 
 
 @click.command(
     "wait",
-    help="""Wait until a run is over and exit with its code: 0 succeeded, 1 failed, 3 cancelled.
+    help="""Wait for a run to finish, and exit with its result: 0 succeeded, 1 failed, 3 cancelled.
 
-    Exit code 6: a task waits that no existing agent can ever take. Exit code 8: the wait timed out. In both cases the
-    run continues.
+    Exits with 6 if no registered agent can run a task, and with 8 on timeout. In both cases the run continues.
     """,
 )
 @click.argument("run", shell_complete=completion.complete_run)
@@ -70,7 +71,7 @@ def wait_verb(run: str, timeout_s: float | None, fmt: str, config: Config[Client
 
 async def _wait(config: Config[ClientConfig], name: str, timeout_s: float | None) -> Run:
     async with connect(config, needs_agent=True) as connection:
-        run = await connection.client.fetch_run(name)
+        run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
         try:
             with Workers(connection.client) as workers:
                 return await run_follower.wait_until_over(
@@ -79,6 +80,6 @@ async def _wait(config: Config[ClientConfig], name: str, timeout_s: float | None
         except TimeoutError:
             raise PistageError(
                 Code.TIMEOUT,
-                f"{run['name']}#{run['number']} is not over after {timeout_s:g} s",
-                hint="it continues; `pistage watch` follows it",
+                f"{run['name']}#{run['number']} has not finished after {timeout_s:g} s",
+                hint="the run continues; `pistage watch` follows it",
             ) from None

@@ -5,7 +5,7 @@
 #   workspace: shared
 #   env: {DOCKER_USERNAME: ci}
 #   secrets: {DOCKER_PASSWORD: registry-password}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Clone Repository
 #         with: {repo: 'https://example.org/shop.git', path: shop}
@@ -27,7 +27,7 @@ inputs:
 # kaniko builds in its own container, and by these puts it back as it was.
 env: {KANIKO_PRESERVE_CONTEXT: '1', KANIKO_PRE_CLEANUP: '1', KANIKO_CLEANUP: '1'}
 # A container with one step would get the engine's init, which is mounted in /sbin and spoils images where that is a link.
-uses:
+tasks:
   main:
     - name: look at the Dockerfile
       run: |

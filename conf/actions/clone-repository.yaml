@@ -3,7 +3,7 @@
 #
 #   name: Test
 #   secrets: {GITHUB_TOKEN: github-token}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Clone Repository
 #         with: {repo: 'https://github.com/shop/web', path: web, login: github}

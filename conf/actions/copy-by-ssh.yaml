@@ -5,7 +5,7 @@
 #   workspace: shared
 #   env: {SSH_KNOWN_HOSTS: www.example.org ssh-ed25519 AAAAC3…}
 #   secrets: {SSH_PRIVATE_KEY: deploy-key}
-#   uses:
+#   tasks:
 #     main:
 #       - run: mkdir site && echo hello >site/index.html
 #       - dep: Copy by SSH

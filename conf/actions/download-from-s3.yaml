@@ -5,7 +5,7 @@
 #   image: alpine
 #   workspace: shared
 #   secrets: {AWS_ACCESS_KEY_ID: store-key-id, AWS_SECRET_ACCESS_KEY: store-key}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Download from S3
 #         with: {source: 's3://shop-data/birds', target: birds, region: eu-central-1}

@@ -1,7 +1,7 @@
 # Fetches a file over HTTP or HTTPS, tries again when the network fails, and checks its SHA-256 if one is given.
 #
 #   name: Fetch
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Fetch File
 #         with: {url: 'https://example.org/birds.csv', path: birds.csv}

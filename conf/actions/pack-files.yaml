@@ -3,7 +3,7 @@
 #   name: Pack
 #   image: alpine
 #   workspace: shared
-#   uses:
+#   tasks:
 #     main:
 #       - run: mkdir site && echo hello >site/index.html
 #       - dep: Pack Files

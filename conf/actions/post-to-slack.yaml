@@ -2,7 +2,7 @@
 # runs without a step.
 #
 #   name: Announce
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Post to Slack
 #         with: {text: Version 7 is out}

@@ -2,7 +2,7 @@
 # tells of the end of runs without a step.
 #
 #   name: Announce
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Post to Teams
 #         with: {title: Release, text: Version 7 is out}

@@ -1,7 +1,7 @@
 # Posts a message to a Telegram chat, group or channel, as a bot. Use it to tell somebody what a step has found or done.
 #
 #   name: Announce
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Post to Telegram
 #         with: {chat: '@releases', text: Version 7 is out}

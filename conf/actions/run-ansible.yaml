@@ -4,7 +4,7 @@
 #   workspace: shared
 #   env: {SSH_KNOWN_HOSTS: www.example.org ssh-ed25519 AAAAC3…}
 #   secrets: {SSH_PRIVATE_KEY: deploy-key}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Clone Repository
 #         with: {repo: 'https://example.org/machines.git', path: machines}

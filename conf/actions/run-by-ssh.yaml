@@ -4,7 +4,7 @@
 #   name: Restart
 #   env: {SSH_KNOWN_HOSTS: www.example.org ssh-ed25519 AAAAC3…}
 #   secrets: {SSH_PRIVATE_KEY: deploy-key}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Run by SSH
 #         with: {host: www.example.org, user: deploy, run: sudo systemctl restart shop}

@@ -4,7 +4,7 @@
 #   name: Warehouse
 #   workspace: shared
 #   secrets: {DBT_ENV_SECRET_PASSWORD: warehouse-password}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Clone Repository
 #         with: {repo: 'https://example.org/warehouse.git', path: warehouse}

@@ -3,7 +3,7 @@
 #
 #   name: Deploy
 #   secrets: {KUBECONFIG: {name: production-kubeconfig, as: file}}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Run Helm
 #         with:

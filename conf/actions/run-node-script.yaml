@@ -1,7 +1,7 @@
 # Runs a Node.js script that is given as text, or a file that an earlier step left in the container.
 #
 #   name: Node
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Run Node Script
 #         with: {script: 'console.log(process.version)'}

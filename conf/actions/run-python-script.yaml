@@ -1,7 +1,7 @@
 # Runs a Python script that is given as text, or a file that an earlier step left in the container.
 #
 #   name: Python
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Run Python Script
 #         with: {script: 'import rich; rich.print({"answer": 42})', requirements: rich}

@@ -4,7 +4,7 @@
 #
 #   name: Clean Up
 #   secrets: {MYSQL_PWD: shop-password}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Run SQL on MySQL
 #         with:

@@ -3,7 +3,7 @@
 #
 #   name: Clean Up
 #   secrets: {PGPASSWORD: shop-password}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Run SQL on PostgreSQL
 #         with:

@@ -5,7 +5,7 @@
 #   workspace: shared
 #   env: {TF_VAR_size: small}
 #   secrets: {AWS_ACCESS_KEY_ID: cloud-key-id, AWS_SECRET_ACCESS_KEY: cloud-key}
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Clone Repository
 #         with: {repo: 'https://example.org/infrastructure.git', path: infrastructure}

@@ -5,7 +5,7 @@
 #   workspace: shared
 #   env: {SMTP_USERNAME: reports}
 #   secrets: {SMTP_PASSWORD: mail-password}
-#   uses:
+#   tasks:
 #     main:
 #       - run: date >report.txt
 #       - dep: Send Mail

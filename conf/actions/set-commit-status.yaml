@@ -5,7 +5,7 @@
 #   image: alpine
 #   with: {commit: 4b825dc642cb6eb9a060e54bf8d69288fbee4904}
 #   secrets: {GITHUB_TOKEN: github-token}
-#   uses:
+#   tasks:
 #     main:
 #       - run: echo "the checks"
 #       - dep: Set Commit Status

@@ -2,7 +2,7 @@
 #
 #   name: Unpack
 #   workspace: shared
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Fetch File
 #         with: {url: 'https://example.org/birds.tar.gz', path: birds.tar.gz}

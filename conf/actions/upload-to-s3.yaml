@@ -5,7 +5,7 @@
 #   image: alpine
 #   workspace: shared
 #   secrets: {AWS_ACCESS_KEY_ID: store-key-id, AWS_SECRET_ACCESS_KEY: store-key}
-#   uses:
+#   tasks:
 #     main:
 #       - run: mkdir report && date >report/today.txt
 #       - dep: Upload to S3

@@ -4,7 +4,7 @@
 #   name: Check CSV
 #   image: alpine
 #   workspace: shared
-#   uses:
+#   tasks:
 #     main:
 #       - run: printf 'id,name\n7,Ada\n' >people.csv
 #       - dep: Validate CSV

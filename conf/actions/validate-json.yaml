@@ -4,7 +4,7 @@
 #   name: Check JSON
 #   image: alpine
 #   workspace: shared
-#   uses:
+#   tasks:
 #     main:
 #       - run: mkdir -p data && echo '{"id":7}' >data/one.json
 #       - dep: Validate JSON
@@ -17,7 +17,7 @@ inputs:
   files: {type: list, required: true, min_items: 1, description: 'files, or patterns such as `data/**/*.json`'}
   lines: {type: boolean, default: false, description: 'whether each line is a document, as in `.jsonl`'}
   schema: {default: '', description: 'a file with a JSON Schema of draft 4, 6 or 7; the package fastjsonschema is installed for it'}
-uses:
+tasks:
   main:
     - name: syntax
       language: python

@@ -2,7 +2,7 @@
 # which is just starting; for one that answers HTTP, `Wait for URL` also waits for the right answer.
 #
 #   name: Wait
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Wait for Port
 #         with: {host: db.example.org, port: 5432, seconds: 60}

@@ -1,7 +1,7 @@
 # Waits until a URL answers without an error, and fails if it has not by then. Redirects are followed.
 #
 #   name: Wait Until It Answers
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Wait for URL
 #         with: {url: 'https://shop.example.org/health', attempts: 60}

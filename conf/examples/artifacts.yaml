@@ -1,4 +1,4 @@
-# Files that survive their task: a cache for the next run, a report of tests, and an artifact for the next task.
+# A cache for the next run, a test report, and an artifact for the next task.
 name: Artifacts
 image: alpine
 tasks:

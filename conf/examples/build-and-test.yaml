@@ -1,4 +1,4 @@
-# Clones a repository twice and works on both clones at once, each in a container of its own.
+# Two parallel tasks that each clone a repository into their own container.
 name: Build and Test
 tasks:
   build:

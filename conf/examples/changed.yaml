@@ -1,6 +1,6 @@
-# A repository with several parts, of which only those are tested that a push has changed.
-# It finds the parts by itself. If you can list them, a file in .pistage/ needs only `paths: [web/]` in each task.
-# To run it at each push: pistage webhook add push changed.yaml --event push --when ref=refs/heads/main
+# A monorepo pipeline that tests only the directories that a push changed.
+# It finds the directories itself. If you can list them, use `paths: [web/]` in each task of a file in .pistage/.
+# To run it on every push: pistage webhook add push changed.yaml --event push --when ref=refs/heads/main
 #   --input repo=repository.clone_url --input before=before --input commit=after
 name: Changed
 image: alpine/git
@@ -20,7 +20,7 @@ tasks:
           for part in */; do
             git diff --quiet "$PISTAGE_PARAM_BEFORE" HEAD -- "$part" || echo "${part%/}"
           done >"$PISTAGE_OUTPUTS/parts"
-  test:                          # once for each of them, and not at all if there is none
+  test:                          # runs once for each changed directory
     needs: look
     matrix: {part: '{{ .needs.look.outputs.parts }}'}
     steps:
@@ -31,5 +31,5 @@ tasks:
         run: ls "$PISTAGE_MATRIX_PART"
   publish:
     needs: [look, test]
-    when: .needs.look.outputs.parts      # a task that is skipped does not stop those that need it
+    when: .needs.look.outputs.parts      # a skipped task does not block its dependents
     run: echo "all that changed is fine"

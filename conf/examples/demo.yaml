@@ -1,4 +1,4 @@
-# Four groups: two in the middle run at once, between a first and a last one. Needs nothing but a shell.
+# A DAG of four tasks, two of which run in parallel. It needs only a shell.
 name: Demo
 tasks:
   prepare:

@@ -1,4 +1,4 @@
-# Extract, transform, load: three groups in a row that hand files on through a volume, and a clean-up that always runs.
+# Extract, transform and load tasks that share files in a volume, with a cleanup that always runs.
 name: ETL
 env:
   DAY: '{{ .day }}'

@@ -1,16 +1,16 @@
-# A first pipeline: two groups, one after the other. `pistage run` runs it, with or without containers.
+# A first pipeline with two tasks that run in order. It works with or without containers.
 name: Hello
 with:
-  who: world                        # a parameter; another value: --with who=you
+  who: world                        # a parameter; override it with --with who=you
 tasks:
-  greet:                            # a group: its steps run in order, in one container
+  greet:                            # a task: its steps run in order, in one container
     - name: say hello
       image: alpine
       run: echo hello, {{ .who | q }}
     - name: say when
       run: date
   count:
-    needs: [greet]                  # without this both groups run at once
+    needs: [greet]                  # without this, both tasks run in parallel
     steps:
       - name: to three
         image: alpine

@@ -1,4 +1,4 @@
-# A task for each of many values: some are written here, others are found out by a task while the run goes on.
+# A static matrix, and a dynamic matrix built from the output of another task.
 name: Matrix
 image: alpine
 tasks:

@@ -1,5 +1,5 @@
-# Python in a pipeline: scripts for their own interpreter, which no template and no shell ever sees. Parameters are in the
-# environment. A script without an image runs in the container of the step before it, else in its language's own.
+# Python scripts as steps. Their code is not a template, so they read parameters from the environment.
+# A script without an image runs in the previous step's container, or else in the image for its language.
 name: Scripts
 with: {count: 3}
 tasks:

@@ -1,4 +1,4 @@
-# A step with a database beside it: the step starts once the database says it is ready.
+# A step with a database service. The step starts when the database is healthy.
 name: With a Database
 tasks:
   main:

@@ -168,7 +168,7 @@ def rows_of(page: str, *heading: str) -> list[list[str]]:
 
 
 def test_every_filter_is_documented_with_its_result() -> None:
-    rows = rows_of("reference/pipeline-syntax", "filter", "example", "gives")
+    rows = rows_of("reference/pipeline-syntax", "Filter", "Example", "Result")
     assert {name for cell, _, _ in rows for name in re.findall(r"`(\w+)`", cell)} == {*FILTERS, "default", "d"}
     names = {"name": "Ada L", "hosts": ["a", "b"], "n": "3"}
     for _, example, gives in rows:
@@ -176,7 +176,7 @@ def test_every_filter_is_documented_with_its_result() -> None:
 
 
 def test_every_test_of_conditions_is_documented() -> None:
-    written = " ".join(cell for cell, _ in rows_of("reference/pipeline-syntax", "write", "for"))
+    written = " ".join(cell for cell, _ in rows_of("reference/pipeline-syntax", "Syntax", "Meaning"))
     assert set(re.findall(r"`is (\w+)`", written)) == set(TESTS)
 
 

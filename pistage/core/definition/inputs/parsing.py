@@ -78,12 +78,12 @@ ITEMS: Final = level_of(
         spellings=("enum",),
     ),
     KeySpec("pattern", "An RE2 expression that it must match.", schemas.text()),
-    KeySpec("min", "The least number.", {"type": "number"}, spellings=("minimum",)),
-    KeySpec("max", "The greatest number.", {"type": "number"}, spellings=("maximum",)),
-    KeySpec("min_length", "The fewest characters.", _CHARS, spellings=("minLength",)),
-    KeySpec("max_length", "The most characters.", _CHARS, spellings=("maxLength",)),
-    KeySpec("min_items", "The fewest items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("minItems",)),
-    KeySpec("max_items", "The most items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("maxItems",)),
+    KeySpec("min", "The minimum value.", {"type": "number"}, spellings=("minimum",)),
+    KeySpec("max", "The maximum value.", {"type": "number"}, spellings=("maximum",)),
+    KeySpec("min_length", "The minimum length.", _CHARS, spellings=("minLength",)),
+    KeySpec("max_length", "The maximum length.", _CHARS, spellings=("maxLength",)),
+    KeySpec("min_items", "The minimum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("minItems",)),
+    KeySpec("max_items", "The maximum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("maxItems",)),
     KeySpec("items", "", {}),
 )
 INPUT_SPELLINGS: Final = spellings_of(ITEMS.declared)
@@ -109,10 +109,10 @@ INPUT: Final = level_of(
     "an input",
     *ITEMS.declared,
     KeySpec("type", "The type; string by default.", schemas.choice([*InputType, *SAME_TYPES])),
-    KeySpec("items", "The type of its items, or a mapping like for an input.", schemas.any_of(_SINGLE_TYPE, _ITEM)),
+    KeySpec("items", "The item type, or an input declaration for the items.", schemas.any_of(_SINGLE_TYPE, _ITEM)),
     KeySpec("required", "Whether it must be given.", schemas.boolean()),
     KeySpec("default", "The value if none is given.", {}),
-    KeySpec("secret", "Whether nobody may read its value: it is kept sealed, for the steps alone.", schemas.boolean()),
+    KeySpec("secret", "Whether the value is encrypted, and masked in logs.", schemas.boolean()),
 )
 
 

@@ -61,11 +61,11 @@ def definition_schema() -> Schema:
     return {
         "$schema": _DIALECT,
         "title": "Pistage",
-        "description": "A pipeline, or an action that others use with `dep`.",
+        "description": "A pipeline, or an action that other pipelines call with `dep`.",
         "type": "object",
         "properties": {
             **{key: {"description": definition["properties"][key]["description"]} for key in TASKS_KEYS},
-            "pipelineTasks": {"description": "The JSON dialect: tasks with dependencies."},
+            "pipelineTasks": {"description": "Pipeline JSON: tasks with dependencies."},
         },
         "if": is_pipeline,
         "then": refer("pipeline"),

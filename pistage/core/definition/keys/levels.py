@@ -54,7 +54,7 @@ LEAF: Final = level_of(
     *_keys_at(Where.STEP, but=("from", "may_fail")),
     *_keys_at(Where.DEFINITION, but=TASKS_KEYS),
     *(key for key in GROUP.declared if key.name in {"artifacts", "reports", "approve"}),
-    KeySpec("on", "The events that start it, and the retries of its step.", events_schema(is_of_step_too=True)),
+    KeySpec("on", "The events that trigger the pipeline, and the retries of its step.", events_schema(is_of_step_too=True)),
     has_work=True,
 )
 #: A group that consists of one step.

@@ -21,9 +21,9 @@ AFTER: Final = level_of(
     KeySpec("pipeline", "The pipeline whose runs start this one.", schemas.name()),
     KeySpec("state", "How these runs must end; succeeded by default.", schemas.choice(Ending)),
     KeySpec(
-        "branch", "Of a repository's pipeline: patterns of branches, in place of the default one.", schemas.texts()
+        "branch", "Branch patterns for a repository's pipeline; the default branch by default.", schemas.texts()
     ),
-    KeySpec("tag", "The same for tags.", schemas.texts()),
+    KeySpec("tag", "Tag patterns for a repository's pipeline.", schemas.texts()),
 )
 
 

@@ -33,11 +33,11 @@ _TIMEOUT: Final[Schema] = {
 }
 APPROVE: Final = level_of(
     "an approval",
-    KeySpec("by", "Who may decide: users, role:ROLE, group:GROUP; any runner by default.", schemas.texts()),
-    KeySpec("self", "Whether who started the run may decide.", schemas.boolean()),
-    KeySpec("message", "What they are asked.", schemas.text()),
+    KeySpec("by", "Approvers: users, role:ROLE, group:GROUP; the `runner` role by default.", schemas.texts()),
+    KeySpec("self", "Whether the user who started the run may approve.", schemas.boolean()),
+    KeySpec("message", "The message for approvers.", schemas.text()),
     KeySpec("timeout", "How long the task waits; 7d by default, 90d at most.", _TIMEOUT),
-    KeySpec("inputs", "Values that they give; steps read $APPROVAL_NAME.", schemas.map_of(schemas.refer("input"))),
+    KeySpec("inputs", "Values that the approver enters; steps read $APPROVAL_NAME.", schemas.map_of(schemas.refer("input"))),
 )
 
 

@@ -15,8 +15,8 @@ from pistage.core.values.scalars import ScalarKind
 
 CONCURRENCY: Final = level_of(
     "concurrency",
-    KeySpec("group", "The group that runs share; the name of the definition by default.", schemas.name()),
-    KeySpec("limit", "How many runs may run at one time; 1 by default.", schemas.count(limits.CONCURRENCY_MAX, 1)),
+    KeySpec("group", "The concurrency group; the pipeline's name by default.", schemas.name()),
+    KeySpec("limit", "The maximum number of concurrent runs; 1 by default.", schemas.count(limits.CONCURRENCY_MAX, 1)),
     KeySpec("overflow", "What happens to a run above the limit.", schemas.choice(Overflow, may_render=True)),
 )
 

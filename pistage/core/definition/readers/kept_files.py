@@ -57,22 +57,22 @@ ARTIFACT: Final = level_of(
     "an artifact",
     KeySpec("paths", "Paths below /workspace; `*`, `?`, `[ab]` and `**` match names.", _PATHS),
     KeySpec("exclude", "Paths that are left out.", _PATHS),
-    KeySpec("when", "After which end of the steps it is kept; success by default.", schemas.choice(KeepWhen)),
-    KeySpec("keep", "How long, whatever happens to the run: a duration, or forever.", schemas.lasting()),
-    KeySpec("every", "Also keep it while steps run, this often.", schemas.duration()),
-    KeySpec("resume", "Whether the next attempt begins with it.", schemas.boolean()),
+    KeySpec("when", "When to upload the artifact; success by default.", schemas.choice(KeepWhen)),
+    KeySpec("keep", "How long to keep the artifact: a duration, or forever.", schemas.lasting()),
+    KeySpec("every", "The interval between checkpoints while steps run.", schemas.duration()),
+    KeySpec("resume", "Whether the next attempt starts with the latest checkpoint.", schemas.boolean()),
     KeySpec("missing", "Whether the task fails if no file is found; it does by default.", schemas.choice(Missing)),
 )
 REPORTS: Final = level_of(
     "reports",
-    KeySpec("junit", "Files of JUnit XML.", _PATHS),
+    KeySpec("junit", "JUnit XML files.", _PATHS),
     KeySpec("coverage", "Files of Cobertura, JaCoCo, Clover or lcov, or Go's cover profiles.", _PATHS),
 )
 CACHE: Final = level_of(
     "a cache",
     KeySpec("paths", "Absolute paths, in the home directory (`~/`), or below the working directory.", _ANYWHERE),
-    KeySpec("key", "What the cache is for.", schemas.word()),
-    KeySpec("files", "Files such as package-lock.json, whose content the cache belongs to.", _ANYWHERE),
+    KeySpec("key", "The name of the cache.", schemas.word()),
+    KeySpec("files", "Files whose contents select the cache, such as package-lock.json.", _ANYWHERE),
 )
 #: Keys beside `paths` that tell an artifact of another tool, which has no name there, from two that are called so.
 _OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths"}

@@ -49,7 +49,7 @@ def matrix_schema() -> Schema:
     return {
         "type": "object",
         "properties": {
-            _INCLUDE: {"description": "Legs that are added, or values that only some legs have.", **include},
+            _INCLUDE: {"description": "Additional matrix jobs, or additional values for some jobs.", **include},
             _EXCLUDE: {"description": "Values of combinations that are left out.", **exclude},
         },
         "additionalProperties": schemas.any_of(schemas.list_of(schemas.word()), schemas.text(r"\{[{%]")),

@@ -33,10 +33,10 @@ class _When(StrEnum):
 _END: Final = schemas.choice(_When)
 NOTIFY: Final = level_of(
     "notify",
-    KeySpec("to", "A receiver, by name.", schemas.name()),
-    KeySpec("url", "The URL to send it to.", schemas.text()),
+    KeySpec("to", "The name of a notification channel.", schemas.name()),
+    KeySpec("url", "The URL to send notifications to.", schemas.text()),
     KeySpec(
-        "on", "The ends that cause a notice, and `approval`.", schemas.any_of(_END, schemas.list_of(_END, least=1))
+        "on", "The run results to notify about, and `approval`.", schemas.any_of(_END, schemas.list_of(_END, least=1))
     ),
     KeySpec("body", "A template for the body.", schemas.text()),
 )

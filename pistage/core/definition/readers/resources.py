@@ -14,7 +14,7 @@ from pistage.core.values.nodes import Node
 _GPUS_MAX: Final = 64
 RESOURCES: Final = level_of(
     "resources",
-    KeySpec("cpus", "Cores: 0.5, 2 or 500m.", schemas.cores()),
+    KeySpec("cpus", "CPUs: 0.5, 2 or 500m.", schemas.cores()),
     KeySpec("memory", "Memory: 512Mi or 2g.", schemas.size()),
     KeySpec("gpus", "GPUs.", schemas.count(_GPUS_MAX)),
 )

@@ -58,12 +58,12 @@ Schedules = dict[str, Schedule]
 CATCH_UP: Final = level_of(
     "catch_up",
     KeySpec("mode", "", schemas.choice(CatchUp)),
-    KeySpec("limit", "How many missed times may fire.", schemas.count(CAUGHT_UP_MAX, 1)),
-    KeySpec("window", "The maximum age of a missed time.", schemas.delay(WINDOW_MAX_MS)),
+    KeySpec("limit", "The maximum number of missed runs to start.", schemas.count(CAUGHT_UP_MAX, 1)),
+    KeySpec("window", "The maximum age of a missed run.", schemas.delay(WINDOW_MAX_MS)),
 )
 SCHEDULE: Final = level_of(
     "a schedule",
-    KeySpec("name", "The name; that of the definition by default.", schemas.name()),
+    KeySpec("name", "The schedule's name; the pipeline's name by default.", schemas.name()),
     KeySpec("cron", "A crontab: '30 2 * * *'.", schemas.text()),
     KeySpec("timezone", "Its time zone, such as Europe/Berlin; UTC by default.", schemas.text()),
     KeySpec(
@@ -72,12 +72,12 @@ SCHEDULE: Final = level_of(
         schemas.choice(Overlap),
     ),
     KeySpec(
-        "catch_up", "Which missed times fire later.", schemas.any_of(schemas.choice(CatchUp), schemas.mapping(CATCH_UP))
+        "catch_up", "Which missed runs to start later.", schemas.any_of(schemas.choice(CatchUp), schemas.mapping(CATCH_UP))
     ),
     KeySpec("jitter", "The maximum random delay.", schemas.delay(JITTER_MAX_MS)),
     KeySpec("with", "Parameters of its runs.", {"type": "object"}),
-    KeySpec("enabled", "Whether it fires.", schemas.boolean()),
-    KeySpec("once", "Whether it makes one run only.", schemas.boolean()),
+    KeySpec("enabled", "Whether the schedule is enabled.", schemas.boolean()),
+    KeySpec("once", "Whether the schedule starts only one run.", schemas.boolean()),
 )
 
 

@@ -35,7 +35,7 @@ SECRET: Final = level_of(
 )
 ID_TOKEN_KEYS: Final = level_of(
     "an identity token",
-    KeySpec("audience", "For whom the token is, such as `sts.amazonaws.com`.", schemas.text(rf"^{AUDIENCE}$|\{{[{{%]")),
+    KeySpec("audience", "The token's audience, such as `sts.amazonaws.com`.", schemas.text(rf"^{AUDIENCE}$|\{{[{{%]")),
     KeySpec("as", "`file`: the variable has the path of a file with the token.", schemas.choice(SecretForm)),
 )
 

@@ -33,7 +33,7 @@ SERVICE: Final = level_of(
     "a service",
     KeySpec("name", "The name, which is also its host name.", schemas.text()),
     KeySpec("image", "Its image.", schemas.text()),
-    KeySpec("command", "The command, instead of the image's.", schemas.words()),
+    KeySpec("command", "Overrides the image's command.", schemas.words()),
     KeySpec("env", "Environment variables.", variables_schema()),
     KeySpec("environment", "Environment variables.", variables_schema()),
     KeySpec("health", "The health check.", schemas.any_of(schemas.text(), schemas.mapping(HEALTH, "command"))),

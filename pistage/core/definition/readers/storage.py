@@ -45,7 +45,7 @@ NETWORK: Final = level_of(
 )
 _OF_DECLARED: Final = (
     KeySpec("name", "The name.", schemas.text()),
-    KeySpec("driver", "The driver of the engine.", schemas.text()),
+    KeySpec("driver", "The Docker driver.", schemas.text()),
     KeySpec("external", "Whether it exists already, and is kept.", schemas.boolean()),
 )
 DECLARED: Final = {label: level_of(f"an item of {label}", *_OF_DECLARED) for label in ("volumes", "networks")}

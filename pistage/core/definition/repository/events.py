@@ -29,11 +29,11 @@ _KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST)
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
 EVENTS: Final = level_of(
     "on",
-    KeySpec("push", "Branches whose pushes start it: true, a pattern, or a list; `!` excludes.", _REFS),
-    KeySpec("tag", "Tags that start it, written like branches.", _REFS),
-    KeySpec("pull_request", "Pull requests that start it, by the branch that they go into.", _REFS),
+    KeySpec("push", "Branches that trigger a run: true, a pattern, or a list; `!` excludes.", _REFS),
+    KeySpec("tag", "Tags that trigger a run, written like branches.", _REFS),
+    KeySpec("pull_request", "Pull requests that trigger a run, by their base branch.", _REFS),
     KeySpec(
-        "paths", "Files that it reads; no run is made if it last passed with the same. `!` excludes.", patterns_schema()
+        "paths", "Skip the run if these files are unchanged since it last passed. `!` excludes.", patterns_schema()
     ),
 )
 _SKIP: Final = re.compile(

@@ -14,16 +14,16 @@
 name: Build and Push Image
 description: >-
   Builds an image from a Dockerfile and pushes it to a registry. DOCKER_USERNAME and DOCKER_PASSWORD must hold the login of the
-  registry, or DOCKER_AUTH_CONFIG the text of a `config.json` of Docker.
+  registry, or DOCKER_AUTH_CONFIG the contents of a Docker `config.json`.
 image: ghcr.io/osscontainertools/kaniko:v1.28.3-debug
 workspace: shared
 inputs:
-  image: {required: true, pattern: '^[^-\s][^\s]*$', description: 'its name, with the registry and a tag'}
-  path: {default: '.', min_length: 1, description: the directory that it is built from}
-  dockerfile: {default: Dockerfile, min_length: 1, description: 'the Dockerfile, as seen from there'}
+  image: {required: true, pattern: '^[^-\s][^\s]*$', description: 'the image name, with registry and tag'}
+  path: {default: '.', min_length: 1, description: the build context directory}
+  dockerfile: {default: Dockerfile, min_length: 1, description: 'the Dockerfile, relative to `path`'}
   arguments: {type: list, default: [], items: {pattern: '^\w+='}, description: 'values of `ARG`, as `NAME=value`'}
-  stage: {default: '', description: 'the stage to build; the last one unless set'}
-  push: {type: boolean, default: true, description: 'whether it is pushed; if not, it is only built'}
+  stage: {default: '', description: 'the stage to build; the last one by default'}
+  push: {type: boolean, default: true, description: 'whether to push the image after building it'}
 # kaniko builds in its own container, and by these puts it back as it was.
 env: {KANIKO_PRESERVE_CONTEXT: '1', KANIKO_PRE_CLEANUP: '1', KANIKO_CLEANUP: '1'}
 # A container with one step would get the engine's init, which is mounted in /sbin and spoils images where that is a link.

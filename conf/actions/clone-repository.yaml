@@ -1,5 +1,5 @@
-# Clones a Git repository and leaves the container with the clone in it to the steps that follow. The login is for
-# this step alone.
+# Clones a Git repository. Later steps run in the same container, with the clone. The login applies to
+# this step only.
 #
 #   name: Test
 #   secrets: {GITHUB_TOKEN: github-token}
@@ -9,12 +9,12 @@
 #         with: {repo: 'https://github.com/shop/web', path: web, login: github}
 #       - run: ls web
 #
-#   repo    what to clone, in any form Git takes; must be given
+#   repo    what to clone, in any form Git takes; required
 #   ref     branch, tag or commit; the repository's default branch if omitted
-#   depth   how many commits of history, and of one branch; 0 for all of both, to compare commits or branches
-#   path    where to, below the working directory; the repository's own name if omitted
+#   depth   the number of commits to fetch from one branch; 0 fetches all commits and branches
+#   path    the destination, relative to the working directory; the repository's own name if omitted
 #   login   for a private repository: `github`, `gitlab` or `gitea` for the token in GITHUB_TOKEN, GITLAB_TOKEN or
-#           GITEA_TOKEN, or `key` for the private key in SSH_PRIVATE_KEY, with what `ssh-keyscan HOST` prints in
+#           GITEA_TOKEN, or `key` for the private key in SSH_PRIVATE_KEY, with the output of `ssh-keyscan HOST` in
 #           SSH_KNOWN_HOSTS
 name: Clone Repository
 image: alpine/git

@@ -13,16 +13,16 @@
 name: Copy by SSH
 description: >-
   Copies a file or directory to a machine by SSH, or from it. SSH_PRIVATE_KEY must hold a private key or the path of one, and
-  SSH_KNOWN_HOSTS what `ssh-keyscan HOST` prints.
+  SSH_KNOWN_HOSTS the output of `ssh-keyscan HOST`.
 image: alpine/git:2.47.2
 workspace: shared
 inputs:
-  host: {required: true, pattern: '^[^-\s/@][^\s/@]*$', description: the machine}
-  user: {required: true, pattern: '^[^-\s@:][^\s@:]*$', description: who to log in as}
-  port: {type: integer, min: 1, max: 65535, default: 22, description: the port of its SSH server}
-  source: {required: true, min_length: 1, description: 'the file or directory to copy; no pattern'}
-  target: {required: true, min_length: 1, description: 'where to; a directory that is there gets it inside'}
-  fetch: {type: boolean, default: false, description: 'whether `source` is on that machine, and `target` here'}
+  host: {required: true, pattern: '^[^-\s/@][^\s/@]*$', description: the remote host}
+  user: {required: true, pattern: '^[^-\s@:][^\s@:]*$', description: the login user}
+  port: {type: integer, min: 1, max: 65535, default: 22, description: the SSH port}
+  source: {required: true, min_length: 1, description: 'the file or directory to copy; patterns are not expanded'}
+  target: {required: true, min_length: 1, description: 'the destination; an existing directory receives the source inside it'}
+  fetch: {type: boolean, default: false, description: 'whether to download instead, from a remote `source` to a local `target`'}
 run: |
   missing() { echo "$1 is not set: put $2 into it, with 'secrets' of this step" >&2; exit 1; }
   [ -n "${SSH_PRIVATE_KEY:-}" ] || missing SSH_PRIVATE_KEY 'a private key, or the path of one,'

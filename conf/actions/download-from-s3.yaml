@@ -13,15 +13,15 @@
 #         run: ls birds
 name: Download from S3
 description: >-
-  Downloads a file or everything below a path from Amazon S3 or a store like it. AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
-  must hold an access key, and for a temporary one AWS_SESSION_TOKEN its token.
+  Downloads a file or everything below a path from Amazon S3 or a compatible store. AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+  must hold an access key, plus AWS_SESSION_TOKEN for temporary credentials.
 image: rclone/rclone:1.75.1
 workspace: shared
 inputs:
   source: {required: true, pattern: '^s3://[^/]+', description: 'what to download, as `s3://bucket/path`'}
   target: {required: true, min_length: 1, description: 'the file or directory to write; in a directory that ends with `/`, a file keeps its name'}
-  region: {default: '', description: 'of the bucket; AWS_REGION or AWS_DEFAULT_REGION unless set, else `us-east-1`'}
-  endpoint: {default: '', pattern: '^(https?://.+)?$', description: 'the address of a store that is not Amazon''s'}
+  region: {default: '', description: 'the region; defaults to AWS_REGION, AWS_DEFAULT_REGION or `us-east-1`'}
+  endpoint: {default: '', pattern: '^(https?://.+)?$', description: 'the endpoint URL of an S3-compatible store'}
 run: |
   for name in AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY; do
     if eval "[ -z \"\${$name:-}\" ]"; then

@@ -1,4 +1,4 @@
-# Fetches a file over HTTP or HTTPS, tries again when the network fails, and checks its SHA-256 if one is given.
+# Fetches a file over HTTP or HTTPS, retries on network errors, and checks its SHA-256 if one is given.
 #
 #   name: Fetch
 #   tasks:
@@ -7,9 +7,9 @@
 #         with: {url: 'https://example.org/birds.csv', path: birds.csv}
 #       - run: wc -l birds.csv
 #
-#   url      what to fetch; must be given
+#   url      what to fetch; required
 #   path     the file to write; the last part of the URL if omitted
-#   sha256   what the file must hash to, in hexadecimal
+#   sha256   the expected SHA-256 checksum, in hexadecimal
 name: Fetch File
 image: curlimages/curl
 user: root

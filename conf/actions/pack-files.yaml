@@ -9,7 +9,7 @@
 #       - dep: Pack Files
 #         with: {files: site, archive: site.tar.gz}
 #
-#   files     what to pack, as words of a shell command: names or patterns
+#   files     what to pack, as shell words: names or patterns
 #   archive   the file to write
 name: Pack Files
 image: alpine

@@ -12,7 +12,7 @@ description: Posts a message to a Slack channel. SLACK_WEBHOOK_URL must hold the
 image: python:3.12-alpine
 inputs:
   text: {required: true, min_length: 1, description: the message}
-  markup: {type: boolean, default: false, description: 'whether `*bold*`, `<https://…|links>` and `<!here>` mean something'}
+  markup: {type: boolean, default: false, description: 'whether `*bold*`, `<https://…|links>` and `<!here>` are interpreted'}
 language: python
 script: |
   import http.client, json, os, re, sys, urllib.error, urllib.request

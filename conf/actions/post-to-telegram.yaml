@@ -10,9 +10,9 @@ name: Post to Telegram
 description: Posts a message to a Telegram chat, group or channel. TELEGRAM_BOT_TOKEN must hold the token of a bot in it.
 image: python:3.12-alpine
 inputs:
-  chat: {required: true, pattern: '^(@\w+|-?[0-9]+)$', description: 'the number of the chat, or `@name` of a channel'}
+  chat: {required: true, pattern: '^(@\w+|-?[0-9]+)$', description: 'the chat ID, or `@name` of a channel'}
   text: {required: true, min_length: 1, description: 'the message, of up to 4,096 characters'}
-  silent: {type: boolean, default: false, description: whether it arrives without a sound}
+  silent: {type: boolean, default: false, description: whether to send the message silently}
   server: {default: 'https://api.telegram.org', pattern: '^https?://', description: the address of a Bot API server}
 language: python
 script: |

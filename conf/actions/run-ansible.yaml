@@ -18,13 +18,13 @@ image: alpine/ansible:2.18.6
 workspace: shared
 inputs:
   path: {default: '.', min_length: 1, description: the directory with the playbook}
-  playbook: {default: site.yml, min_length: 1, description: 'the playbook, as seen from there'}
-  inventory: {required: true, min_length: 1, description: 'a file or directory as seen from there, or machines that end with a comma: `www.example.org,`'}
-  user: {default: '', description: 'who to log in as; the inventory may say it, too'}
-  limit: {default: '', description: 'the machines or groups to which it is limited'}
-  tags: {type: list, default: [], description: 'only what has one of these tags'}
-  variables: {default: '', description: 'more variables, as YAML or JSON; Ansible fills in the templates in them'}
-  check: {type: boolean, default: false, description: 'whether it only tells what it would change'}
+  playbook: {default: site.yml, min_length: 1, description: 'the playbook, relative to that directory'}
+  inventory: {required: true, min_length: 1, description: 'an inventory file or directory relative to that directory, or a host list with a trailing comma: `www.example.org,`'}
+  user: {default: '', description: 'the login user, unless the inventory sets it'}
+  limit: {default: '', description: 'the hosts or groups to limit the run to'}
+  tags: {type: list, default: [], description: 'run only tasks with one of these tags'}
+  variables: {default: '', description: 'extra variables as YAML or JSON; Ansible renders their templates'}
+  check: {type: boolean, default: false, description: 'whether to only report changes (check mode)'}
 env: {LC_ALL: C.UTF-8}
 run: |
   missing() { echo "$1 is not set: put $2 into it, with 'secrets' of this step" >&2; exit 1; }

@@ -14,10 +14,10 @@ description: >-
   `ssh-keyscan HOST` prints.
 image: alpine/git:2.47.2
 inputs:
-  host: {required: true, pattern: '^[^-\s/@][^\s/@]*$', description: the machine}
-  user: {required: true, pattern: '^[^-\s@:][^\s@:]*$', description: who to log in as}
-  port: {type: integer, min: 1, max: 65535, default: 22, description: the port of its SSH server}
-  run: {required: true, pattern: '\S', description: 'a script for `/bin/sh -e` there'}
+  host: {required: true, pattern: '^[^-\s/@][^\s/@]*$', description: the remote host}
+  user: {required: true, pattern: '^[^-\s@:][^\s@:]*$', description: the login user}
+  port: {type: integer, min: 1, max: 65535, default: 22, description: the SSH port}
+  run: {required: true, pattern: '\S', description: 'a script for `/bin/sh -e` on the remote host'}
 run: |
   missing() { echo "$1 is not set: put $2 into it, with 'secrets' of this step" >&2; exit 1; }
   [ -n "${SSH_PRIVATE_KEY:-}" ] || missing SSH_PRIVATE_KEY 'a private key, or the path of one,'

@@ -22,12 +22,12 @@ inputs:
     type: enum
     options: [build, run, test, seed, snapshot, compile]
     default: build
-    description: 'what to do; `build` does all but the last'
-  select: {default: '', description: 'which models, in the words of `--select`; all unless set'}
-  exclude: {default: '', description: 'which ones not, in the words of `--exclude`'}
-  target: {default: '', description: 'the target of the profile; its own default unless set'}
+    description: 'the dbt command; `build` includes all others except the last'
+  select: {default: '', description: 'the models to run, in `--select` syntax; all by default'}
+  exclude: {default: '', description: 'the models to skip, in `--exclude` syntax'}
+  target: {default: '', description: 'the target; by default that of the profile'}
   variables: {default: '', description: 'variables of the project, as YAML or JSON'}
-  full_refresh: {type: boolean, default: false, description: whether incremental models and seeds are built anew}
+  full_refresh: {type: boolean, default: false, description: whether incremental models and seeds are rebuilt}
 env: {DBT_SEND_ANONYMOUS_USAGE_STATS: 'false', DBT_USE_COLORS: 'false'}
 run: |
   case $PISTAGE_PARAM_PATH in /*) cd "$PISTAGE_PARAM_PATH" ;; *) cd "./$PISTAGE_PARAM_PATH" ;; esac

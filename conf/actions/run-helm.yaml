@@ -20,12 +20,12 @@ inputs:
   release: {required: true, pattern: '^[a-z0-9][a-z0-9-]*$', description: the name of the release}
   chart: {default: '', description: 'a directory, an `oci://` address, or with `repo` a name; not needed to uninstall'}
   repo: {default: '', description: the address of a repository that has the chart}
-  version: {default: '', description: 'the version of the chart; the newest one unless set'}
-  namespace: {default: default, min_length: 1, description: 'the namespace, made if missing'}
-  values: {default: '', description: 'values for the chart, as YAML; without any, here or in the file, a release keeps those that it has'}
-  values_file: {default: '', description: 'a file with values; with `workspace: shared` also one that another container wrote'}
+  version: {default: '', description: 'the version of the chart; the latest by default'}
+  namespace: {default: default, min_length: 1, description: 'the namespace, created if missing'}
+  values: {default: '', description: 'values for the chart, as YAML; if no values are given, the release keeps its current values'}
+  values_file: {default: '', description: 'a values file; needs `workspace: shared` if another container wrote it'}
   command: {type: enum, options: [upgrade, uninstall], default: upgrade, description: '`upgrade` also installs; `uninstall` fails if there is no such release'}
-  wait: {type: integer, min: 0, max: 86400, default: 300, description: 'how many seconds it may take until all of it runs; 0 does not wait'}
+  wait: {type: integer, min: 0, max: 86400, default: 300, description: 'seconds to wait for the release to be ready; 0 does not wait'}
 run: |
   if [ -z "${KUBECONFIG:-}" ]; then
     echo "KUBECONFIG is not set: put the path of a kubeconfig, or its text, into 'secrets' of this step" >&2

@@ -8,8 +8,8 @@
 #
 #   script      the text of the script, an ECMAScript module; this or `file` must be given
 #   file        a file to run instead
-#   packages    packages to install for this step alone, as npm takes them: 'zod@3 chalk'
-#   arguments   for the script, as words of a shell command
+#   packages    packages to install for this step only, as npm takes them: 'zod@3 chalk'
+#   arguments   for the script, as shell words
 name: Run Node Script
 image: node:22-alpine
 run: |

@@ -8,8 +8,8 @@
 #
 #   script         the text of the script; this or `file` must be given
 #   file           a file to run instead
-#   requirements   packages to install for this step alone, as pip takes them: 'requests==2.32.3 rich>=13'
-#   arguments      for the script, as words of a shell command
+#   requirements   packages to install for this step only, as pip takes them: 'requests==2.32.3 rich>=13'
+#   arguments      for the script, as shell words
 name: Run Python Script
 image: python:3.12-alpine
 run: |

@@ -13,17 +13,17 @@
 #           database: shop
 #           sql: delete from basket where changed_at < now() - interval 30 day
 name: Run SQL on MySQL
-description: Runs SQL on a MySQL or MariaDB server. MYSQL_PWD must hold the password, unless the server wants none.
+description: Runs SQL on a MySQL or MariaDB server. MYSQL_PWD must hold the password, if the server requires one.
 image: mariadb:10.11
 inputs:
   host: {required: true, min_length: 1, description: the server}
-  port: {type: integer, min: 1, max: 65535, default: 3306, description: its port}
-  user: {required: true, min_length: 1, description: who to log in as}
+  port: {type: integer, min: 1, max: 65535, default: 3306, description: the server port}
+  user: {required: true, min_length: 1, description: the login user}
   database: {default: '', description: the name of the database}
   sql: {default: '', description: the statements}
-  file: {default: '', description: 'a file with them instead, and with commands of the client such as `source`; with `workspace: shared` also one that another container wrote'}
-  format: {type: enum, options: [table, tabs], default: table, description: 'how results are printed; `tabs` puts them between fields'}
-  tls: {type: boolean, default: false, description: whether the server must prove who it is by a certificate}
+  file: {default: '', description: 'an SQL file to run instead, which can use client commands such as `source`; needs `workspace: shared` if another container wrote it'}
+  format: {type: enum, options: [table, tabs], default: table, description: 'the output format; `tabs` separates fields with tabs'}
+  tls: {type: boolean, default: false, description: whether to verify the TLS certificate of the server}
 run: |
   own=$(mktemp)
   trap 'rm -f "$own"' EXIT

@@ -12,17 +12,17 @@
 #           database: shop
 #           sql: delete from basket where changed_at < now() - interval '30 days'
 name: Run SQL on PostgreSQL
-description: Runs SQL on a PostgreSQL server. PGPASSWORD must hold the password, unless the server wants none.
+description: Runs SQL on a PostgreSQL server. PGPASSWORD must hold the password, if the server requires one.
 image: postgres:17-alpine
 inputs:
   host: {required: true, min_length: 1, description: the server}
-  port: {type: integer, min: 1, max: 65535, default: 5432, description: its port}
-  user: {required: true, min_length: 1, description: who to log in as}
+  port: {type: integer, min: 1, max: 65535, default: 5432, description: the server port}
+  user: {required: true, min_length: 1, description: the login user}
   database: {required: true, min_length: 1, description: the name of the database}
   sql: {default: '', description: 'the statements, and commands of psql such as `\copy`'}
-  file: {default: '', description: 'a file with them instead; with `workspace: shared` also one that another container wrote'}
-  transaction: {type: boolean, default: true, description: 'whether all is one transaction; some statements, such as `vacuum`, want none'}
-  format: {type: enum, options: [table, csv], default: table, description: how results are printed}
+  file: {default: '', description: 'an SQL file to run instead; needs `workspace: shared` if another container wrote it'}
+  transaction: {type: boolean, default: true, description: 'whether to use one transaction; turn it off for statements such as `vacuum`'}
+  format: {type: enum, options: [table, csv], default: table, description: the output format}
 run: |
   own=$(mktemp)
   trap 'rm -f "$own"' EXIT

@@ -20,10 +20,10 @@ image: hashicorp/terraform:1.15.5
 workspace: shared
 inputs:
   path: {default: '.', min_length: 1, description: the directory}
-  command: {type: enum, options: [validate, plan, apply, destroy], default: plan, description: what to do}
-  var_file: {default: '', description: 'a file with values, as seen from there'}
-  backend_file: {default: '', description: 'a file with settings of the backend, as seen from there'}
-  workspace: {default: '', description: 'the Terraform workspace, made if missing unless it is to be destroyed; the default one unless set'}
+  command: {type: enum, options: [validate, plan, apply, destroy], default: plan, description: the Terraform command}
+  var_file: {default: '', description: 'a variables file, relative to that directory'}
+  backend_file: {default: '', description: 'a backend configuration file, relative to that directory'}
+  workspace: {default: '', description: 'the Terraform workspace, created if missing except for `destroy`'}
 env: {TF_IN_AUTOMATION: '1', TF_INPUT: '0', CHECKPOINT_DISABLE: '1'}
 run: |
   fail() { printf '%s\n' "$1" >&2; exit 1; }

@@ -18,22 +18,22 @@
 #           files: [report.txt]
 name: Send Mail
 description: >-
-  Sends a mail. If the server wants a login, SMTP_USERNAME and SMTP_PASSWORD must hold it. To attach what other containers
+  Sends an email. If the server requires a login, SMTP_USERNAME and SMTP_PASSWORD must hold it. To attach what other containers
   have written, the task needs `workspace: shared`.
 image: python:3.12-alpine
 inputs:
   server: {required: true, description: the mail server}
   from: {required: true, pattern: '@', description: 'the sender, as `ada@example.org` or `Ada <ada@example.org>`'}
-  to: {type: list, required: true, min_items: 1, items: {pattern: '@'}, description: who gets it}
+  to: {type: list, required: true, min_items: 1, items: {pattern: '@'}, description: the recipients}
   subject: {required: true, description: the subject}
-  text: {default: '', description: the text}
+  text: {default: '', description: the message body}
   files: {type: list, default: [], description: files to attach}
   security:
     type: enum
     options: [starttls, tls, none]
     default: starttls
-    description: 'how the connection is encrypted: after a greeting, from the beginning, or not at all'
-  port: {type: integer, min: 0, max: 65535, default: 0, description: 'the port; 0 is 587, with `tls` 465 and with `none` 25'}
+    description: 'the encryption: STARTTLS, implicit TLS, or none'
+  port: {type: integer, min: 0, max: 65535, default: 0, description: 'the port; 0 selects 587, or 465 for `tls` and 25 for `none`'}
 language: python
 script: |
   import base64, email.policy, json, mimetypes, os, smtplib, ssl, sys

@@ -1,10 +1,10 @@
-# Sends a text to a URL, as chat rooms and incident services take it, and fails unless it is accepted. A redirect is not
+# Sends an HTTP request, for example to a chat or incident service, and fails unless it succeeds. A redirect is not
 # followed, and is a failure.
 #
-#   url            where to; must be given
+#   url            the URL; required
 #   body           what to send
 #   method         the HTTP method
-#   content_type   what the body is
+#   content_type   the content type of the body
 name: Send Webhook
 image: curlimages/curl
 env: {GIVEN_URL: '{{ .url }}'} # by a template, so that no run starts without it

@@ -19,14 +19,14 @@ description: >-
   may do so.
 image: python:3.12-alpine
 inputs:
-  service: {type: enum, options: [github, gitlab, gitea], required: true, description: where the repository is}
+  service: {type: enum, options: [github, gitlab, gitea], required: true, description: the Git provider}
   repo: {required: true, pattern: '^[^/].*/.*[^/]$', description: 'the repository, as `owner/name`'}
-  commit: {required: true, pattern: '^[0-9a-fA-F]{40,64}$', description: the whole hash of the commit}
-  state: {type: enum, options: [pending, success, failure, error], required: true, description: how the check went}
+  commit: {required: true, pattern: '^[0-9a-fA-F]{40,64}$', description: the full commit hash}
+  state: {type: enum, options: [pending, success, failure, error], required: true, description: the result of the check}
   context: {default: pistage, min_length: 1, description: the name of the check; a later status of that name replaces it}
-  text: {default: '', max_length: 140, description: what is shown beside it}
-  link: {default: '', description: 'the address of a page with more, such as the run in the console'}
-  api: {default: '', pattern: '^(https?://.+)?$', description: 'of a server of your own: the address of its API, such as `https://git.example.org/api/v1`'}
+  text: {default: '', max_length: 140, description: the description shown with the status}
+  link: {default: '', description: 'a link to details, such as the run in the console'}
+  api: {default: '', pattern: '^(https?://.+)?$', description: 'the API URL of a self-hosted server, such as `https://git.example.org/api/v1`'}
 language: python
 script: |
   import http.client, json, os, sys, urllib.error, urllib.request

@@ -1,4 +1,4 @@
-# Unpacks an archive (.tar, .tar.gz, .tar.bz2, .tar.xz or .zip), by its name.
+# Unpacks an archive (.tar, .tar.gz, .tar.bz2, .tar.xz or .zip), chosen by its extension.
 #
 #   name: Unpack
 #   workspace: shared
@@ -9,8 +9,8 @@
 #       - dep: Unpack Archive
 #         with: {archive: birds.tar.gz, path: birds}
 #
-#   archive   the file to unpack; must be given
-#   path      the directory to unpack into, made if missing
+#   archive   the file to unpack; required
+#   path      the directory to unpack into, created if missing
 name: Unpack Archive
 image: alpine
 env: {GIVEN_ARCHIVE: '{{ .archive }}'} # by a template, so that no run starts without it

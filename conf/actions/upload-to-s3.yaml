@@ -12,15 +12,15 @@
 #         with: {source: report, target: 's3://shop-reports/daily', region: eu-central-1}
 name: Upload to S3
 description: >-
-  Uploads a file or directory to Amazon S3 or a store like it. AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must hold an access
-  key, and for a temporary one AWS_SESSION_TOKEN its token.
+  Uploads a file or directory to Amazon S3 or a compatible store. AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must hold an access
+  key, plus AWS_SESSION_TOKEN for temporary credentials.
 image: rclone/rclone:1.75.1
 workspace: shared
 inputs:
-  source: {required: true, min_length: 1, description: 'a file or a directory; symbolic links in it are named and left out'}
-  target: {required: true, pattern: '^s3://[^/]+', description: 'where to, as `s3://bucket/path`; below a path that ends with `/`, a file keeps its name'}
-  region: {default: '', description: 'of the bucket; AWS_REGION or AWS_DEFAULT_REGION unless set, else `us-east-1`'}
-  endpoint: {default: '', pattern: '^(https?://.+)?$', description: 'the address of a store that is not Amazon''s'}
+  source: {required: true, min_length: 1, description: 'a file or a directory; symbolic links in it are reported and skipped'}
+  target: {required: true, pattern: '^s3://[^/]+', description: 'the destination, as `s3://bucket/path`; below a path that ends with `/`, a file keeps its name'}
+  region: {default: '', description: 'the region; defaults to AWS_REGION, AWS_DEFAULT_REGION or `us-east-1`'}
+  endpoint: {default: '', pattern: '^(https?://.+)?$', description: 'the endpoint URL of an S3-compatible store'}
 run: |
   for name in AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY; do
     if eval "[ -z \"\${$name:-}\" ]"; then

@@ -15,11 +15,11 @@ image: python:3.12-alpine
 workspace: shared
 inputs:
   files: {type: list, required: true, min_items: 1, description: 'files, or patterns such as `data/**/*.csv`'}
-  columns: {type: list, default: [], description: the names that the first line must have}
-  filled: {type: list, default: [], description: columns that have a value in every line}
-  unique: {type: list, default: [], description: columns in which no value is there twice in a file}
-  least: {type: integer, min: 0, default: 0, description: how many lines there are at least below the first}
-  delimiter: {default: ',', description: 'what stands between fields: one character, or `tab`'}
+  columns: {type: list, default: [], description: the required column names}
+  filled: {type: list, default: [], description: columns that must not be empty}
+  unique: {type: list, default: [], description: columns whose values must be unique within a file}
+  least: {type: integer, min: 0, default: 0, description: the minimum number of data rows}
+  delimiter: {default: ',', description: 'the field delimiter: one character, or `tab`'}
 language: python
 script: |
   import csv, glob, json, os, sys

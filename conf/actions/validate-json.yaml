@@ -10,7 +10,7 @@
 #       - dep: Validate JSON
 #         with: {files: ['data/*.json']}
 name: Validate JSON
-description: Checks that files are valid JSON, and fit a JSON Schema if one is given.
+description: Checks that files are valid JSON, and match a JSON Schema if one is given.
 image: python:3.12-alpine
 workspace: shared
 inputs:

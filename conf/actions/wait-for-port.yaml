@@ -1,4 +1,4 @@
-# Waits until something listens on a port, and fails if nothing does by then. Use it before steps that need a server
+# Waits until something listens on a port, and fails after a timeout. Use it before steps that need a server
 # which is just starting; for one that answers HTTP, `Wait for URL` also waits for the right answer.
 #
 #   name: Wait
@@ -7,10 +7,10 @@
 #       - dep: Wait for Port
 #         with: {host: db.example.org, port: 5432, seconds: 60}
 name: Wait for Port
-description: Waits until something listens on a port, and fails if nothing does by then.
+description: Waits until something listens on a port, and fails after a timeout.
 image: python:3.12-alpine
 inputs:
-  host: {required: true, min_length: 1, description: its name or address}
+  host: {required: true, min_length: 1, description: the host name or address}
   port: {type: integer, min: 1, max: 65535, required: true, description: the TCP port}
   seconds: {type: integer, min: 1, max: 86400, default: 60, description: how long to wait}
 language: python

@@ -1,4 +1,4 @@
-# Waits until a URL answers without an error, and fails if it has not by then. Redirects are followed.
+# Waits until a URL responds without an error, and fails if it never does. Redirects are followed.
 #
 #   name: Wait Until It Answers
 #   tasks:
@@ -6,8 +6,8 @@
 #       - dep: Wait for URL
 #         with: {url: 'https://shop.example.org/health', attempts: 60}
 #
-#   url        what to ask; must be given
-#   attempts   how often to ask
+#   url        the URL to check; required
+#   attempts   the maximum number of requests
 #   interval   seconds between two attempts
 name: Wait for URL
 image: curlimages/curl

@@ -21,7 +21,7 @@ def actions() -> str:
     about = {name: _about(text) for name, text in predefined_actions().items()}
     rows = [(f"[{name}](#{name.lower().replace(' ', '-')})", cell(_first(said))) for name, said in about.items()]
     sections = (_section(name, text, about[name]) for name, text in predefined_actions().items())
-    return "\n\n".join([table(("action", "does"), *rows), *sections])
+    return "\n\n".join([table(("Action", "Description"), *rows), *sections])
 
 
 def example_of(text: str) -> str:
@@ -35,7 +35,7 @@ def _section(name: str, text: str, about: str) -> str:
     parts = [
         f"## {name}",
         f"{prose(about)} It runs in `{image[1]}`.",
-        table(("input", "default", "is"), *_inputs(text)),
+        table(("Input", "Default", "Description"), *_inputs(text)),
     ]
     if example := example_of(text):
         parts.append(f"<!-- planned only: tests of the actions run them -->\n```yaml\n{example}```")
@@ -75,7 +75,7 @@ def _inputs(text: str) -> Iterator[tuple[str, str, str]]:
     }
     for name, default in defaults.items():
         shown = _shown(default["default"]) if "default" in default else "required"
-        yield code(name), shown, cell(_marked(sentence(described[name].removesuffix("; must be given"))))
+        yield code(name), shown, cell(_marked(sentence(described[name].removesuffix("; required"))))
 
 
 def _shown(value: Value) -> str:

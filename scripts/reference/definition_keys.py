@@ -9,14 +9,14 @@ from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.core.definition.keys.table import IGNORED, JSON, KEYS, PISTAGES
 from scripts.reference.markdown import cell, code, table
 
-_PLACES: Final = dict(zip(Where, ("definition", "task", "step", "pipeline", "task", "step"), strict=True))
+_PLACES: Final = dict(zip(Where, ("pipeline", "task", "step", "pipeline", "task", "step"), strict=True))
 #: Schemas whose keys have rows, or a section, of their own.
 _LISTED_APART: Final = ("step", "task", "task-step", "input")
 
 
 def keys_of_definitions() -> str:
     rows = [(code(key.name), _places(key.places & PISTAGES), _meaning(key)) for key in KEYS if key.places & PISTAGES]
-    return table(("key", "in", "is"), *rows)
+    return table(("Key", "Level", "Description"), *rows)
 
 
 def keys_of_pipeline_json() -> str:
@@ -25,15 +25,15 @@ def keys_of_pipeline_json() -> str:
     shared: dict[str, Where] = {}
     for key in KEYS:
         if key.places & JSON and key.json_name:
-            rows.append((code(key.json_name), _places(key.places & JSON), f"As `{key.name}` above."))
+            rows.append((code(key.json_name), _places(key.places & JSON), f"Same as `{key.name}` above."))
         elif key.places & JSON and key.places & PISTAGES:
             shared[key.name] = shared.get(key.name, key.places) | key.places
         elif key.places & JSON and key not in IGNORED:
             rows.append((code(key.name), _places(key.places), _meaning(key)))
     for places in dict.fromkeys(one & JSON for one in shared.values()):
         names = " ".join(code(name) for name, one in shared.items() if one & JSON == places)
-        rows.append((names, _places(places), "As above."))
-    return table(("key", "in", "is"), *rows)
+        rows.append((names, _places(places), "Same as above."))
+    return table(("Key", "Level", "Description"), *rows)
 
 
 def _places(places: Where) -> str:

@@ -30,7 +30,7 @@ def clean_pattern(text: str, *, may_be_anywhere: bool = False) -> str:
         raise PathPatternError("begins with '!'", "write what is left out in 'exclude'")
     parts = [part for part in text.split("/") if part not in {"", "."}]
     if ".." in parts:
-        raise PathPatternError("holds '..'", "write the path without detours")
+        raise PathPatternError("contains '..'", "write the path without '..'")
     is_absolute, is_home = text.startswith("/"), parts[:1] == ["~"]
     if not may_be_anywhere and is_absolute:
         inside = "/".join(parts[1:]) if parts[:1] == ["workspace"] else ""

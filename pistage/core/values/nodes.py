@@ -47,13 +47,13 @@ def shortened(text: str, chars_max: int = 60) -> str:
 def describe_text(text: str) -> str:
     """A text in words for a message, with a note of blanks around it and of invisible characters in it."""
     if not text:
-        return "an empty text"
-    shown = f"the text '{shortened(text, 40)}'"
+        return "an empty string"
+    shown = f"the string '{shortened(text, 40)}'"
     if not text.isascii() and (found := next((char for char in text if char in UNSEEN), "")):
         return f"{shown} with {describe_character(found)} in it"
     if text == text.strip():
         return shown
-    return f"{shown} with a blank {'behind' if text == text.lstrip() else 'before'} it"
+    return f"{shown} with a space {'after' if text == text.lstrip() else 'before'} it"
 
 
 class SourcePosition(Frozen, eq=False):

@@ -64,7 +64,7 @@ async def test_the_editor_shows_each_mistake_at_its_line_and_the_plan_beside_it(
     await page.goto("/start?new=1")
     text = page.get_by_role("textbox", name="Definition")
     await text.fill("name: Mine\nuses:\n  first: [{runn: date}]\n  second: {needs: [first], steps: [{run: date}]}\n")
-    await expect(page.locator(".editor .note")).to_contain_text("'runn' means nothing")
+    await expect(page.locator(".editor .note")).to_contain_text("'runn' is not recognized")
     await page.get_by_role("button", name="line 3").first.click()
     await expect(text).to_be_focused()
     await text.fill("name: Mine\nuses:\n  first: [{run: date}]\n  second: {needs: [first], steps: [{run: date}]}\n")

@@ -60,7 +60,7 @@ def wrong_kind(report: DocumentReport, node: Node, label: str, expected: str, hi
 
 
 def _quoting(node: Node) -> str:
-    return f"quote it: '{shortened(node.text, 40)}'" if isinstance(node, ScalarNode) else "write a single text there"
+    return f"quote it: '{shortened(node.text, 40)}'" if isinstance(node, ScalarNode) else "write a single string there"
 
 
 def text_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
@@ -71,7 +71,7 @@ def text_field(report: DocumentReport, node: Node | None, label: str) -> str | N
         wrong_kind(report, node, label, "a string", _quoting(node))
         return None
     if not node.text.strip():
-        report.error(node, "empty", f"{label} is empty", f"write a value, or take '{label}' out")
+        report.error(node, "empty", f"{label} is empty", f"write a value, or remove '{label}'")
         return None
     return node.text
 
@@ -81,7 +81,7 @@ def word_field(report: DocumentReport, node: Node | None, label: str) -> str | N
     if node is None or _is_unknown(node):
         return None
     if not isinstance(node, ScalarNode):
-        wrong_kind(report, node, label, "a single value", "write one text, number or boolean")
+        wrong_kind(report, node, label, "a single value", "write one string, number or boolean")
         return None
     if node.kind is ScalarKind.BOOLEAN:
         return "true" if is_true(node) else "false"
@@ -219,7 +219,7 @@ def texts_field(report: DocumentReport, node: Node | None, label: str) -> tuple[
     if isinstance(node, ListNode):
         texts = [text_field(report, item, f"a line of {label}") for item in node.items]
         if not texts:
-            report.error(node, "empty", f"{label} is empty", f"write a value, or take '{label}' out")
+            report.error(node, "empty", f"{label} is empty", f"write a value, or remove '{label}'")
         return tuple(text for text in texts if text is not None) if texts and None not in texts else None
     if not isinstance(node, ScalarNode) or node.kind is not ScalarKind.TEXT:
         wrong_kind(report, node, label, "a string or a list of strings", _quoting(node))

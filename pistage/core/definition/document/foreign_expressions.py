@@ -42,8 +42,8 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         r"(?:secrets\.GITHUB_TOKEN|github\.token)",
         None,
-        "there is no token of the forge: keep one by pistage secret set, write secrets: {GITHUB_TOKEN: github-token},"
-        " and read $GITHUB_TOKEN",
+        "there is no token for the Git provider: store one with pistage secret set,"
+        " write secrets: {GITHUB_TOKEN: github-token}, and read $GITHUB_TOKEN",
     ),
     (
         r"secrets\.([\w-]+)",
@@ -54,7 +54,7 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
         r"(?:steps|tasks)\.[\w-]+\.outputs?\b[\w.-]*|ti\.xcom_pull",
         None,
         'for a later step write echo 1.2 >"$PISTAGE_ENV/VERSION", and read $VERSION; for another group write outputs:'
-        " [version], and .needs.GROUP.outputs.version",
+        " [version], and .needs.TASK.outputs.version",
     ),
     (
         r"(?:steps|needs)\.[\w*-]+\.(?:outcome|conclusion|result)|job\.status",
@@ -104,7 +104,7 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (r"runner\.temp", "'/tmp'", ""),
     (r"(?:runner|job|strategy)\.[\w.-]+", None, "write the value out"),
     (r"hashFiles", None, "a cache has these files beside its key: files: [package-lock.json]"),
-    (r"item", None, "write matrix: {item: [a, b]} in the group, and read $PISTAGE_MATRIX_ITEM"),
+    (r"item", None, "write matrix: {item: [a, b]} in the task, and read $PISTAGE_MATRIX_ITEM"),
     (
         r"ds|ds_nodash|ts|logical_date|execution_date|data_interval_start",
         None,

@@ -10,20 +10,20 @@ from pistage.core.plans.plan import When
 IN_REPOSITORY: Final = (
     "keep the file in .pistage/: pistage run tries it there, and after pistage repo add pushes start it"
 )
-NO_CLONE: Final = "take it out: each task of a file in .pistage/ begins with the files of the commit"
+NO_CLONE: Final = "remove it: each task of a file in .pistage/ begins with the files of the commit"
 ON_MAIN: Final = "when: .git.branch == 'main'"
-BY_PATHS: Final = "write paths: [web/] in the group, or in 'on' for the whole file"
+BY_PATHS: Final = "write paths: [web/] in the task, or in 'on' for the whole file"
 FOR_ONE_BRANCH: Final = "pistage secret set NAME --repo REPOSITORY --branch main keeps a secret to a branch"
-WAIT_FOR_APPROVAL: Final = "write approve: true in the group that has to wait for a person"
+WAIT_FOR_APPROVAL: Final = "write approve: true in the task that has to wait for a person"
 
 # --- actions of GitHub ---------------------------------------------------------------------------------------
 
 _ACTIONS: Final = (
     ("actions/checkout", f"{NO_CLONE}; for another repository write dep: Clone Repository"),
     ("actions/cache", "write it in the step that fills it: cache: {paths: [~/.npm], key: node22}"),
-    ("actions/upload-artifact", "write it in the group whose steps make the files: artifacts: {report: report.html}"),
-    ("actions/download-artifact", "write it in the group that begins with them: files: {dist/: build.dist}"),
-    ("actions/setup-", "give the group or the next step an image that has it: image: python:3.12"),
+    ("actions/upload-artifact", "write it in the task whose steps make the files: artifacts: {report: report.html}"),
+    ("actions/download-artifact", "write it in the task that begins with them: files: {dist/: build.dist}"),
+    ("actions/setup-", "give the task or the next step an image that has it: image: python:3.12"),
     (
         "docker/login-action",
         "pistage registry login HOST lets agents pull; what pushes, such as Build and Push Image,"
@@ -73,5 +73,5 @@ def hint_for_condition(text: str) -> str:
     if (here := _CONDITIONS.get(word)) is None:
         return ""
     if word == "delayed":
-        return "take it out, and begin with a step that waits: run: sleep 600"
+        return "remove it, and begin with a step that waits: run: sleep 600"
     return f"write 'when: {here}'" if here else WAIT_FOR_APPROVAL

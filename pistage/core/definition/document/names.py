@@ -37,7 +37,7 @@ def problem_of_name(text: str) -> str | None:
     if not text.isprintable() and (problem := _problem_of_characters(text)) is not None:
         return problem
     if text != text.strip():
-        return "begins or ends with a blank"
+        return "begins or ends with a space"
     return f"cannot be '{text}'" if text in ("", ".", "..") else None
 
 
@@ -47,8 +47,8 @@ def _problem_of_characters(text: str) -> str | None:
     for place, char in enumerate(seen):
         category = unicodedata.category(char)
         if category in _LINES:
-            return "holds a character that cannot be shown on one line"
+            return "contains a character that cannot be shown on one line"
         is_inside = 0 < place < len(seen) - 1
         if category == "Cf" and not (char in _JOINERS and is_inside):
-            return f"holds U+{ord(char):04X} ({unicodedata.name(char, 'unnamed').lower()}), which is invisible"
+            return f"contains U+{ord(char):04X} ({unicodedata.name(char, 'unnamed').lower()}), which is invisible"
     return None

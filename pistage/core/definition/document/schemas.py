@@ -35,7 +35,7 @@ def name() -> Schema:
         "type": "string",
         "maxLength": limits.NAME_CHARS_MAX,
         "pattern": r"^(?!\.\.?$)\S(?:.*\S)?$",
-        _PATTERN_MESSAGE: "expected one line without blanks around it",
+        _PATTERN_MESSAGE: "expected one line without spaces around it",
     }
 
 

@@ -67,28 +67,28 @@ def explain_unknown_key(
 
 def _mistyped_sign(key: str, level: Level) -> UnknownKey | None:
     if (joined := re.match(_JOINED, key)) and (head := joined["colon"] or joined["blank"]) in level.keys:
-        message = f"'{shortened(key)}' is read as one key, which means nothing in {level.what}"
-        return UnknownKey("unknown-key", message, f"write '{head}: ', with its colon and a blank", holds_value=True)
+        message = f"'{shortened(key)}' is read as one key, which is not recognized in {level.what}"
+        return UnknownKey("unknown-key", message, f"write '{head}: ', with its colon and a space", holds_value=True)
     if key in {"<", "<<<", ">>"}:
-        return UnknownKey("unknown-key", f"the key '{key}' means nothing in {level.what}", "did you mean '<<'?")
+        return UnknownKey("unknown-key", f"the key '{key}' is not recognized in {level.what}", "did you mean '<<'?")
     return None
 
 
 def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
-    means_nothing = f"the key '{shortened(key)}' means nothing in {level.what}"
+    unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     if key.startswith("."):
         hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and use it by <<: *NAME"
-        return UnknownKey("unknown-key", f"{means_nothing} and is ignored", hint, "warning")
+        return UnknownKey("unknown-key", f"{unrecognized} and is ignored", hint, "warning")
     if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
-        return UnknownKey("unknown-key", f"{means_nothing} and is ignored", note, "warning")
+        return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
     if (near := closest_match(key, sorted(level.keys))) is not None:
-        return UnknownKey("unknown-key", means_nothing, f"did you mean '{near}'?")
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?")
     if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
-        return UnknownKey("unknown-key", means_nothing, f"did you mean '{near}'? it belongs to {homes[near].only}")
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs to {homes[near].only}")
     if level.has_work and (near := closest_match(key, _LONG)) is not None:
         return _key_of_another_tool(key, _ADVICE[_plain(near)], level, homes)
-    known = f"{level.what} can have {', '.join(sorted(level.keys))}; a note of your own begins with 'x-'"
-    return UnknownKey("unknown-key", f"{means_nothing} and is ignored", known, "warning")
+    known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys begin with 'x-'"
+    return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
@@ -98,8 +98,8 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
         hint = f'write "{called}"' if called in level.keys else f"a pipeline file with 'tasks' supports it: {hint}"
     where = level.what if called in level.keys else homes.get(called, KeyHome()).level
     code, message = "unknown-key", f"'{shortened(key)}' is called '{called}' here"
-    if where is None or (level.is_pipeline and where != level.what):
-        message = f"'{shortened(key)}' means nothing in {level.what}"
+    if where is None or (level.is_pipeline and called not in level.keys):
+        message = f"'{shortened(key)}' is not recognized in {level.what}"
     elif called == key and where == level.what:  # `tasks` in a definition that is one step
         message, hint = f"'{key}' cannot be combined with a top-level command", "move the command into a task"
     elif called == key:
@@ -107,7 +107,7 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
     elif where != level.what:
         message = f"{message}, and belongs to {where}"
     # In a definition these are as often notes for people as labels of agents, or files.
-    is_note = level.what == "a definition" and _plain(key) in {"tags", "labels", "files", "reports"}
+    is_note = level.what == "a pipeline file" and _plain(key) in {"tags", "labels", "files", "reports"}
     return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=called)
 
 
@@ -151,22 +151,22 @@ _TABLE: Final = (
         " run_if only_if if_changed",
         f"write for example {ON_MAIN}",
     ),
-    ("paths", "paths paths_ignore", "write paths: [src, '!**/*.md'] in a group, or in 'on' for the whole file"),
-    ("", "branch event", f"a condition is {ON_MAIN}; a parameter stands in 'with'"),
+    ("paths", "paths paths_ignore", "write paths: [src, '!**/*.md'] in a task, or in 'on' for the whole file"),
+    ("", "branch event", f"a condition is {ON_MAIN}; a parameter belongs in 'with'"),
     (
         "when",
         "unless except skip skip_if disabled suspend paused",
-        "write what must hold: when: .ref != 'refs/heads/main'",
+        "write what must be true: when: .ref != 'refs/heads/main'",
     ),
     (
         "when",
         "always finally on_failure on_success on_error on_exit handler_on trigger_rule",
-        "write when: failure, or when: always, on a step or a group",
+        "write when: failure, or when: always, on a step or a task",
     ),
     (
         "needs",
         "needs depends_on depends deps dependencies requires run_after wait_for upstream stage stages",
-        "write needs: [build], with the names of groups; the steps of a group run in order",
+        "write needs: [build], with the names of tasks; the steps of a task run in order",
     ),
     (
         "agent",
@@ -174,10 +174,10 @@ _TABLE: Final = (
         " run_on os arch machine vm_image constraint tolerations",
         "'image' says what it runs in; for a choice of machines write for example agent: gpu=true, with their labels",
     ),
-    ("agent", "tags labels", "for an agent with a label write agent: gpu=true; a note of your own begins with 'x-'"),
+    ("agent", "tags labels", "for an agent with a label write agent: gpu=true; custom keys begin with 'x-'"),
     ("tasks", "jobs tasks pipelines workflows", "write tasks: {build: […]}, with the steps of each task"),
     ("steps", "steps", "write tasks: {main: […]}, with the steps in it"),
-    ("dep", "extends", "for keys that stand in this file write <<: *NAME; for steps of another dep: NAME"),
+    ("dep", "extends", "for keys in this file write <<: *NAME; for steps of another dep: NAME"),
     (
         "dep",
         "uses include template task task_ref orbs",
@@ -222,12 +222,12 @@ _TABLE: Final = (
     (
         "may_fail",
         "continue_on_error continue_on allow_failure allow_failures soft_fail failure",
-        "write may_fail: true, on a step or a group",
+        "write may_fail: true, on a step or a task",
     ),
     (
         "matrix",
         "matrix strategy parallel with_items with_param",
-        "write it in a group: matrix: {python: ['3.12', '3.13']}",
+        "write it in a task: matrix: {python: ['3.12', '3.13']}",
     ),
     (
         "cache",
@@ -237,11 +237,11 @@ _TABLE: Final = (
     (
         "artifacts",
         "artifacts artifact store_artifacts persist_to_workspace",
-        "write it in the group whose steps make the files: artifacts: {report: report.html}",
+        "write it in the task whose steps make the files: artifacts: {report: report.html}",
     ),
-    ("files", "files attach_workspace", "write it in the group that begins with them: files: {dist/: build.dist}"),
-    ("reports", "reports store_test_results", "write it in the group whose steps test: reports: {junit: junit.xml}"),
-    ("outputs", "outputs output", "write it in the group whose steps leave the values: outputs: [version]"),
+    ("files", "files attach_workspace", "write it in the task that begins with them: files: {dist/: build.dist}"),
+    ("reports", "reports store_test_results", "write it in the task whose steps test: reports: {junit: junit.xml}"),
+    ("outputs", "outputs output", "write it in the task whose steps write the values: outputs: [version]"),
     (
         "secrets",
         "secrets secret credentials",
@@ -250,7 +250,7 @@ _TABLE: Final = (
     (
         "notify",
         "notifications mail_on email email_on_failure",
-        "write notify: ops, a receiver that pistage notice add ops URL has set; for a mail a step with dep: Send Mail"
+        "write notify: ops, after pistage notification add ops URL; for a mail, add a step with dep: Send Mail"
         " and when: failure",
     ),
     ("", "before_script after_script", "write a step before it, and one with when: always after it"),
@@ -261,11 +261,11 @@ _ADVICE: Final = _rows(*_TABLE)
 _NOTES: Final[Mapping[str, str]] = {
     _plain(name): why
     for names, why in (
-        ("id", "what a step leaves to others is in 'outputs' of its group"),
+        ("id", "pass values to other tasks with 'outputs'"),
         ("permissions", "steps have no token but what 'secrets' gives them"),
         ("privileged", "no step is privileged"),
         ("interruptible", "concurrency: {overflow: cancel-old} lets a new run end the one before"),
-        ("defaults default", "what the definition says, such as 'env' and 'image', is for all of its steps"),
+        ("defaults default", "top-level keys such as 'env' and 'image' apply to all steps"),
         ("stdout stderr log_dir", "pistage logs has what steps print"),
         ("hist_retention_days log_retention_days", "pistage retention set says how long output is kept"),
         ("type version kind", "it can be left out"),
@@ -279,7 +279,7 @@ _LONG: Final = tuple(
 )
 
 _CONDITIONS: Final = "when if condition only except branch branches"
-_ONLY_IF: Final = f"a condition is 'when' of the definition, a group or a step: {ON_MAIN}"
+_ONLY_IF: Final = f"a condition is 'when' of the pipeline, a task or a step: {ON_MAIN}"
 #: Advice for one level only, by its `what`.
 _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "on": _rows(("", "push pull_request merge_request release tag schedule workflow_dispatch workflow_call", STARTS)),
@@ -288,7 +288,7 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
         ("enabled", "paused disabled suspend suspended active", "write enabled: false to pause it"),
         ("overlap", "concurrency concurrency_policy prohibit_overlap", "write overlap: skip, queue or cancel-old"),
         ("with", "params parameters arguments inputs variables", "write with: {name: value}"),
-        ("", "start_date end_date expires_at", "it runs from when it is set until pistage cron pause or rm"),
+        ("", "start_date end_date expires_at", "it runs from when it is set until pistage schedule pause or rm"),
         ("", _CONDITIONS, _ONLY_IF),
     ),
     "after": _rows(

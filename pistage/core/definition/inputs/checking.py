@@ -106,7 +106,7 @@ def _unknown(name: str, declared: Inputs, whose: str, *, looks_near: bool) -> In
     if looks_near and (near := closest_match(name, known)) is not None:
         hint = f"did you mean '{shortened(near, 40)}'?"
     elif name in declared.own_names:
-        hint = "it is a value of the definition's own; move it from 'with' to 'inputs' to let it be given"
+        hint = "the pipeline sets it; move it from 'with' to 'inputs' to let callers set it"
     elif known:
         hint = f"there are {_listed(known)}"
     else:
@@ -137,7 +137,7 @@ def _problem_of(value: object) -> tuple[str, str] | None:
     if len(value) > limits.INPUT_VALUE_BYTES_MAX:
         return _too_long(f"{len(value)} characters")
     if _FORBIDDEN.search(value):
-        return "holds a character that no command can take", "take it out"
+        return "contains a character that no command can take", "remove it"
     size = len(value.encode())
     return _too_long(f"{size} bytes") if size > limits.INPUT_VALUE_BYTES_MAX else None
 
@@ -152,7 +152,7 @@ def _too_long(came: str) -> tuple[str, str]:
 def _text_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     text = _written(value)
     if text is None:
-        return None, [_wrong(domain, value, label, at, "write a single text")]
+        return None, [_wrong(domain, value, label, at, "write a single string")]
     faults = []
     if domain.options and text not in domain.options:
         faults.append(_wrong(domain, value, label, at, _nearest_option(text, domain)))
@@ -162,7 +162,7 @@ def _text_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, 
         faults.append(InputFault(at, WRONG, message, f"it is {describe_value(text)}"))
     if domain.pattern is not None and not domain.pattern.matches(text):
         message = f"{label} must match {shortened(domain.pattern.text)}, which {describe_value(value)} does not"
-        faults.append(InputFault(at, WRONG, message, "give a text in which that is found"))
+        faults.append(InputFault(at, WRONG, message, "give a value that matches the pattern"))
     return text, faults
 
 

@@ -82,8 +82,12 @@ ITEMS: Final = level_of(
     KeySpec("max", "The maximum value.", {"type": "number"}, spellings=("maximum",)),
     KeySpec("min_length", "The minimum length.", _CHARS, spellings=("minLength",)),
     KeySpec("max_length", "The maximum length.", _CHARS, spellings=("maxLength",)),
-    KeySpec("min_items", "The minimum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("minItems",)),
-    KeySpec("max_items", "The maximum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("maxItems",)),
+    KeySpec(
+        "min_items", "The minimum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("minItems",)
+    ),
+    KeySpec(
+        "max_items", "The maximum number of items.", schemas.count(limits.INPUT_ITEMS_MAX), spellings=("maxItems",)
+    ),
     KeySpec("items", "", {}),
 )
 INPUT_SPELLINGS: Final = spellings_of(ITEMS.declared)
@@ -101,7 +105,7 @@ def _bounds_schema(kind: InputType) -> Schema:
         is_kind["required"] = ["type"]
     absent = [spelling for key in sorted(others) for spelling in known.get(key, (key,))]
     needed = schemas.one_present(*known["options"]) if kind is InputType.ENUM else {}
-    return {"if": is_kind, "then": schemas.none_of(absent, f"means nothing for the type {kind}") | needed}
+    return {"if": is_kind, "then": schemas.none_of(absent, f"has no effect for the type {kind}") | needed}
 
 
 _ITEM: Final = schemas.mapping(ITEMS) | {"allOf": [_bounds_schema(kind) for kind in _SINGLE]}
@@ -175,13 +179,13 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str) -> In
             node.keys["required"],
             "no-effect",
             f"{label} is 'required', but its default makes it optional",
-            "take one of them out",
+            "remove one of them",
         )
     if is_secret:
         default = _default_of_secret(report, node.get("default"), label)
         if domain is not None and domain.type is not InputType.STRING:
             message = f"{label} is secret, so it must be a string"
-            report.error(node.entries["type"], "wrong-kind", message, "take out 'type'")
+            report.error(node.entries["type"], "wrong-kind", message, "remove 'type'")
     return Input(
         name=name,
         domain=domain or Domain(),
@@ -262,7 +266,7 @@ def _note_without_effect(report: DocumentReport, node: MapNode, key: str, type_:
         hint = (
             f"{article} {type_} has {', '.join(sorted(own))}" if own else f"{article} {type_} has nothing of the kind"
         )
-    report.error(node.keys[key], "no-effect", f"'{node.keys[key].text}' means nothing for {article} {type_}", hint)
+    report.error(node.keys[key], "no-effect", f"'{node.keys[key].text}' has no effect for {article} {type_}", hint)
 
 
 def _items(report: DocumentReport, node: Node | None, label: str) -> Domain:
@@ -289,7 +293,9 @@ def _counts(report: DocumentReport, node: MapNode, label: str, what: str, most: 
 
 
 def _note_crossed(report: DocumentReport, node: MapNode, label: str, low: str, high: str) -> None:
-    report.error(node.entries[low], "crossed", f"{label}.{low} is more than {label}.{high}", "no value could be right")
+    report.error(
+        node.entries[low], "crossed", f"{label}.{low} is more than {label}.{high}", "no value can satisfy both"
+    )
 
 
 def _bound(report: DocumentReport, node: Node | None, label: str, type_: InputType) -> Number | None:
@@ -322,14 +328,14 @@ def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) 
     label = f"{label}.{node.keys['options'].text}"
     options = list_field(report, item, label, "a list of values")
     if not options and isinstance(item, ListNode):
-        report.error(item, "empty", f"{label} is empty", "give it a value, or take it out")
+        report.error(item, "empty", f"{label} is empty", "give it a value, or remove it")
     if len(options) > limits.INPUT_OPTIONS_MAX:
         report.error(item, "too-many-options", f"{label} has more than {limits.INPUT_OPTIONS_MAX}", "use a pattern")
         return ()
     found: dict[object, Value] = {}
     for option in options:
         if not isinstance(option, ScalarNode) or is_null(option):
-            wrong_kind(report, option, f"an item of {label}", "a single value", "write one text, number or boolean")
+            wrong_kind(report, option, f"an item of {label}", "a single value", "write one string, number or boolean")
             continue
         value, faults = value_in(domain, value_of(option), f"an item of {label}")
         for fault in faults:
@@ -367,7 +373,7 @@ def _default_of_secret(report: DocumentReport, node: Node | None, label: str) ->
         return None
     found = stored_secret(text_values(node))
     if found is None:
-        message = f"{label} is secret, and everybody who sees the definition could read this default"
+        message = f"{label} is secret, and everybody who sees the pipeline could read this default"
         report.error(node, "secret-value", message, f"name a stored secret: {{{FROM_SECRET}: NAME}}")
     return found
 

@@ -62,4 +62,4 @@ def _refused(told: bytes | str) -> PatternError:
     if "too large" in reason:
         return PatternError("is too large once its repetitions are expanded", "use smaller repetitions")
     hint = "the syntax is that of RE2: https://github.com/google/re2/wiki/Syntax"
-    return PatternError(f"is no expression: {shortened(reason, 200)}", hint)
+    return PatternError(f"is not a valid regular expression: {shortened(reason, 200)}", hint)

@@ -40,26 +40,28 @@ def _home_of(name: str) -> str:
         return WHOLE_DEFINITION
     if not places or len(places) == 3:
         return next((key.home for key in keys if key.home), "")
-    called = {ROOTS: ["a definition"], TASKS: ["a group", "a task"], STEPS: ["a step"]}
-    *first, last = (word for place in places for word in called[place])
+    called = {ROOTS: "a pipeline", TASKS: "a task", STEPS: "a step"}
+    *first, last = (called[place] for place in places)
     return f"{', '.join(first)} or {last}" if first else last
 
 
-DEFINITION: Final = level_of("a definition", *_keys_at(Where.DEFINITION), has_work=True)
-GROUP: Final = level_of("a group", *_keys_at(Where.TASK), has_work=True)
+DEFINITION: Final = level_of("a pipeline file", *_keys_at(Where.DEFINITION), has_work=True)
+GROUP: Final = level_of("a task", *_keys_at(Where.TASK), has_work=True)
 STEP: Final = level_of("a step", *_keys_at(Where.STEP), has_work=True)
 #: A definition that consists of one step.
 LEAF: Final = level_of(
-    "a definition",
+    "a pipeline file",
     *_keys_at(Where.STEP, but=("from", "may_fail")),
     *_keys_at(Where.DEFINITION, but=TASKS_KEYS),
     *(key for key in GROUP.declared if key.name in {"artifacts", "reports", "approve"}),
-    KeySpec("on", "The events that trigger the pipeline, and the retries of its step.", events_schema(is_of_step_too=True)),
+    KeySpec(
+        "on", "The events that trigger the pipeline, and the retries of its step.", events_schema(is_of_step_too=True)
+    ),
     has_work=True,
 )
 #: A group that consists of one step.
 SHORT_GROUP: Final = level_of(
-    "a group",
+    "a task",
     *_keys_at(Where.STEP, but=("name", "async", "from")),
     *_keys_at(Where.TASK, but=("steps",)),
     has_work=True,

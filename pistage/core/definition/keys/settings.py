@@ -173,4 +173,4 @@ def _check_set_once(said: Mapping[str, Any], node: MapNode, report: DocumentRepo
     for first, second in combinations((key for key in ("env", "secrets", "id_tokens") if key in said), 2):
         for name in said[first].keys() & said[second].keys():
             message = f"the variable '{shortened(name)}' is both in '{first}' and in '{second}'"
-            report.error(node.entries[second], "set-twice", message, "take one of them out")
+            report.error(node.entries[second], "set-twice", message, "remove one of them")

@@ -69,13 +69,17 @@ PISTAGES: Final = Where.DEFINITION | Where.TASK | Where.STEP
 JSON: Final = Where.JSON_PIPELINE | Where.JSON_TASK | Where.JSON_STEP
 EVERYWHERE: Final = PISTAGES | JSON
 
-WHOLE_DEFINITION: Final = "the whole definition"
-_SCRIPT_STEP: Final = "a step of the dialect with 'run' and 'tasks', or a definition that is one"
+WHOLE_DEFINITION: Final = "the whole pipeline"
+_SCRIPT_STEP: Final = "a step of a file with 'run' or 'tasks'"
 _IMAGE: Final = text(r"^\s*[^\s/-]\S*\s*$")
 
 _OF_STRUCTURE: Final = (
     KeySpec(
-        "name", "The name of the pipeline.", name(), ROOTS, more="`dep` and `pistage run` use it to find a registered action."
+        "name",
+        "The name of the pipeline.",
+        name(),
+        ROOTS,
+        more="`dep` and `pistage run` use it to find a registered action.",
     ),
     KeySpec("name", "The name.", name(), STEPS | Where.JSON_TASK),
     KeySpec("description", "A description for readers.", {}, PISTAGES | Where.JSON_PIPELINE),
@@ -87,7 +91,12 @@ _OF_STRUCTURE: Final = (
     ),
     KeySpec("uses", "The older name of `tasks`. A file cannot have both.", map_of({}, least=1), Where.DEFINITION),
     KeySpec("steps", "The steps, in order.", list_of(refer("step"), least=1), Where.TASK),
-    KeySpec("needs", "Dependencies: tasks that must finish before this task starts.", any_of(text(), list_of(text())), Where.TASK),
+    KeySpec(
+        "needs",
+        "Dependencies: tasks that must finish before this task starts.",
+        any_of(text(), list_of(text())),
+        Where.TASK,
+    ),
     KeySpec(
         "when",
         "When to run: `success`, `failure`, `always`, or a condition such as `.branch == 'main'`.",
@@ -102,9 +111,7 @@ _OF_STRUCTURE: Final = (
         TASKS | STEPS,
         json_name="mayFail",
     ),
-    KeySpec(
-        "async", "Run in the background when this pipeline is called as an action.", boolean(), Where.DEFINITION
-    ),
+    KeySpec("async", "Run in the background when this pipeline is called as an action.", boolean(), Where.DEFINITION),
     KeySpec("async", "Run the step in the background.", boolean(), Where.STEP),
     KeySpec(
         "inputs",
@@ -168,14 +175,14 @@ _OF_TASKS: Final = (
         map_of(text(r"\.")),
         TASKS,
     ),
-    KeySpec("reports", "Test reports (`junit`) and coverage files (`coverage`).", mapping(REPORTS), TASKS),
+    KeySpec("reports", "Test reports and coverage files.", mapping(REPORTS), TASKS),
     KeySpec(
         "approve",
-        "Require a manual approval: `true`, or `{by, self, message, timeout, inputs}`.",
+        "Require a manual approval: `true`, or a mapping.",
         approve_schema(),
         TASKS,
         more="See [approvals](../guides/approvals.md).",
-        home="a group or a task",
+        home="a task",
     ),
 )
 
@@ -189,7 +196,11 @@ _OF_STEPS: Final = (
         more="Use it instead of `run`. It takes a list, or a string that is split into words.",
     ),
     KeySpec(
-        "entrypoint", "Overrides the image's entrypoint.", words(), Where.STEP, more="It has the same syntax as `command`."
+        "entrypoint",
+        "Overrides the image's entrypoint.",
+        words(),
+        Where.STEP,
+        more="It has the same syntax as `command`.",
     ),
     KeySpec(
         "script",
@@ -255,14 +266,20 @@ _OF_STEPS: Final = (
 
 _RETRY: Final = KeySpec(
     "retry",
-    "The number of retries, or `{limit, on, backoff, memory}`.",
+    "The number of retries, or a mapping.",
     refer("retry"),
     ROOTS | TASKS,
     read=lambda report, node, _: retry_field(report, node),
 )
 #: Their templates are rendered, and the nearest value wins.
 _SETTINGS: Final = (
-    KeySpec("resources", "The `cpus`, `memory` and `gpus` of the containers.", refer("resources"), EVERYWHERE, read=resources_field),
+    KeySpec(
+        "resources",
+        "The CPUs, memory and GPUs of the containers.",
+        refer("resources"),
+        EVERYWHERE,
+        read=resources_field,
+    ),
     KeySpec(
         "env",
         "Environment variables.",
@@ -428,11 +445,11 @@ _OF_REPOSITORIES: Final = (
     ),
     KeySpec(
         "checkout",
-        "Checkout options, `{depth, submodules, lfs}`, or `false` for no checkout.",
+        "Checkout options, or `false` for no checkout.",
         checkout_schema(),
         Where.DEFINITION | Where.TASK,
         more="See [checkout](../guides/checkout.md).",
-        home="a definition or a group",
+        home="a pipeline or a task",
         is_minor=True,
     ),
 )
@@ -458,7 +475,13 @@ _OF_RUNS: Final = (
         sets=(Plan, "queue"),
         is_minor=True,
     ),
-    KeySpec("concurrency", "The maximum number of concurrent runs, or `{group, limit, overflow}`.", refer("concurrency"), ROOTS, home=WHOLE_DEFINITION),
+    KeySpec(
+        "concurrency",
+        "The maximum number of concurrent runs, or a mapping.",
+        refer("concurrency"),
+        ROOTS,
+        home=WHOLE_DEFINITION,
+    ),
     KeySpec(
         "schedule",
         "When to start scheduled runs: a cron expression, a mapping, or a list of these.",
@@ -550,7 +573,13 @@ _OF_JSON: Final = (
         Where.JSON_STEP,
         spellings=("environment_string",),
     ),
-    KeySpec("onSuccess", "Whether the step runs if earlier steps succeeded.", boolean(), Where.JSON_STEP, spellings=("on_success",)),
+    KeySpec(
+        "onSuccess",
+        "Whether the step runs if earlier steps succeeded.",
+        boolean(),
+        Where.JSON_STEP,
+        spellings=("on_success",),
+    ),
     KeySpec(
         "onFailure",
         "Whether the step runs if an earlier step failed.",

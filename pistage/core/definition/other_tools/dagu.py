@@ -78,7 +78,7 @@ def _output(key: ForeignKey) -> Entries:
     name = shortened(key.text)
     hint = (
         f'write outputs: [{name}], and print into "$PISTAGE_OUTPUTS/{name}"; a group that needs this one gets it by'
-        f" env: {{{name}: '{{{{ .needs.GROUP.outputs.{name} }}}}'}}"
+        f" env: {{{name}: '{{{{ .needs.TASK.outputs.{name} }}}}'}}"
     )
     return key.is_called("outputs", hint)
 
@@ -90,10 +90,10 @@ def _retry(key: ForeignKey) -> Entries:
 
 
 _PRECONDITIONS: Final = gone(
-    "'when' compares parameters and outputs and runs nothing: let a group before it leave the value as an output"
+    "'when' compares parameters and outputs and runs nothing: let a task before it write the value as an output"
 )
-_TO_FILE: Final = gone("take it out, or let the script write the file; pistage logs has what steps print")
-_HANDLERS: Final = gone("write a group for each that needs all others, with when: failure, success or always")
+_TO_FILE: Final = gone("remove it, or let the script write the file; pistage logs has what steps print")
+_HANDLERS: Final = gone("write a task for each that needs all others, with when: failure, success or always")
 _BOTH: Final[Mapping[str, Rule]] = {"env": _env, "precondition": _PRECONDITIONS, "preconditions": _PRECONDITIONS}
 _TOP: Final[Mapping[str, Rule]] = {
     **_BOTH,
@@ -107,7 +107,7 @@ _STEP: Final[Mapping[str, Rule]] = {
     **_BOTH,
     "command": _command,
     "script": _script,
-    "depends": lambda key: key.is_called("needs", f"write needs: {listed(texts_of(key.value))} in its group"),
+    "depends": lambda key: key.is_called("needs", f"write needs: {listed(texts_of(key.value))} in its task"),
     "output": _output,
     "dir": lambda key: key.is_called("workdir", "write it with an absolute path in the container", key.value),
     "retryPolicy": _retry,

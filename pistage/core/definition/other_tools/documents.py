@@ -21,7 +21,7 @@ _FILES: Final = (
     (
         "a script",
         re.compile(r"\A#![^\n]*\b(?:(?:ba|da|a)?sh|python[\d.]*|node)\b"),
-        "run it with pistage script FILE, or write its commands as 'run' of a definition",
+        "run it with pistage script FILE, or write its commands as 'run' of a pipeline file",
     ),
     ("a script", re.compile(r"\A#!"), "run it in a step, whose 'image' has its interpreter"),
     (
@@ -32,8 +32,8 @@ _FILES: Final = (
     (
         "a crontab",
         re.compile(rf"(?m)^(?:{_CRON_LINE})"),
-        "give each script its time: pistage cron add backup backup.sh --cron '30 2 * * *'; or write a definition with"
-        " 'schedule'",
+        "give each script its time: pistage schedule add backup backup.sh --cron '30 2 * * *';"
+        " or write a pipeline file with 'schedule'",
     ),
     (
         "a Dockerfile",
@@ -168,15 +168,15 @@ _OF_COMPOSE: Final = frozenset({"services", "volumes", "networks", "version", "n
 
 
 def note_resource(root: MapNode, report: DocumentReport) -> bool:
-    """Report a resource of Kubernetes, such as a workflow of Argo, or a file of Compose; whether it is one."""
+    """Report a Kubernetes resource, such as a workflow of Argo, or a Compose file; whether it is one."""
     services = root.get("services")
     if isinstance(services, MapNode) and root.entries.keys() <= _OF_COMPOSE:
         hint = "a service runs beside steps, while they run: add 'run: …' with what is to be done"
-        report.error(root.keys["services"], "no-dialect", "this is a file of Compose, and no definition", hint)
+        report.error(root.keys["services"], "no-dialect", "this is a Compose file, not a pipeline file", hint)
         return True
     if not {"apiVersion", "kind"} <= root.entries.keys():
         return False
     kind = shortened(getattr(root.entries["kind"], "text", ""), 40)
     hint = "write tasks: {test: {image: …, needs: …, run: …}}, with a task for each template or task"
-    report.error(root.keys["kind"], "no-dialect", f"this is a resource of Kubernetes ({kind}), and no definition", hint)
+    report.error(root.keys["kind"], "no-dialect", f"this is a Kubernetes resource ({kind}), not a pipeline file", hint)
     return True

@@ -45,9 +45,9 @@ _OTHER_EVENTS: Final = {
     "release": "write tag: true",
     "create": "write tag: true",
     "merge_group": "write push: with the pattern of the merge queue's branches",
-    "workflow_dispatch": "take it out: pistage run starts the file in a working tree; its inputs stand in 'inputs'",
-    "workflow_call": "take it out: other files use this one by dep: ./FILE; its inputs stand in 'inputs'",
-    "workflow_run": "write both as groups of one file, with 'needs'",
+    "workflow_dispatch": "remove it: pistage run starts the file in a working tree; its inputs belong in 'inputs'",
+    "workflow_call": "remove it: other files use this one by dep: ./FILE; its inputs belong in 'inputs'",
+    "workflow_run": "write both as tasks of one file, with 'needs'",
 }
 _OF_STATES: Final = re.compile(r"\b(?:always|failure|cancelled)\(\)")
 _IMAGES: Final = {
@@ -111,8 +111,8 @@ def _filters(events: Mapping[str, Node], report: DocumentReport) -> dict[str, li
     if (pull := events.get("pull_request")) is not None:
         made["pull_request"] = _patterns(pull, "branches")
         if isinstance(pull, MapNode) and "types" in pull.keys:
-            hint = "take it out: a pull request runs when it is opened, and at each new commit"
-            report.error(pull.keys["types"], "unknown-key", "'types' means nothing here", hint)
+            hint = "remove it: a pull request runs when it is opened, and at each new commit"
+            report.error(pull.keys["types"], "unknown-key", "'types' is not supported here", hint)
     paths = [_patterns(node, "paths") for node in events.values()]
     if len({tuple(map(text_at, one)) for one in paths}) > 1:
         hint = "write one list that does for both, or a file for each"
@@ -142,7 +142,7 @@ def _check_skipped_needs(job: Node, jobs: Mapping[str, Node], report: DocumentRe
         condition = text_at(jobs.get(text_at(need)), "if")
         if condition not in {"", own} and hint_for_condition(condition) != hint_for_condition("always()"):
             name = shortened(text_at(need), 40)
-            hint = f"add the condition of '{name}' to 'when' of this group, and of all that come after it"
+            hint = f"add the condition of '{name}' to 'when' of this task, and of all that come after it"
             report.error(need, "no-condition", f"this job is skipped there if '{name}' is, and here it runs", hint)
 
 
@@ -177,7 +177,7 @@ def _action(key: ForeignKey) -> Entries:
     if name in _IMAGES:
         language, image = _IMAGES[name]
         version = as_template(text_at(given, f"{language}-version").removesuffix(".x")) or "VERSION"
-        hint = f"give the group or the next step an image that has it, image: {image}:{version}"
+        hint = f"give the task or the next step an image that has it, image: {image}:{version}"
         hint += ". A version such as 20.x is 20 in a tag" if is_template(version) else ""
     elif name == "actions/checkout" and not text_at(given, "repository"):
         hint = _instead_of_checkout(given)
@@ -185,10 +185,10 @@ def _action(key: ForeignKey) -> Entries:
         if when := re.search(r"(?<!!)\b(failure)\(\)|\balways\(\)|!\s*cancelled\(\)", text_at(key.owner, "if")):
             is_always = not when[1] or "success()" in when.string
             paths = f"{{paths: {paths}, when: {'always' if is_always else 'failure'}, missing: ignore}}"
-        hint = f"write it in the group: artifacts: {{{shortened(text_at(given, 'name')) or 'artifact'}: {paths}}}"
+        hint = f"write it in the task: artifacts: {{{shortened(text_at(given, 'name')) or 'artifact'}: {paths}}}"
     elif name == "actions/download-artifact" and text_at(given, "name"):
         source = f"GROUP.{shortened(text_at(given, 'name'))}"
-        hint = f"write it in the group, which needs the other: files: {{{text_at(given, 'path') or '.'}: {source}}}"
+        hint = f"write it in the task, which needs the other: files: {{{text_at(given, 'path') or '.'}: {source}}}"
     elif name == "actions/cache":
         hint = f"write it in the step that fills it: cache: {{paths: {paths}, key: KEY, files: [those of hashFiles]}}"
     message = f"'{shortened(key.text)}' is an action of GitHub"
@@ -202,7 +202,7 @@ def _instead_of_checkout(given: Node | None) -> str:
     depth = text_at(given, "fetch-depth")
     asked = [f"depth: {shortened(depth)}"] if depth not in {"", "1"} else []
     asked += [f"{name}: true" for name in ("submodules", "lfs") if text_at(given, name) not in {"", "false"}]
-    hint = f"{NO_CLONE}; write checkout: {{{', '.join(asked)}}} in the group" if asked else NO_CLONE
+    hint = f"{NO_CLONE}; write checkout: {{{', '.join(asked)}}} in the task" if asked else NO_CLONE
     return f"{hint}. They are in /workspace itself" if text_at(given, "path") else hint
 
 
@@ -217,7 +217,7 @@ def _condition(key: ForeignKey) -> Entries:
 
 def _runner(key: ForeignKey) -> Entries:
     labels = " ".join(texts_of(key.value))
-    hint = "take it out: 'image' says what it runs in, and has to have the tools; agent: gpu=true chooses a machine"
+    hint = "remove it: 'image' says what it runs in, and has to have the tools; agent: gpu=true chooses a machine"
     return key.changes(f"{hint}. Agents run on Linux" if re.search("windows|macos", labels, re.IGNORECASE) else hint)
 
 
@@ -225,7 +225,7 @@ def _strategy(key: ForeignKey) -> Entries:
     is_fast = text_at(key.value, "fail-fast").lower() != "false"
     most = text_at(key.value, "max-parallel")
     more = [*(["fail_fast: true"] if is_fast else []), *([f"max_parallel: {shortened(most)}"] if most else [])]
-    hint = f"write its matrix: {{…}} in the group{', with ' if more else ''}{' and '.join(more)}"
+    hint = f"write its matrix: {{…}} in the task{', with ' if more else ''}{' and '.join(more)}"
     matrix = node_at(key.value, "matrix")
     lists = matrix.without("include", "exclude").entries.values() if isinstance(matrix, MapNode) else ()
     if any(isinstance(item, MapNode) for one in lists for item in items_of(one)):
@@ -264,7 +264,7 @@ def _outputs(key: ForeignKey) -> Entries:
 def _container(key: ForeignKey) -> Entries:
     image = node_at(key.value, "image") or key.value
     hint = f"write image: {shortened(as_template(text_at(image)) or 'NAME', 200)}"
-    rest = "; 'env' and 'volumes' stand in the group" if isinstance(key.value, MapNode) else ""
+    rest = "; 'env' and 'volumes' belong in the task" if isinstance(key.value, MapNode) else ""
     return key.is_called("image", hint + rest, image)
 
 
@@ -275,12 +275,14 @@ def _timeout(key: ForeignKey) -> Entries:
 def _may_fail(key: ForeignKey) -> Entries:
     if isinstance(key.value, ScalarNode) and key.value.kind is ScalarKind.BOOLEAN:
         return key.is_called("may_fail", f"write may_fail: {key.text}")
-    return key.is_called("may_fail", "it is true or false; for one leg write may_fail: true in its item of 'include'")
+    return key.is_called(
+        "may_fail", "it is true or false; for one matrix job write may_fail: true in its item of 'include'"
+    )
 
 
 def _shell(key: ForeignKey) -> Entries:
     if key.text == "sh":
-        return key.changes("take it out: 'run' is a script for /bin/sh")
+        return key.changes("remove it: 'run' is a script for /bin/sh")
     language = shortened(key.text.partition(" ")[0])
     first = ", and set -eo pipefail in its first line" if language == "bash" else ""
     return key.changes(f"write the code as 'script', with language: {language}{first}; 'run' is a script for /bin/sh")
@@ -288,20 +290,20 @@ def _shell(key: ForeignKey) -> Entries:
 
 def _defaults(key: ForeignKey) -> Entries:
     ported(node_at(key.value, "run") or key.at, {"shell": _shell, "working-directory": workdir}, key.report)
-    return key.changes("take it out; write its 'workdir' in each step")
+    return key.changes("remove it; write its 'workdir' in each step")
 
 
 _WORKFLOW: Final[Mapping[str, Rule]] = {"on": _events, "jobs": _jobs, "defaults": _defaults}
 _OF_BOTH: Final[Mapping[str, Rule]] = {"if": _condition, "timeout-minutes": _timeout, "continue-on-error": _may_fail}
 _JOB: Final[Mapping[str, Rule]] = {
     **_OF_BOTH,
-    "name": called("description", "write description: …; a group is called by its key"),
+    "name": called("description", "write description: …; a task is called by its key"),
     "runs-on": _runner,
     "strategy": _strategy,
     "container": _container,
     "outputs": _outputs,
     "defaults": _defaults,
-    "environment": gone(f"take it out: its reviewers are approve: {{by: […]}}, and {FOR_ONE_BRANCH}"),
+    "environment": gone(f"remove it: its reviewers are approve: {{by: […]}}, and {FOR_ONE_BRANCH}"),
     "steps": _steps,
 }
 _STEP: Final[Mapping[str, Rule]] = {

@@ -59,7 +59,7 @@ _EVENTS: Final = {"merge_request_event": _IS_MERGE, "push": _IS_PUSH, "schedule"
 _OF_CLONE: Final = {
     "GIT_DEPTH": "checkout: {depth: VALUE}",
     "GIT_SUBMODULE_STRATEGY": "checkout: {submodules: true}",
-    "GIT_STRATEGY": "checkout: false for none; else take it out",
+    "GIT_STRATEGY": "checkout: false for none; else remove it",
 }
 _SOURCES: Final = frozenset({"api", "chat", "external", "pipelines", "triggers", "web"})
 
@@ -72,12 +72,12 @@ def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
     first = root.keys[next(iter(jobs or found.entries))]
     has_merges = any("merge_request" in text_at(one).lower() for one in below(root))
     ask_for_events(first, f"push: true, tag: true{', pull_request: true' if has_merges else ''}", report)
-    message = f"'{shortened(first.text, 40)}' has no effect in a definition: jobs go under 'tasks'"
+    message = f"'{shortened(first.text, 40)}' has no effect in a pipeline file: jobs go under 'tasks'"
     report.error(first, "no-dialect", message, "write tasks: {test: {steps: […]}}, with a task for each job")
     hidden = [name for name in root.entries if name.startswith(".")]
     for name in hidden:
-        hint = f"call it 'x-{shortened(name[1:])}', above the groups that use it"
-        report.warn(root.keys[name], "unknown-key", f"the key '{shortened(name)}' means nothing here", hint)
+        hint = f"call it 'x-{shortened(name[1:])}', above the tasks that use it"
+        report.warn(root.keys[name], "unknown-key", f"the key '{shortened(name)}' is not supported here", hint)
         ported(root.entries[name], _JOB, report)
     stages = _Stages(root, jobs)
     groups = {name: stages.group(root.keys[name], job, report) for name, job in jobs.items()}
@@ -120,7 +120,7 @@ class _Stages:
         if "needs" not in job.entries and earlier:
             last = max(self._stages[name] for name in earlier)
             needs = [name for name in earlier if self._stages[name] == last or name in files]
-            message = f"'{shortened(at.text, 40)}' waits for earlier stages, and here groups start at once"
+            message = f"'{shortened(at.text, 40)}' waits for earlier stages, and here tasks start at once"
             report.error(at, "no-needs", message, f"write needs: {listed(needs[:_NAMED_MAX])}")
             job = with_entries(job, {"needs": text_node(at, needs[0])})
         return ported_step(job, _JOB, report)
@@ -159,11 +159,11 @@ def _artifacts(key: ForeignKey) -> Entries:
         hints.append(f"write artifacts: {{files: {{{', '.join(parts)}}}}}")
         hints += ["'expire_in' is for example keep: 7d"] if node_at(key.value, "expire_in") else []
     if junit := texts_of(node_at(key.value, "reports", "junit")):
-        hints.append(f"write reports: {{junit: {listed(junit)}}} in the group")
+        hints.append(f"write reports: {{junit: {listed(junit)}}} in the task")
     if coverage := text_at(key.value, "reports", "coverage_report", "path"):
-        hints.append(f"write reports: {{coverage: {listed([coverage])}}} in the group")
+        hints.append(f"write reports: {{coverage: {listed([coverage])}}} in the task")
     if node_at(key.value, "reports", "dotenv"):
-        hints.append("the values of 'dotenv' are 'outputs' of the group")
+        hints.append("the values of 'dotenv' are 'outputs' of the task")
     key.changes("; ".join(hints) or "write for example artifacts: {site: public/}", "has another form here")
     kept = node_at(key.value, "paths")
     return {} if kept is None else {"artifacts": map_node(key.value, {"files": kept})}
@@ -185,9 +185,9 @@ def _services(key: ForeignKey) -> Entries:
     for one in items_of(key.value):
         image = text_at(one) or text_at(one, "name")
         host = text_at(one, "alias").partition(",")[0] or image.partition(":")[0].replace("/", "-")
-        hint = f"write services: {{{host}: {{image: '{image}'}}}}; the variables that it reads stand in its own 'env'"
+        hint = f"write services: {{{host}: {{image: '{image}'}}}}; the variables that it reads belong in its own 'env'"
         if "dind" in image:
-            hint = "take it out: a step has no engine, and dep: Build and Push Image needs none"
+            hint = "remove it: a step has no engine, and dep: Build and Push Image needs none"
         key.report.error(one, "wrong-kind", "a service has a name here, by which steps reach it", shortened(hint, 300))
     return {}
 
@@ -287,7 +287,7 @@ def _comparison(text: str) -> str | None:
 
 def _default(key: ForeignKey) -> Entries:
     ported(key.value, _JOB, key.report)
-    return key.changes("write its keys in each group that has none of its own")
+    return key.changes("write its keys in each task that has none of its own")
 
 
 def _retry(key: ForeignKey) -> Entries:
@@ -301,7 +301,7 @@ def _may_fail(key: ForeignKey) -> Entries:
     return key.is_called("may_fail", hint)
 
 
-_ORDER: Final = gone("take it out: 'needs' of each group says what it waits for")
+_ORDER: Final = gone("remove it: 'needs' of each task says what it waits for")
 _SHARED: Final[Mapping[str, Rule]] = {
     "image": _image,
     "services": _services,
@@ -324,7 +324,7 @@ _JOB: Final[Mapping[str, Rule]] = {
     "stage": _ORDER,
     "type": _ORDER,
     "needs": _needs,
-    "dependencies": gone("take it out: 'files' says which artifacts a group begins with"),
+    "dependencies": gone("remove it: 'files' says which artifacts a task begins with"),
     "artifacts": _artifacts,
     "parallel": _parallel,
     "when": _when,
@@ -334,10 +334,10 @@ _JOB: Final[Mapping[str, Rule]] = {
     "retry": _retry,
     "allow_failure": _may_fail,
     "extends": gone("give that an anchor and write <<: *NAME, or copy its keys; inner mappings are not merged"),
-    "environment": gone(f"take it out: approve: true waits for a person, and {FOR_ONE_BRANCH}"),
-    "coverage": gone("take it out: reports: {coverage: FILE} reads a report"),
-    "release": gone("write a step that makes the release by the API of the forge"),
+    "environment": gone(f"remove it: approve: true waits for a person, and {FOR_ONE_BRANCH}"),
+    "coverage": gone("remove it: reports: {coverage: FILE} reads a report"),
+    "release": gone("write a step that makes the release by the Git provider's API"),
     "trigger": gone("port that pipeline to a file in .pistage/, and write dep: ./FILE"),
-    "tags": gone("take it out, or choose a machine by its labels: agent: gpu=true"),
+    "tags": gone("remove it, or choose a machine by its labels: agent: gpu=true"),
     "secrets": gone("write secrets: {VARIABLE: name}, and keep it by pistage secret set"),
 }

@@ -31,7 +31,7 @@ def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
     """The definition that a document of the tool is after the changes that are reported."""
     if tool is OtherTool.DAGU and root.get("retry") is None:  # the others get an `on`, which has no retries
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
-        report.warn(at, "no-retry", "a task that fails is tried once more here", "write retry: 0 in the definition")
+        report.warn(at, "no-retry", "a task that fails is tried once more here", "write retry: 0 in the pipeline")
     check_texts(root, report, tool)
     draft = _with_texts_of_here(_PORTS.get(tool, _ported_work)(root, report))
     assert isinstance(draft, MapNode), "a mapping stays one"

@@ -35,7 +35,7 @@ class ForeignKey(Frozen, kw_only=False):
         self.report.error(self.at, _CODE, f"'{shortened(self.at.text)}' is called '{name}' here", hint)
         return {} if value is None else {name: value}
 
-    def changes(self, hint: str, why: str = "means nothing here") -> Entries:
+    def changes(self, hint: str, why: str = "is not supported here") -> Entries:
         """Say that the key cannot stay as it is."""
         self.report.error(self.at, _CODE, f"'{shortened(self.at.text)}' {why}", hint)
         return {}
@@ -69,7 +69,7 @@ def ported(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Nod
     for name, value in node.entries.items():
         at = node.keys[name]
         if name in rules and is_null(value):
-            ForeignKey(at, value, node, report).changes("take it out")
+            ForeignKey(at, value, node, report).changes("remove it")
         else:
             entries = rules[name](ForeignKey(at, value, node, report)) if name in rules else {name: value}
             made.entries.update(entries)

@@ -68,8 +68,8 @@ _SIGNS: Final = (
     (
         r"::(?:set-output|set-env|add-path|add-mask)\b",
         "a command of GitHub Actions",
-        "a value for another group is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV; a secret"
-        " stands in 'secrets'",
+        "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV; a secret"
+        " belongs in 'secrets'",
     ),
 )
 _ESCAPED: Final = re.compile(r"\$\$(?:\{\w+\}|[A-Z][A-Z0-9_]+\b|\()")
@@ -162,10 +162,10 @@ def _assigned_in(text: str) -> set[str]:
 def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     for written, source in {found[0]: found[1].strip() for found in EXPRESSION.finditer(text)}.items():
         here = translated(source)
-        message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the text"
+        message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the string"
         secret = re.fullmatch(r"secrets\.([\w-]+)", source) if written == text else None
         if place.use is _Use.NAME:
-            yield message, "write a plain name: names have no templates, and that of a leg has its values"
+            yield message, "write a plain name: names have no templates, and that of a matrix job has its values"
         elif secret and place.section in {"env", "settings"}:
             yield message, _for_secret(place, secret[1])
         elif here.text is not None:
@@ -173,7 +173,7 @@ def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         elif here.notes or place.tool is not None:
             yield message, "; ".join(here.notes) or "write it anew as a template, {{ … }}, or let the script make it"
         elif place.section != "script":  # there braces belong to the script's own language
-            yield message, "take the '$' out; if it is meant, write {{ '$' }} for it"
+            yield message, "remove the '$'; if it is meant, write {{ '$' }} for it"
         elif re.fullmatch(r"\.?\w+", source):
             yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
 
@@ -204,7 +204,7 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         is_of_plugin = place.tool is None and place.is_plugin and name.startswith(("CI", "DRONE"))
         is_set = not is_literal and (name in place.variables or name in assigned or is_of_plugin)
         if not is_set and (hint := hint_for_variable(name, is_literal=is_literal)):
-            effect = "stays in the text" if is_literal else "is not set"
+            effect = "stays in the string" if is_literal else "is not set"
             yield f"${name} is a variable of other tools, and {effect} here", hint
 
 
@@ -222,13 +222,13 @@ def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
             hint = f"write the value out, or make it a parameter: {{{{ .{name} }}}}; or let the script put it together"
             hint = f"write {{{{ .matrix.{name} }}}}" if name in place.matrix else hint
             meant = ". If it is meant so, write {{ '$' }} for its '$'" if place.tool is None else ""
-            yield f"'{shortened(written, 40)}' stays in the text: no shell reads '{place.section}'", hint + meant
+            yield f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'", hint + meant
 
 
 def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     for look, what, hint in _SIGNS:
         if found := re.search(look, text):
-            yield f"'{shortened(found[0])}' is {what}, and means nothing here", hint
+            yield f"'{shortened(found[0])}' is {what}, and is not supported here", hint
     if place.tool is OtherTool.WOODPECKER and (found := _ESCAPED.search(text)):
         yield f"'{found[0]}' keeps both '$' here", "write one '$' for each two"
     if place.tool is OtherTool.DAGU and place.use is _Use.LITERAL and "`" in text:

@@ -57,15 +57,15 @@ _OF_RUN: Final = (
 _OTHERS: Final = (
     (
         "GITHUB_OUTPUT",
-        "declare it in 'outputs' of the group, and write echo 1.2 >\"$PISTAGE_OUTPUTS/version\"; for a later step of"
+        "declare it in 'outputs' of the task, and write echo 1.2 >\"$PISTAGE_OUTPUTS/version\"; for a later step of"
         ' the same group write echo 1.2 >"$PISTAGE_ENV/VERSION"',
     ),
     ("GITHUB_ENV", 'write a file for each variable: echo 1.2 >"$PISTAGE_ENV/VERSION"'),
     ("GITHUB_PATH", 'write echo "/the/directory:$PATH" >"$PISTAGE_ENV/PATH"'),
-    ("GITHUB_STEP_SUMMARY", "print it, or keep it as one of the 'artifacts' of the group"),
+    ("GITHUB_STEP_SUMMARY", "print it, or keep it as one of the 'artifacts' of the task"),
     (
         "CI_JOB_TOKEN CI_BUILD_TOKEN CI_REGISTRY_PASSWORD CI_DEPLOY_PASSWORD CI_NETRC_PASSWORD",
-        "there is no token of the forge: keep one by pistage secret set, and name it in 'secrets'",
+        "there is no token for the Git provider: store one with pistage secret set, and name it in 'secrets'",
     ),
 )
 _ANY: Final = re.compile(

@@ -80,7 +80,7 @@ def _environment(key: ForeignKey) -> Entries:
     secret = {name: kept for name, one in key.value.entries.items() if (kept := text_at(one, "from_secret"))}
     for name, kept in secret.items():
         hint = f"write secrets: {{{shortened(name)}: {shortened(kept)}}}, and keep it by pistage secret set"
-        key.report.error(key.value.keys[name], "secret-value", "a secret stands in 'secrets' here", hint)
+        key.report.error(key.value.keys[name], "secret-value", "a secret belongs in 'secrets' here", hint)
     return key.is_called("env", "write env: {NAME: value}", key.value.without(*secret))
 
 
@@ -130,11 +130,11 @@ def _matrix(key: ForeignKey) -> Entries:
     names = dict.fromkeys(name for row in rows if isinstance(row, MapNode) for name in row.entries)
     env = ", ".join(f"{name}: '{{{{ .matrix.{name} }}}}'" for name in names)
     hint = f"move it there, with env: {{{env}}}; outside of scripts write {{{{ .matrix.NAME }}}} for ${{NAME}}"
-    return key.changes(hint, "belongs to a group here")
+    return key.changes(hint, "belongs to a task here")
 
 
 def _services(key: ForeignKey) -> Entries:
-    rules = {"environment": _environment, "commands": gone("write command: [sh, -c, …]"), "when": gone("take it out")}
+    rules = {"environment": _environment, "commands": gone("write command: [sh, -c, …]"), "when": gone("remove it")}
     if isinstance(key.value, MapNode):
         named = {name: ported(one, rules, key.report) for name, one in key.value.entries.items()}
         return {"services": with_entries(key.value, named)}
@@ -142,13 +142,11 @@ def _services(key: ForeignKey) -> Entries:
 
 
 def _order(key: ForeignKey) -> Entries:
-    hint = (
-        f"take it out, and put the step below {listed(texts_of(key.value))}: groups, which have 'needs', share no files"
-    )
-    return key.changes(hint, "is not needed: the steps of a group run in order")
+    hint = f"remove it, and put the step below {listed(texts_of(key.value))}: tasks, which have 'needs', share no files"
+    return key.changes(hint, "is not needed: the steps of a task run in order")
 
 
-_TAKE_OUT: Final = gone("take it out")
+_TAKE_OUT: Final = gone("remove it")
 _TOP: Final[Mapping[str, Rule]] = {
     "steps": _steps,
     "pipeline": _steps,
@@ -160,10 +158,10 @@ _TOP: Final[Mapping[str, Rule]] = {
     "variables": lambda key: key.is_called("x-variables", "keys that begin with x- are notes, and may have anchors"),
     "clone": gone("write for example checkout: {depth: 0, submodules: true, lfs: true}"),
     "skip_clone": _TAKE_OUT,
-    "workspace": gone("take it out: the steps of a task share the checkout in /workspace"),
+    "workspace": gone("remove it: the steps of a task share the checkout in /workspace"),
     "volumes": gone("write volumes: ['name:/path'] in the steps that mount it"),
-    "depends_on": gone("make both files groups of one, with 'needs'"),
-    "labels": gone("take it out, or choose a machine by its labels: agent: gpu=true"),
+    "depends_on": gone("make both files tasks of one, with 'needs'"),
+    "labels": gone("remove it, or choose a machine by its labels: agent: gpu=true"),
 }
 _STEP: Final[Mapping[str, Rule]] = {
     "commands": lambda key: key.is_called("run", "write 'run', with all lines in one list", lines_of(key.value)),
@@ -171,7 +169,7 @@ _STEP: Final[Mapping[str, Rule]] = {
     "secrets": _secrets,
     "when": _when,
     "depends_on": _order,
-    "group": gone("take it out: the steps of a group run in order"),
+    "group": gone("remove it: the steps of a task run in order"),
     "directory": workdir,
     "failure": lambda key: key.is_called("may_fail", f"write may_fail: {str(key.text == 'ignore').lower()}"),
     "detach": gone("write it as one of 'services', which are reached by their names and end with the task"),

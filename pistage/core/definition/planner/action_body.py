@@ -31,8 +31,8 @@ def _parallel(definition: Definition, groups: Mapping[str, Block]) -> Block:
             definition.report.error(
                 group.when,
                 "nested-when",
-                f"in an action used by 'dep', groups with 'needs' run on success only, not on {group.when.text}",
-                "put 'when' on steps, or the group into the pipeline itself",
+                f"in an action used by 'dep', tasks with 'needs' run on success only, not on {group.when.text}",
+                "put 'when' on steps, or the task into the pipeline itself",
             )
     parallels = [
         ParallelBlock(name=definition.name, children=tuple(groups[name] for name in layer)) for layer in layers

@@ -129,7 +129,7 @@ def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentRe
         said = {name: value for name, value in with_.entries.items() if not is_null(value)}
         values = {name: with_stored_secrets(value_of(value)) for name, value in said.items()}
         given = Scope({name: ScopedParameter(value, "with of the schedule") for name, value in values.items()})
-        _refuse_plain_secrets(inputs, given, tell, ", and everybody who sees the definition could read the value here")
+        _refuse_plain_secrets(inputs, given, tell, ", and everybody who sees the pipeline could read the value here")
         known = {name: value for name, value in values.items() if not isinstance(value, SecretText)}
         _valid_values(inputs, known, {*inputs.entries, *values}, renderer.fuel, tell)
 
@@ -189,7 +189,7 @@ def _valid_values(
         fuel.burn(FUEL_PER_CHAR * min(_chars_to_match(inputs, known), limits.INPUTS_BYTES_MAX))
     except TemplateError:
         message = "matching these values against the patterns of inputs would take too long"
-        tell(InputFault((), "inputs-too-large", message, "give shorter texts, or fewer"))
+        tell(InputFault((), "inputs-too-large", message, "give shorter strings, or fewer"))
         coming, known = coming | known.keys(), {}
     checked = check_inputs(inputs, known, pending=coming, whose=whose)
     for fault in checked.faults:

@@ -15,7 +15,7 @@ def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, a
     count = sum(task.approval is not None for task in plan.tasks)
     if count > limits.APPROVALS_OF_RUN_MAX:
         message = f"{count} tasks wait for an approval; at most {limits.APPROVALS_OF_RUN_MAX} of a run do"
-        report.error(at, "plan-too-large", message, "make them the legs of a matrix, which has one for all")
+        report.error(at, "plan-too-large", message, "make them the jobs of a matrix, which has one for all")
     if not are_known and (count or any(one.on_approval for one in plan.notify)):
         report.error(at, "not-yet", "not every master knows approvals yet", "upgrade the others first")
 

@@ -246,7 +246,10 @@ class Expander(Mutable, kw_only=False):
         if image is not None:
             if step.node.get("from") is not None:
                 report.error(
-                    step.node.keys["from"], "bad-from", "'from' has no effect on a step with an image", "take one out"
+                    step.node.keys["from"],
+                    "bad-from",
+                    "'from' has no effect on a step with an image",
+                    "remove one of them",
                 )
             return spot.task.new_context(image, settings)
         if spot.previous is not None:
@@ -419,7 +422,7 @@ class Expander(Mutable, kw_only=False):
 
     def _refuse_from(self, step: StepSource, report: DocumentReport) -> None:
         message = "'from' on the first step: there is no step before it"
-        report.error(step.node.keys["from"], "bad-from", message, "take it out")
+        report.error(step.node.keys["from"], "bad-from", message, "remove it")
 
 
 def matrix_of(
@@ -436,7 +439,7 @@ def _workspace_of(
 ) -> Workspace | None:
     if task.checkout is not None and asked is Workspace.OWN:
         message = "a checkout needs one workspace for all containers of the task, not 'workspace: own'"
-        report.error(group.node, "own-workspace", message, "take 'workspace: own' out, or write 'checkout: false'")
+        report.error(group.node, "own-workspace", message, "remove 'workspace: own', or write 'checkout: false'")
     # A plugin works on the files that the steps before it have left.
     has_files = task.checkout is not None or any(step.node.get("settings") is not None for step in group.steps)
     kept = {"artifacts": group.artifacts, "files": group.files, "reports": group.reports}

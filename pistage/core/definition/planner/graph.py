@@ -15,7 +15,7 @@ Needs = Mapping[str, tuple[str, ...]]
 
 def needs_of(groups: Iterable[GroupSource], report: DocumentReport) -> Needs:
     """The groups that each group needs. Unknown names and cycles are reported and left out."""
-    return checked_needs({group.name: group.needs for group in groups}, report, "group")
+    return checked_needs({group.name: group.needs for group in groups}, report, "task")
 
 
 def checked_needs(asked: Mapping[str, Sequence[ScalarNode]], report: DocumentReport, what: str) -> Needs:
@@ -27,15 +27,20 @@ def checked_needs(asked: Mapping[str, Sequence[ScalarNode]], report: DocumentRep
             if node.text in asked:
                 known.append(node.text)
             else:
-                names = ", ".join(shortened(other, 40) for other in list(asked)[:20] if other != name) or "no others"
-                report.error(node, "unknown-need", f"there is no {what} '{shortened(node.text)}'", f"there are {names}")
+                names = ", ".join(shortened(other, 40) for other in list(asked)[:20] if other != name) or "none"
+                report.error(
+                    node,
+                    "unknown-need",
+                    f"there is no {what} '{shortened(node.text)}'",
+                    f"the other {what}s are: {names}",
+                )
         needs[name] = tuple(dict.fromkeys(known))
     circle = _circle(needs)
     if not circle:
         return needs
     at = next(node for node in asked[circle[0]] if node.text == circle[1])
     chain = " -> ".join(shortened(name, 40) for name in circle)
-    report.error(at, "needs-cycle", f"{what}s need each other in a circle: {chain}", "break the circle")
+    report.error(at, "needs-cycle", f"{what}s have a circular dependency: {chain}", "remove one of the dependencies")
     return dict.fromkeys(needs, ())
 
 

@@ -23,7 +23,7 @@ def check_image_is_used(group: GroupSource, task: Task, image: str | None, repor
     for source, step in zip(group.steps, task.body.children, strict=True):
         if isinstance(step, Step) and source.dep is None and step.context in of_action and not source.node.get("from"):
             message = (
-                f"this step goes on in the image of the action before it, {shortened(images[step.context])}:"
+                f"this step runs in the image of the action before it, {shortened(images[step.context])}:"
                 f" {shortened(image)} is only for a first step that has none"
             )
             hint = f"give it 'image: {shortened(image)}', and write 'workspace: shared' so that it has the same files"
@@ -31,7 +31,7 @@ def check_image_is_used(group: GroupSource, task: Task, image: str | None, repor
             return
     if group.image is not None and image not in images.values():
         message = "no step runs in this image: it is only for a first step that has none, and the action has its own"
-        report.warn(group.image, "unused-image", message, "take it out, or write it beside 'dep' to replace that")
+        report.warn(group.image, "unused-image", message, "remove it, or write it beside 'dep' to replace that")
 
 
 def check_clone_is_seen(group: GroupSource, task: Task, report: DocumentReport) -> None:
@@ -46,7 +46,7 @@ def check_clone_is_seen(group: GroupSource, task: Task, report: DocumentReport) 
             own = {step.context for step in _steps_in(node)}
             if not any(contexts[one].mounts for one in own) and own.isdisjoint(one.context for one in _steps_in(after)):
                 message = "this step starts a container of its own, without the files that were cloned before it"
-                report.warn(source.node, "own-workspace", message, "write 'workspace: shared' in the group")
+                report.warn(source.node, "own-workspace", message, "write 'workspace: shared' in the task")
 
 
 def _steps_in(node: Node) -> Iterable[Step]:

@@ -33,11 +33,11 @@ def check_legs(
         at, name = places.get(task.name, SourcePosition()), shortened(task.name, 40)
         count = legs_of(matrix, late)[1]
         if count > limits.LEGS_MAX:
-            message = f"the matrix of '{name}' has {count} legs; at most {limits.LEGS_MAX} are made"
-            report.slip(at, "matrix-too-large", message, "let each leg do several of them", effect="")
+            message = f"the matrix of '{name}' has {count} jobs; at most {limits.LEGS_MAX} are made"
+            report.slip(at, "matrix-too-large", message, "let each matrix job do several of them", effect="")
         elif _runs_in_any_case(task) and (total := total + count) > limits.RUN_TASKS_MAX:
-            message = f"with the {count} legs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
-            report.slip(at, "matrix-too-large", message, "take the work apart into several runs", effect="")
+            message = f"with the {count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
+            report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
             return
         elif tries_values and work <= 2 * limits.RUN_TASKS_MAX:
             _try_values(task, at, report)
@@ -71,4 +71,4 @@ def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
         resolved(task, ())
     except ResolutionError as error:
         message = f"'{shortened(task.name, 40)}' would fail before it starts: {error}"
-        report.warn(at, "late-value", message, "give each leg such a value, or skip the step by a condition")
+        report.warn(at, "late-value", message, "give each matrix job such a value, or skip the step by a condition")

@@ -26,6 +26,6 @@ def check_late_agents(
             hint = "the first task binds all of them to its agent: give each the same 'agent'"
             report.error(at, "late-value", message, hint)
         elif any(path[0] == MATRIX for one in own for path in paths_read_by(one.text)):
-            message = f"the legs of '{name}' share volumes or networks, and choose different agents"
-            hint = "the first leg binds all of them to its agent: take '.matrix' out of 'agent'"
+            message = f"the matrix jobs of '{name}' share volumes or networks, and choose different agents"
+            hint = "the first matrix job binds all of them to its agent: remove '.matrix' from 'agent'"
             report.error(at, "late-value", message, hint)

@@ -28,21 +28,21 @@ def check_nested_group(
     name = shortened(action, 40)
     if own.workspace is Workspace.SHARED and far.workspace is not Workspace.SHARED:
         message = f"the containers of the action '{name}' share their files, and those of this task do not"
-        report.error(at, "own-workspace", message, "write 'workspace: shared' in the group or the definition")
+        report.error(at, "own-workspace", message, "write 'workspace: shared' in the task or the pipeline")
     for output in group.outputs:
         if output.name not in task.outputs:
-            message = f"the action '{name}' leaves the output '{output.name}', which this group does not declare"
-            report.error(at, "undeclared-output", message, f"add {output.name} to the group's 'outputs'")
+            message = f"the action '{name}' produces the output '{output.name}', which this task does not declare"
+            report.error(at, "undeclared-output", message, f"add {output.name} to the task's 'outputs'")
     for artifact in sorted(names_of_artifacts(group.artifacts) - task.artifacts):
-        message = f"the action '{name}' leaves the artifact '{artifact}', which this group does not declare"
-        report.error(at, "undeclared-artifact", message, "add it to the group's 'artifacts'")
+        message = f"the action '{name}' produces the artifact '{artifact}', which this task does not declare"
+        report.error(at, "undeclared-artifact", message, "add it to the task's 'artifacts'")
     if group.reports is not None and not task.has_reports:
-        message = f"the action '{name}' has 'reports', and this group has none"
-        report.error(at, "undeclared-reports", message, "write them in the group that uses it")
+        message = f"the action '{name}' has 'reports', and this task has none"
+        report.error(at, "undeclared-reports", message, "write them in the task that uses it")
     if group.files is not None:
-        message = f"the action '{name}' has 'files' from one of its groups to another, so it cannot be a part of a task"
-        report.error(at, "nested-files", message, "write its groups into the definition")
+        message = f"the action '{name}' has 'files' from one of its tasks to another, so it cannot be a part of a task"
+        report.error(at, "nested-files", message, "write its tasks into the pipeline")
     if group.matrix is not None:
         message = f"the action '{name}' has a matrix, so it cannot be a part of a task"
-        hint = "give it a group of its own without a 'matrix', if it has a single group itself"
+        hint = "give it a task of its own without a 'matrix', if it has a single task itself"
         report.error(at, "nested-matrix", message, hint)

@@ -22,7 +22,7 @@ def check_indentation(definition: Definition) -> None:
     for label, holder in holders:
         for key in ("needs", "when"):
             if isinstance(holder, MapNode) and _is_own_key(key, holder.get(key), names, is_variable=label == "env"):
-                message = f"'{key}' stands inside of '{label}', where it holds nothing back"
+                message = f"'{key}' is inside '{label}', where it has no effect"
                 hint = f"indent it as far as '{label}'"
                 definition.report.slip(holder.keys[key], "too-deep", message, hint, effect="")
 
@@ -45,5 +45,5 @@ def check_that_they_wait(definition: Definition, tasks: Sequence[Task]) -> None:
         when = when_of.get(group.name)
         if group.when is not None and (when is When.FAILURE or (when is When.ALWAYS and group.name not in needed)):
             effect = "never runs" if when is When.FAILURE else "runs at once, beside the others"
-            message = f"'{group.name}' has 'when: {when}' and needs no other group, so it {effect}"
+            message = f"'{group.name}' has 'when: {when}' and needs no other task, so it {effect}"
             definition.report.warn(group.when, "no-effect", message, "name those that it waits for in 'needs'")

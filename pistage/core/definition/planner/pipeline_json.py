@@ -314,7 +314,7 @@ def _environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
         if text is None:
             continue
         if not equals:
-            wrong_kind(report, item, "an item of environmentString", "NAME=value", "put a '=' behind the name")
+            wrong_kind(report, item, "an item of environmentString", "NAME=value", "put a '=' after the name")
         elif is_variable(report, item, name):
             found[name] = value
     return found | environment_field(report, node.get("environment"), "environment")
@@ -331,7 +331,9 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
     for key, item in mapping.entries.items():
         name = key.replace("_", "").lower()
         if name not in known:
-            report.warn(mapping, "unknown-key", "a key of authConfig means nothing", f"known are {', '.join(known)}")
+            report.warn(
+                mapping, "unknown-key", "a key of authConfig is not recognized", f"known are {', '.join(known)}"
+            )
         elif isinstance(item, ScalarNode):
             known[name] = "" if mapping.get(key) is None else item.text
         else:

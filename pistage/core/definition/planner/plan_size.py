@@ -41,7 +41,7 @@ class Counter(Mutable, kw_only=False):
                 message = f"with this step the plan goes through more than {NODES_MAX} keys and values of actions"
             else:
                 continue
-            definition.report.error(step.node, "plan-too-large", message, "take the work apart into several runs")
+            definition.report.error(step.node, "plan-too-large", message, "split the work into several runs")
             raise StopError
 
     def _step(self, dep: ScalarNode | None, definition: Definition, chain: tuple[str, ...]) -> Count:

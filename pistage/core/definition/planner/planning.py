@@ -297,7 +297,7 @@ class _Planner:
         self.library.is_of_repository = True
         self.renderer.git = git_parameter(commit.git if commit is not None and is_strict else None)
         if root.get("after") is not None:
-            hint = "write both as groups of one file, with 'needs'; or register a definition by pistage submit"
+            hint = "write both as tasks of one file, with 'needs'; or submit a file outside .pistage/ with pistage run"
             report.error(root.keys["after"], "after-in-repository", "a repository's file cannot have 'after'", hint)
         if self.dialect == "pipeline":
             message = "a repository's file cannot be pipeline JSON"
@@ -358,9 +358,7 @@ class _Planner:
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
         fields = _plan_fields(root, report, dialect)
         if len(parts.tasks) > limits.PLAN_TASKS_MAX:
-            report.error(
-                root, "plan-too-large", f"the plan has more than {limits.PLAN_TASKS_MAX} tasks", "take it apart"
-            )
+            report.error(root, "plan-too-large", f"the plan has more than {limits.PLAN_TASKS_MAX} tasks", "split it up")
         tasks = with_needs_past_skipped(self._skip_before_start(parts, start, at, report))
         if self.lint_report.errors or self.dialect is None:
             return None
@@ -382,7 +380,7 @@ class _Planner:
         check_approvals(plan, report, root, are_known=self.knows_approvals)
         if len(to_json(Plan, plan).encode()) > limits.PLAN_BYTES_MAX:
             report.error(
-                root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "take it apart"
+                root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "split it up"
             )
         return plan
 

@@ -91,7 +91,7 @@ class Budget(Mutable, kw_only=False):
             raise StopError
 
 
-_SPLIT = "take the work apart into several runs"
+_SPLIT = "split the work into several runs"
 
 
 def _size_of(env: Mapping[str, str]) -> int:
@@ -247,9 +247,7 @@ class TaskBuilder(Mutable, kw_only=False):
             return
         if self._approval is not None:
             message = "this action asks for an approval, and its task waits for another one already"
-            report.error(
-                at, "two-approvals", message, "give each a group of its own, or take the group's 'approve' out"
-            )
+            report.error(at, "two-approvals", message, "give each a task of its own, or remove the task's 'approve'")
             return
         self._approval = replace(approval, message=str(approval.message))
         if isinstance(approval.message, LateString):

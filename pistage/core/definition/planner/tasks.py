@@ -54,7 +54,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     scope = replace(scope, late=LateNames())
     for name in LATE_NAMES & scope.entries.keys():
         at = definition.with_.keys.get(name) if definition.with_ is not None else None
-        message = f"the parameter '{name}' hides what '.{name}' names in groups, such as outputs of other groups"
+        message = f"the parameter '{name}' hides what '.{name}' names in tasks, such as outputs of other tasks"
         report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename it to use them")
     concurrency = _concurrency(definition, scope, renderer, library)
     expander = Expander(library, renderer, Budget(may_share=renderer.may_share))

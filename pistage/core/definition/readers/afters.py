@@ -20,9 +20,7 @@ AFTER: Final = level_of(
     "after",
     KeySpec("pipeline", "The pipeline whose runs start this one.", schemas.name()),
     KeySpec("state", "How these runs must end; succeeded by default.", schemas.choice(Ending)),
-    KeySpec(
-        "branch", "Branch patterns for a repository's pipeline; the default branch by default.", schemas.texts()
-    ),
+    KeySpec("branch", "Branch patterns for a repository's pipeline; the default branch by default.", schemas.texts()),
     KeySpec("tag", "Tag patterns for a repository's pipeline.", schemas.texts()),
 )
 
@@ -41,8 +39,8 @@ def afters_field(report: DocumentReport, node: Node | None, name: str | None) ->
         report.error(
             node,
             "too-many-afters",
-            f"'after' has {len(items)} items; a definition has at most {limits.AFTERS_OF_DEFINITION_MAX}",
-            "take it apart",
+            f"'after' has {len(items)} items; a pipeline file has at most {limits.AFTERS_OF_DEFINITION_MAX}",
+            "split it up",
         )
         return ()
     found = [_after(report, item, name) for item in items]
@@ -56,7 +54,7 @@ def _after(report: DocumentReport, node: Node, name: str | None) -> After | None
             node,
             "after-itself",
             f"'{name}' runs after itself: each of its runs would start the next one without end",
-            "name another definition; for a run by time, use 'schedule'",
+            "name another pipeline; for a run by time, use 'schedule'",
         )
     return after
 

@@ -51,7 +51,7 @@ def _demanded(report: DocumentReport, node: Node, text: str) -> Constraint | Non
         report.error(
             node,
             "bad-label",
-            f"'{shortened(text)}' is not a demand on an agent's labels",
+            f"'{shortened(text)}' is not a valid agent label selector",
             "write gpu=true, zone in [a, b], disk!=hdd, !spot or ssd",
         )
     return constraint

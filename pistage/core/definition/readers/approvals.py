@@ -37,7 +37,9 @@ APPROVE: Final = level_of(
     KeySpec("self", "Whether the user who started the run may approve.", schemas.boolean()),
     KeySpec("message", "The message for approvers.", schemas.text()),
     KeySpec("timeout", "How long the task waits; 7d by default, 90d at most.", _TIMEOUT),
-    KeySpec("inputs", "Values that the approver enters; steps read $APPROVAL_NAME.", schemas.map_of(schemas.refer("input"))),
+    KeySpec(
+        "inputs", "Values that the approver enters; steps read $APPROVAL_NAME.", schemas.map_of(schemas.refer("input"))
+    ),
 )
 
 
@@ -72,7 +74,7 @@ def _check_keys(report: DocumentReport, node: MapNode) -> None:
     """Every unknown key is an error: it may be meant to limit who decides."""
     unknown = [key for key in node.keys if key not in APPROVE.keys and not re.match(NOTE, key)]
     for key in unknown[: limits.FINDINGS_MAX]:
-        message = f"the key '{shortened(key)}' means nothing in {APPROVE.what}"
+        message = f"the key '{shortened(key)}' is not recognized in {APPROVE.what}"
         report.error(node.keys[key], "unknown-key", message, explain_unknown_key(key, APPROVE).hint)
 
 
@@ -81,14 +83,14 @@ def _approvers(report: DocumentReport, approve: MapNode) -> tuple[str, ...]:
     items = node.items if isinstance(node, ListNode) else () if node is None else (node,)
     if "by" in approve.entries and not 0 < len(items) <= limits.APPROVERS_MAX:
         message = f"approve.by must have 1 to {limits.APPROVERS_MAX} items, not {len(items)}"
-        report.error(approve.keys["by"], "bad-approver", message, "name a role or a group, or take 'by' out")
+        report.error(approve.keys["by"], "bad-approver", message, "name a role or a group, or remove 'by'")
         return ()
     found = []
     for item in items:
         if isinstance(item, ScalarNode) and item.kind is not ScalarKind.NULL and is_approver(item.text):
             found.append(item.text)
         else:
-            wrong_kind(report, item, "an item of approve.by", APPROVERS, "write it without blanks or templates")
+            wrong_kind(report, item, "an item of approve.by", APPROVERS, "write it without spaces or templates")
     return tuple(dict.fromkeys(found))
 
 
@@ -97,7 +99,9 @@ def _message(report: DocumentReport, node: Node | None) -> str:
         return ""  # a template may leave nothing to say
     text = text_field(report, node, "approve.message") or ""
     if node is not None and isinstance(text, LateString) and any(one[0] == MATRIX for one in paths_read_by(text.late)):
-        report.error(node, "late-value", "one approval is for all legs, so its message has no '.matrix'", "take it out")
+        report.error(
+            node, "late-value", "one approval is for all matrix jobs, so its message has no '.matrix'", "remove it"
+        )
     return text
 
 
@@ -116,7 +120,7 @@ def _declared(report: DocumentReport, node: Node | None) -> str:
     for name, one in inputs.entries.items():
         if not _NAME.fullmatch(name):
             message = f"'{shortened(name)}' cannot be the name of an input of an approval"
-            report.error(one.place, "bad-name", message, "begin with a letter, go on with letters, digits and '_'")
+            report.error(one.place, "bad-name", message, "begin with a letter, continue with letters, digits and '_'")
         if one.is_secret:
             message = f"'{shortened(name)}' is secret, but everybody who sees a run can read the inputs of an approval"
             report.error(one.place, "secret-value", message, "keep it with pistage secret set NAME --approved-by WHO")

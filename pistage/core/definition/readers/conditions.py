@@ -83,7 +83,7 @@ def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, repor
     segments = renderer.segments_of(node.text)
     expressions = [one for one in segments if isinstance(one, Expression)]
     if expressions and any(isinstance(one, str) for one in segments):
-        message = f"the condition {shortened(node.text)} always holds: what stands outside of its braces is mere text"
+        message = f"the condition {shortened(node.text)} is always true: what is outside its braces is plain text"
         hint = "write it without braces, as in when: .branch == 'main'"
         report.slip(node, "odd-condition", message, hint, effect="")
     elif found := [odd for one in expressions for odd in oddities_of(node.text, one.tree, scope)]:
@@ -104,7 +104,7 @@ def _may_be_given_later(scope: Scope, renderer: Renderer) -> bool:
 
 def _is_true_condition(value: Value, node: ScalarNode, report: DocumentReport) -> bool:
     if isinstance(value, str) and value.strip().lower() in _DENIALS:
-        message = f"the condition {shortened(node.text)} holds, for the text '{shortened(value)}' is not false"
+        message = f"the condition {shortened(node.text)} is true, because the string '{shortened(value)}' is not false"
         report.warn(node, "odd-condition", message, "write false where that is meant")
     return is_truthy(value)
 

@@ -49,7 +49,7 @@ def is_variable(report: DocumentReport, at: SourcePosition, name: str) -> bool:
             at,
             "bad-variable",
             f"'{shortened(name)}' cannot be the name of a variable",
-            "begin with a letter or '_', go on with letters, digits, '_', '.' or '-'",
+            "begin with a letter or '_', continue with letters, digits, '_', '.' or '-'",
         )
         return False
     return True

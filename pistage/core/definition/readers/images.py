@@ -58,7 +58,7 @@ def inherited_context(previous: LeftContainer, node: MapNode, report: DocumentRe
     report.error(
         node,
         "ambiguous-context",
-        f"the step before this one ends in several containers, those of its groups {groups}, and none is 'main'",
+        f"the step before this one ends in several containers, those of its tasks {groups}, and none is 'main'",
         f"say which with 'from: {next(iter(previous.choices), '…')}', or give this step an image",
     )
     return UNKNOWN
@@ -66,7 +66,7 @@ def inherited_context(previous: LeftContainer, node: MapNode, report: DocumentRe
 
 def _chosen(previous: LeftContainer, wanted: Node, report: DocumentReport) -> str:
     if not isinstance(wanted, ScalarNode):
-        wrong_kind(report, wanted, "from", "the name of a group", "write for example from: main")
+        wrong_kind(report, wanted, "from", "the name of a task", "write for example from: main")
         return UNKNOWN
     found = previous.choices.get(wanted.text)
     if found is not None and found.context is not None:
@@ -76,15 +76,15 @@ def _chosen(previous: LeftContainer, wanted: Node, report: DocumentReport) -> st
             report.error(
                 wanted,
                 "bad-from",
-                "'from' names a group of a preceding 'dep', but the step before this one has no 'dep'",
-                "take it out",
+                "'from' names a task of a preceding 'dep', but the step before this one has no 'dep'",
+                "remove it",
             )
         return UNKNOWN
     groups = ", ".join(shortened(name, 40) for name in previous.choices)
     report.error(
         wanted,
         "bad-from",
-        f"'from' must name one of the groups {groups}, not '{shortened(wanted.text)}'",
+        f"'from' must name one of the tasks {groups}, not '{shortened(wanted.text)}'",
         "name one of them",
     )
     return UNKNOWN
@@ -137,5 +137,5 @@ def check_image(text: str, report: DocumentReport, at: SourcePosition) -> None:
             at, "bad-image", f"'{shortened(text)}' cannot be the name of an image", "write it as registry/name:tag"
         )
     elif (strange := _STRANGE.search(text)) is not None:
-        message = f"'{shortened(text)}' cannot be the name of an image: it holds '{strange[0]}'"
+        message = f"'{shortened(text)}' cannot be the name of an image: it contains '{strange[0]}'"
         report.slip(at, "bad-image", message, "write it as registry/name:tag", effect="")

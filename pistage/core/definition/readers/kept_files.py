@@ -37,7 +37,7 @@ from pistage.value import Frozen
 FOREVER: Final = "forever"
 #: Keys whose texts may be late. `cache` has a `key`, too.
 _LATE: Final = ("paths", "exclude", "files", "key")
-_SOURCE: Final = "write it as GROUP.ARTIFACT, for example dist/: build.dist"
+_SOURCE: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
 
 
 class Missing(StrEnum):
@@ -105,7 +105,7 @@ def workspace_with_files(
         node = keys[present[0]]
         assert node is not None, "it is present"
         message = f"'{present[0]}' needs one workspace for all containers of the task, not 'workspace: own'"
-        report.error(node, "own-workspace", message, "take 'workspace: own' out")
+        report.error(node, "own-workspace", message, "remove 'workspace: own'")
     return Workspace.SHARED if present else asked
 
 
@@ -153,7 +153,7 @@ class FilesReader(Frozen, kw_only=False):
         mapping = map_field(self.report, node, "artifacts", "a mapping of names to paths")
         found: dict[str, Artifact] = {}
         if mapping is not None and "paths" in mapping.entries and mapping.entries.keys() & _OF_ONE_ARTIFACT:
-            message = "each artifact has a name, and here stand keys of one"
+            message = "each artifact needs a name, but these are an artifact's options"
             hint = "write artifacts: {site: {paths: public/, keep: 7d}}"
             self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is taken for an artifact")
             if not self.report.forgives_slips:
@@ -166,7 +166,7 @@ class FilesReader(Frozen, kw_only=False):
             elif _is_artifact_name(self.report, at, name):
                 found[same] = self._artifact(with_plain_spaces(name), at, item, late)
         if len(found) > limits.ARTIFACTS_MAX and mapping is not None:
-            message = f"a group has at most {limits.ARTIFACTS_MAX} artifacts"
+            message = f"a task has at most {limits.ARTIFACTS_MAX} artifacts"
             self.report.error(mapping, "too-many-files", message, "put files together")
         return tuple(found.values())
 
@@ -253,14 +253,14 @@ class FilesReader(Frozen, kw_only=False):
             return None
         group, dot, artifact = normalised_reference(node).text.rpartition(".")
         if not dot or not group or not artifact:
-            self.report.error(node, "bad-artifact", f"'{shortened(text)}' names no artifact of a group", _SOURCE)
+            self.report.error(node, "bad-artifact", f"'{shortened(text)}' names no artifact of a task", _SOURCE)
         elif group not in needed:
             known = ", ".join(shortened(name, 40) for name in list(needed)[:20]) or "nothing"
-            hint = f"it needs {known}: add the group to 'needs'"
-            self.report.error(node, "bad-artifact", f"this group does not need '{shortened(group, 40)}'", hint)
+            hint = f"it needs {known}: add the task to 'needs'"
+            self.report.error(node, "bad-artifact", f"this task does not need '{shortened(group, 40)}'", hint)
         elif artifact not in needed[group]:
             known = ", ".join(shortened(name, 40) for name in sorted(needed[group])[:20]) or "none"
-            message = f"the group '{shortened(group, 40)}' declares no artifact '{shortened(artifact, 40)}'"
+            message = f"the task '{shortened(group, 40)}' declares no artifact '{shortened(artifact, 40)}'"
             self.report.error(node, "bad-artifact", message, f"its artifacts are {known}: add it to 'artifacts' there")
         else:
             return group, artifact
@@ -302,7 +302,7 @@ def problem_of_key(text: str) -> str | None:
         return "is empty"
     if len(text) > limits.CACHE_KEY_CHARS_MAX:
         return f"has {len(text)} characters; at most {limits.CACHE_KEY_CHARS_MAX} are allowed"
-    return "holds a control character" if any(char < " " or char == "\x7f" for char in text) else None
+    return "contains a control character" if any(char < " " or char == "\x7f" for char in text) else None
 
 
 def late_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:

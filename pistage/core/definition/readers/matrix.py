@@ -101,10 +101,10 @@ class MatrixReader(Frozen, kw_only=False):
             elif self._is_list(item, name, value):
                 lists[name] = dumps(value)
         if len(lists) > _LISTS_MAX:
-            self.report.error(mapping, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "take it apart")
+            self.report.error(mapping, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "split it up")
         if len(names_in_matrix(mapping)) > _NAMES_MAX:
             message = f"a matrix has at most {_NAMES_MAX} names, with those in 'include'"
-            self.report.error(mapping, "matrix-too-large", message, "take it apart")
+            self.report.error(mapping, "matrix-too-large", message, "split it up")
         names = frozenset(mapping.entries.keys() - {_INCLUDE, _EXCLUDE})
         include, exclude = (self._rows(mapping.get(key), key, names) for key in (_INCLUDE, _EXCLUDE))
         for key, rows in ((_INCLUDE, include), (_EXCLUDE, exclude)):
@@ -137,7 +137,7 @@ class MatrixReader(Frozen, kw_only=False):
         if is_name and name not in _MAY_FAIL_SPELLINGS:  # which says of a leg in `include` what it says of a group
             return True
         message = f"'{shortened(name)}' cannot be a name in a matrix"
-        self.report.error(at, "bad-name", message, "begin with a letter, go on with letters, digits and '_'")
+        self.report.error(at, "bad-name", message, "begin with a letter, continue with letters, digits and '_'")
         return False
 
     def _is_list(self, node: Node, name: str, value: Value) -> bool:
@@ -158,7 +158,7 @@ class MatrixReader(Frozen, kw_only=False):
                 row = with_first_spellings(self.report, row, [_MAY_FAIL_SPELLINGS])
             given = row.entries.keys() - ({_MAY_FAIL} if key == _INCLUDE else set())
             if key == _INCLUDE and (missing := names - given):
-                message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other legs have"
+                message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other matrix jobs have"
                 self.report.error(row, "missing-value", message, "give it one for each list")
             elif key == _EXCLUDE and (strange := given - names):
                 known = ", ".join(sorted(names)) or "none"
@@ -169,7 +169,7 @@ class MatrixReader(Frozen, kw_only=False):
             made = {name: self._value(row.entries[name])[0] for name in sorted(given)}
             for name in given:
                 if not is_single(made[name]):
-                    wrong_kind(self.report, row.entries[name], f"{label}.{name}", "a single value", "write one text")
+                    wrong_kind(self.report, row.entries[name], f"{label}.{name}", "a single value", "write one string")
             rows.append({**made, _MAY_FAIL: True} if may_fail else made)
         return rows
 

@@ -18,7 +18,7 @@ from pistage.value import replace
 
 #: Keys that only receivers set with `pistage notice add` may have: whoever can see a run can read its document.
 _OF_RECEIVERS = ("secret", "headers")
-_EXPECTED = "the name of a receiver, a URL, a mapping with 'to' or 'url', or a list of them"
+_EXPECTED = "the name of a notification channel, a URL, a mapping with 'to' or 'url', or a list of them"
 
 
 class _When(StrEnum):
@@ -61,8 +61,8 @@ def notify_field(report: DocumentReport, node: Node | None) -> tuple[Notify, ...
         report.error(
             node,
             "too-many-notices",
-            f"there are {len(items)} notices; a definition has at most {limits.NOTICES_OF_DEFINITION_MAX}",
-            "let one receiver pass them on",
+            f"there are {len(items)} notifications; a pipeline file has at most {limits.NOTICES_OF_DEFINITION_MAX}",
+            "let one notification channel pass them on",
         )
         return ()
     found: dict[str, Notify] = {}
@@ -72,7 +72,10 @@ def notify_field(report: DocumentReport, node: Node | None) -> tuple[Notify, ...
             continue
         if (notify.to or notify.url) in found:
             report.error(
-                item, "same-receiver", "this receiver is listed twice", "merge the two, with all ends in one 'on'"
+                item,
+                "same-receiver",
+                "this notification channel is listed twice",
+                "merge the two, with all results in one 'on'",
             )
         found[notify.to or notify.url] = notify
     return tuple(found.values())
@@ -87,7 +90,7 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
         return None if name is None else Notify(to=name)
     if not isinstance(item, MapNode):
         wrong_kind(
-            report, item, "notify", _EXPECTED, "write for example 'notify: ops', after pistage notice add ops URL"
+            report, item, "notify", _EXPECTED, "write for example 'notify: ops', after pistage notification add ops URL"
         )
         return None
     for key in _OF_RECEIVERS:
@@ -96,13 +99,15 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
                 item.keys[key],
                 "not-in-a-document",
                 f"'{key}' is secret, but everybody who sees a run can read its document",
-                "set a receiver with pistage notice add, and write its name: 'to: NAME'",
+                "add a channel with pistage notification add, and write its name: 'to: NAME'",
             )
     rest = {key: at for key, at in item.keys.items() if key not in _OF_RECEIVERS}
     check_keys(report, replace(item, keys=rest), NOTIFY)
     to, place = item.get("to"), item.get("url")
     if (to is None) == (place is None):
-        report.error(item, "no-receiver", "expected one of 'to' and 'url'", "name a receiver, or write a URL")
+        report.error(
+            item, "no-receiver", "expected one of 'to' and 'url'", "name a notification channel, or write a URL"
+        )
         return None
     name = "" if to is None else name_field(report, to, item, "notify.to")
     url = "" if place is None else _url(report, place)
@@ -117,7 +122,7 @@ def _url(report: DocumentReport, node: Node) -> str | None:
     url = text_field(report, node, "notify.url")
     if url is not None and (problem := problem_of_url(url)) is not None:
         report.error(
-            node, "bad-url", f"the URL of a notice {problem}", "write for example https://example.org/hooks/ci"
+            node, "bad-url", f"the URL of a notification {problem}", "write for example https://example.org/hooks/ci"
         )
         return None
     return url
@@ -127,7 +132,7 @@ def _on(report: DocumentReport, node: Node | None) -> list[_When | None]:
     items = node.items if isinstance(node, ListNode) else () if node is None else (node,)
     words = [choice_field(report, item, "notify.on", _When) for item in items]
     if isinstance(node, ListNode) and not items:
-        report.error(node, "empty", "notify.on is empty", "list some ends, or take 'on' out")
+        report.error(node, "empty", "notify.on is empty", "list some results, or remove 'on'")
     return words
 
 

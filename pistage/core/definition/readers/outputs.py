@@ -43,7 +43,7 @@ def outputs_field(report: DocumentReport, node: Node | None) -> tuple[Output, ..
         return ()
     for name, item in node.entries.items():
         if isinstance(item, MapNode) and "required" in item.entries:
-            message = f"'required' means nothing for the output '{shortened(name, 40)}'"
+            message = f"'required' has no effect for the output '{shortened(name, 40)}'"
             report.error(item.keys["required"], "no-effect", message, "without a 'default' it must be there")
     usable = [name for name in node.entries if _is_name(report, node.keys[name], name)]
     inputs = inputs_field(report, node, what="outputs")
@@ -60,7 +60,7 @@ def _is_name(report: DocumentReport, at: SourcePosition, name: str) -> bool:
     if NAME.fullmatch(name):
         return True
     message = f"'{shortened(name)}' cannot be the name of an output"
-    report.error(at, "bad-name", message, "begin with a letter, go on with letters, digits and '_'")
+    report.error(at, "bad-name", message, "begin with a letter, continue with letters, digits and '_'")
     return False
 
 

@@ -89,7 +89,7 @@ def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
 def _secret(report: DocumentReport, variable: str, node: Node) -> dict[str, StepSecret]:
     secret = secret_field(report, variable, node)
     if secret is not None and secret.is_file and INSIDE in variable:
-        report.error(node, "bad-secret", "a secret inside a list or a mapping cannot be a file", "take 'as' out")
+        report.error(node, "bad-secret", "a secret inside a list or a mapping cannot be a file", "remove 'as'")
     return {} if secret is None else {variable: secret}
 
 

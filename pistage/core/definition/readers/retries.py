@@ -87,7 +87,7 @@ def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = F
                 node.keys["on"],
                 "misplaced-key",
                 "a step is only retried after failure, oom or timeout",
-                "add one of failure, oom, timeout, or move it to the retry of a definition, a group or a task",
+                "add one of failure, oom, timeout, or move it to the retry of a pipeline or a task",
             )
         return asked
     limit = count_field(report, node, "retry", limits.RETRY_MAX)
@@ -194,7 +194,7 @@ def _check_memory(report: DocumentReport, asked: RetryAsked, in_place: bool) -> 
             asked.memory_at,
             "misplaced-key",
             "'memory' has no effect in the retry of a step: its tries are made in the container that is there",
-            "move it to the retry of a definition, a group or a task",
+            "move it to the retry of a pipeline or a task",
         )
     elif not asked.task.limits.get(FailureClass.OOM):
         reason = "'on' leaves out oom" if asked.limit else "'limit' is 0"

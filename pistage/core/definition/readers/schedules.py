@@ -72,7 +72,9 @@ SCHEDULE: Final = level_of(
         schemas.choice(Overlap),
     ),
     KeySpec(
-        "catch_up", "Which missed runs to start later.", schemas.any_of(schemas.choice(CatchUp), schemas.mapping(CATCH_UP))
+        "catch_up",
+        "Which missed runs to start later.",
+        schemas.any_of(schemas.choice(CatchUp), schemas.mapping(CATCH_UP)),
     ),
     KeySpec("jitter", "The maximum random delay.", schemas.delay(JITTER_MAX_MS)),
     KeySpec("with", "Parameters of its runs.", {"type": "object"}),
@@ -102,8 +104,8 @@ def schedules_field(
         report.error(
             node,
             "too-many-schedules",
-            f"there are {len(items)} schedules; a definition has at most {limits.SCHEDULES_OF_DEFINITION_MAX}",
-            "take it apart",
+            f"there are {len(items)} schedules; a pipeline file has at most {limits.SCHEDULES_OF_DEFINITION_MAX}",
+            "split it up",
         )
         return {}
     found: Schedules = {}
@@ -175,8 +177,8 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
         report.error(
             node.entries["overlap"],
             "overlap-and-concurrency",
-            "the concurrency group of the definition already decides about overlapping runs",
-            "take out 'overlap' here, or 'concurrency' there",
+            "the concurrency group of the pipeline already decides about overlapping runs",
+            "remove 'overlap' here, or 'concurrency' there",
         )
     overlap = choice_field(report, node.get("overlap"), "schedule.overlap", Overlap)
     catch_up, limit, window_ms = _catch_up(report, node.get("catch_up"))

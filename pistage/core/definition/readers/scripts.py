@@ -55,7 +55,7 @@ def check_script(node: MapNode, report: DocumentReport) -> bool:
     stray = [key for key in node.keys if key in BESIDE_SCRIPT and node.get(key) is not None]
     for key in stray:
         report.error(
-            node.keys[key], "no-script", f"'{key}' means nothing without 'script'", "add 'script: …' with code"
+            node.keys[key], "no-script", f"'{key}' has no effect without 'script'", "add 'script: …' with code"
         )
     return not stray
 
@@ -155,12 +155,12 @@ def _stdin(report: DocumentReport, node: Node | None) -> str:
         try:
             data = base64.b64decode((text or "").encode(), validate=True)
         except (binascii.Error, ValueError):
-            report.error(given or node, "bad-base64", "stdin.base64 is not base64", "or write 'stdin: …' with a text")
+            report.error(given or node, "bad-base64", "stdin.base64 is not base64", "or write 'stdin: …' with a string")
             return ""
     elif isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
         data = node.text.encode()
     else:
-        wrong_kind(report, node, "stdin", "a text, or {base64: …}", "quote it")
+        wrong_kind(report, node, "stdin", "a string, or {base64: …}", "quote it")
         return ""
     if len(data) > limits.SCRIPT_BYTES_MAX:
         _too_large(report, node, "stdin", len(data), limits.SCRIPT_BYTES_MAX)

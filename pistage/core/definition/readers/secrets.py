@@ -81,7 +81,7 @@ def id_tokens_field(report: DocumentReport, node: Node | None) -> Mapping[str, S
                 report.error(item, "no-audience", f"{label} has no 'audience'", "write for whom it is")
         elif not re.fullmatch(AUDIENCE, audience):
             message = f"{label} cannot be for '{shortened(audience)}'"
-            report.error(told.entries["audience"], "bad-audience", message, "write a name or a URL without blanks")
+            report.error(told.entries["audience"], "bad-audience", message, "write a name or a URL without spaces")
         else:
             found[variable] = StepSecret(variable=variable, name=ID_TOKEN + audience, is_file=form is SecretForm.FILE)
     return found

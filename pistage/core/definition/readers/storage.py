@@ -234,10 +234,10 @@ def is_path(report: DocumentReport, at: SourcePosition, path: str, label: str) -
     if not path.startswith("/") or path.startswith("//"):
         report.error(at, "bad-path", f"{label} must be absolute, not '{shortened(path)}'", "begin it with one '/'")
     elif ".." in path.split("/"):
-        report.error(at, "bad-path", f"{label} cannot hold '..': '{shortened(path)}'", "write the path without detours")
+        report.error(at, "bad-path", f"{label} cannot contain '..': '{shortened(path)}'", "write the path without '..'")
     elif len(path) > _PATH_CHARS_MAX or not path.isprintable():
         report.error(
-            at, "bad-path", f"{label} is too long or holds a character that cannot be shown", "write a plain path"
+            at, "bad-path", f"{label} is too long or contains a character that cannot be shown", "write a plain path"
         )
     else:
         return True

@@ -16,7 +16,9 @@ from pistage.value import replace
 
 CHECKOUT: Final = level_of(
     "checkout",
-    KeySpec("depth", "The number of commits to fetch; 1 by default, 0 for all.", schemas.count(limits.CHECKOUT_DEPTH_MAX)),
+    KeySpec(
+        "depth", "The number of commits to fetch; 1 by default, 0 for all.", schemas.count(limits.CHECKOUT_DEPTH_MAX)
+    ),
     KeySpec("submodules", "Whether submodules are checked out, too.", schemas.boolean()),
     KeySpec("lfs", "Whether the files of Git LFS are fetched.", schemas.boolean()),
 )

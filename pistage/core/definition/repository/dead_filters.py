@@ -29,7 +29,11 @@ _VARIABLE: Final[_Rule] = (r".*\$[\w{(].*", "has a variable, which is not expand
 _OF_NAMES: Final[Sequence[_Rule]] = (
     (r".*[,;].*", "is read as one name", "write a list: {parts}"),
     _VARIABLE,
-    (r"(?:refs/)?(?:remotes/[^/]+|origin)/(.+)", "names a remote, but the forge has no such prefix", "write '{1}'"),
+    (
+        r"(?:refs/)?(?:remotes/[^/]+|origin)/(.+)",
+        "names a remote, but the Git provider has no such prefix",
+        "write '{1}'",
+    ),
     (r"\*/(main|master|develop)", "matches only below a prefix, not '{1}' itself", "write '{1}'"),
     (
         r"(?:refs/)?(?:pull|merge-requests)/.*/(?:head|merge)",

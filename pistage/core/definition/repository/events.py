@@ -40,7 +40,7 @@ _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
 )
 _EXAMPLE: Final = "write for example on: {push: main, tag: 'v*', pull_request: true}"
-_BY_HAND: Final = "take it out: pistage run starts the file in a working tree, and pistage retry repeats a run"
+_BY_HAND: Final = "remove it: pistage run starts the file in a working tree, and pistage retry repeats a run"
 #: What other tools have in `on`, and what to write for it.
 _FOREIGN: Final[Mapping[str, str]] = {
     name: hint
@@ -51,8 +51,8 @@ _FOREIGN: Final[Mapping[str, str]] = {
         ("pull_request_target", "write pull_request: true; the run is of the pull request's own commit"),
         ("schedule cron", "write it beside 'on': schedule: '30 2 * * *'"),
         ("workflow_dispatch manual", _BY_HAND),
-        ("workflow_call", "take it out: other files use this one by dep: ./FILE"),
-        ("workflow_run", "write both as groups of one file, with 'needs'"),
+        ("workflow_call", "remove it: other files use this one by dep: ./FILE"),
+        ("workflow_run", "write both as tasks of one file, with 'needs'"),
         ("merge_group", "write pull_request: true, which also runs it in the merge queue"),
     )
     for name in names.split()
@@ -116,7 +116,9 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
     said = _as_mapping(node)
     unknown = [key for key in said.entries if key not in EVENTS.keys and not re.match(NOTE, key)]
     for key in unknown:
-        report.slip(said.keys[key], "unknown-key", f"'{shortened(key)}' means nothing in 'on'", _hint_for(key, said))
+        report.slip(
+            said.keys[key], "unknown-key", f"'{shortened(key)}' is not recognized in 'on'", _hint_for(key, said)
+        )
     if not unknown and said.entries.keys().isdisjoint(_KINDS):
         report.slip(node, "no-event", "'on' names no event", _EXAMPLE)
     asked = {kind: _filter_of(report, kind, said) for kind in _KINDS if kind in said.entries}

@@ -122,7 +122,7 @@ def _with_known_signs(text: str) -> str:
         most = limits.FILTER_PATTERN_CHARS_MAX
         raise PathPatternError("is empty or too long", f"a pattern has 1 to {most} characters")
     if is_template(text):
-        raise PathPatternError("has a template", "write a plain pattern; a condition stands in 'when'")
+        raise PathPatternError("has a template", "write a plain pattern; a condition belongs in 'when'")
     if _OF_EXPRESSIONS.search(text):
         raise PathPatternError("is a regular expression", "write it with *, ?, [0-9] and **, as in 'v[0-9]*'")
     if re.search(r"\{[^{}]*,", text) or ", " in text:
@@ -141,7 +141,7 @@ def _ref_pattern(text: str) -> str:
             name = shortened(text.removeprefix(prefix))
             raise PathPatternError(f"begins with {prefix}", f"write the name alone: {key}: '{name}'")
     if _NOT_IN_NAMES.search(text):
-        raise PathPatternError("fits no name that Git allows", "write for example main, or 'release/*'")
+        raise PathPatternError("matches no name that Git allows", "write for example main, or 'release/*'")
     return text
 
 

@@ -74,7 +74,7 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
         report.error(
             root.keys[present[1]],
             "two-dialects",
-            f"a definition has one of {', '.join(_PISTAGES + _PIPELINE)}, not both '{present[0]}' and '{present[1]}'",
+            f"a pipeline file cannot have both '{present[0]}' and '{present[1]}'",
             f"remove one of them, or move '{present[1]}' into a task"
             if present[0] == "uses" and present[1] in _PISTAGES
             else "keep one of them",
@@ -92,7 +92,7 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     """Report that the document has no work in it, with the key that other tools have for that, if it is there."""
     if (loud := next((key for key in root.keys if key.lower() in {"tasks", *_PISTAGES}), None)) is not None:
         hint = f"did you mean '{loud.lower()}'?"
-        report.error(root.keys[loud], "no-dialect", f"'{loud}' means nothing in a definition", hint)
+        report.error(root.keys[loud], "no-dialect", f"'{loud}' is not recognized in a pipeline file", hint)
         return
     if note_resource(root, report):
         return
@@ -106,7 +106,7 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     report.error(
         root,
         "no-dialect",
-        "a definition needs 'run' or 'tasks', or 'pipelineTasks' (pipeline JSON)",
+        "a pipeline file needs 'run' or 'tasks', or 'pipelineTasks' (pipeline JSON)",
         "write 'run: …' with a command, or 'tasks:' with the steps of each task",
     )
 
@@ -237,7 +237,7 @@ class Library(Mutable, kw_only=False):
 
     def _refuse_cycle(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> None:
         report.error(
-            dep, "dep-cycle", f"actions depend on each other in a circle: {_chained(chain)}", "break the circle"
+            dep, "dep-cycle", f"actions have a circular dependency: {_chained(chain)}", "remove one of the dependencies"
         )
 
 

@@ -54,7 +54,7 @@ def read_document(
             if action is not None or (known := file_of_another_tool(written)) is None:
                 raise
             what, hint = known
-            raise UnreadableError("not-a-definition", f"this is {what}, no definition", hint, error.at) from None
+            raise UnreadableError("not-a-definition", f"this is {what}, not a pipeline file", hint, error.at) from None
     except UnreadableError as error:
         report.error(error.at, error.code, error.message, error.hint)
         return None
@@ -83,7 +83,7 @@ def _text_in(text: str | bytes, bytes_max: int) -> str:
         raise UnreadableError(
             "too-large",
             f"the document has {size} bytes; at most {bytes_max} are read",
-            "take it apart into actions, and keep data in files",
+            "split it into actions, and keep data in files",
             SourcePosition(),
         )
     if isinstance(text, str):
@@ -100,12 +100,12 @@ def _root(node: Node | None) -> MapNode:
         return node
     if node is None or (isinstance(node, MapNode | ScalarNode) and not getattr(node, "text", "")):
         raise UnreadableError(
-            "empty", "the document is empty", "a definition has at least 'name' and 'run'", SourcePosition()
+            "empty", "the document is empty", "a pipeline file has at least 'name' and 'run'", SourcePosition()
         )
-    came = "a list" if isinstance(node, ListNode) else "a text"
+    came = "a list" if isinstance(node, ListNode) else "a string"
     raise UnreadableError(
         "not-a-mapping",
-        f"a definition must be a mapping, not {came}",
+        f"a pipeline file must be a mapping, not {came}",
         "begin it with 'name: …'",
         SourcePosition(line=node.line),
     )

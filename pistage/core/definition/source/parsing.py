@@ -151,24 +151,24 @@ def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[Group
 def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[GroupSource, ...]:
     node = root.entries[key]
     if is_null(node):
-        report.error(root.keys[key], "empty", f"{key} is empty", "give it a group: 'main:' with a list of steps")
+        report.error(root.keys[key], "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
         return ()
-    uses = map_field(report, node, key, "a mapping of groups")
+    uses = map_field(report, node, key, "a mapping of tasks")
     if uses is None:
         return ()
     if not uses.entries:
-        report.error(uses, "empty", f"{key} is empty", "give it a group: 'main:' with a list of steps")
+        report.error(uses, "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
     groups = [group for name in uses.entries if (group := _group(name, uses, report)) is not None]
     named = {group.name: group for group in reversed(groups)}
     for group in groups:
         if named[group.name] is not group:  # the keys differ in what looks like a space
-            report.error(group.node, "repeated-name", f"two groups are called '{group.name}'", "rename one of them")
+            report.error(group.node, "repeated-name", f"two tasks are called '{group.name}'", "rename one of them")
     return tuple(groups)
 
 
 def _group(name: str, uses: MapNode, report: DocumentReport) -> GroupSource | None:
     if problem := problem_of_name(name):
-        report.error(uses.keys[name], "bad-name", f"the name of a group {problem}", HINT)
+        report.error(uses.keys[name], "bad-name", f"the name of a task {problem}", HINT)
     node = uses.entries[name]
     match node:
         case ListNode():
@@ -179,9 +179,9 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> GroupSource | No
             report.error(
                 uses.keys[name] if node.text == "" else node,
                 "empty" if node.text == "" else "wrong-kind",
-                f"the group '{name}' is empty"
+                f"the task '{name}' is empty"
                 if node.text == ""
-                else f"a group must be a list of steps or a mapping with 'steps', not {describe_node(node)}",
+                else f"a task must be a list of steps or a mapping with 'steps', not {describe_node(node)}",
                 "give it a list of steps: '- run: …' or '- dep: …'",
             )
             return None
@@ -196,7 +196,7 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
     check_keys(report, node, GROUP)
     if node.get("steps") is None:
         hint = "write 'run: …' with a command, or 'steps:' with a list"
-        report.error(at, "no-steps", f"the group '{name}' has no 'steps'", hint)
+        report.error(at, "no-steps", f"the task '{name}' has no 'steps'", hint)
         return None
     return _group_of(name, node.entries["steps"], node, report, node)
 
@@ -204,10 +204,10 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
 def _group_of(
     name: str, steps: Node, node: SourcePosition, report: DocumentReport, keys: MapNode
 ) -> GroupSource | None:
-    items = list_field(report, steps, f"the group '{name}'", "a list of steps")
+    items = list_field(report, steps, f"the task '{name}'", "a list of steps")
     if not items:
         if isinstance(steps, ListNode):
-            report.error(steps, "empty", f"the group '{name}' is empty", "give it a step: '- run: …' or '- dep: …'")
+            report.error(steps, "empty", f"the task '{name}' is empty", "give it a step: '- run: …' or '- dep: …'")
         return None
     parsed = [_listed_step(item, report) for item in items]
     return _group_with(name, tuple(step for step in parsed if step is not None), node, report, keys)
@@ -241,7 +241,7 @@ def _group_with(
 
 def _needs(keys: MapNode, report: DocumentReport) -> tuple[Node, ...]:
     node = keys.get("needs")
-    return (node,) if isinstance(node, ScalarNode) else list_field(report, node, "needs", "a list of groups")
+    return (node,) if isinstance(node, ScalarNode) else list_field(report, node, "needs", "a list of tasks")
 
 
 def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
@@ -308,7 +308,7 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
     if "dep" in present and len(present) > 1:
         others = " and ".join(f"'{key}'" for key in present[1:])
         report.warn(
-            node.keys[present[1]], "dep-wins", f"a step with 'dep' does not run its {others}", f"take {others} out"
+            node.keys[present[1]], "dep-wins", f"a step with 'dep' does not run its {others}", f"remove {others}"
         )
     elif "run" in present and len(present) > 1:
         report.error(
@@ -323,7 +323,7 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
             node.keys[present[1]],
             "script-and-command",
             f"a step has both 'script' and '{present[1]}'",
-            "'script' is code for its language's interpreter; take one of them out",
+            "'script' is code for its language's interpreter; remove one of them",
         )
         return False
     return check_script(node, report)

@@ -62,8 +62,8 @@ def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
         report.warn(
             run,
             "odd-character",
-            f"{describe_character(unseen)} is no blank to a shell, but part of a word",
-            "write a blank",
+            f"{describe_character(unseen)} is not a space to a shell, but part of a word",
+            "write a space",
         )
     for expression, effect, hint in _OFFICE:
         if found := expression.search(text):

@@ -35,9 +35,9 @@ class Oddity(NamedTuple):
 def oddities_of(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Oddity]:
     """Those of the condition `text`, whose expression is `tree`."""
     if isinstance(tree, nodes.Const) and _LIKE_A_CONDITION.search(str(tree.value)):
-        yield Oddity("all is in quotes twice, and a text always holds", "take one pair of quotes away")
+        yield Oddity("all is in quotes twice, and a string is always true", "take one pair of quotes away")
     if any(text[one.end() : other.start()].isspace() for one, other in pairwise(_QUOTED.finditer(text))):
-        yield Oddity("two texts have nothing between them, so they are one", "put a comma between them")
+        yield Oddity("two strings have nothing between them, so they are one", "put a comma between them")
     inner: set[int] = set()  # parts of a longer `a or b or c`
     for node in walk(tree):
         if isinstance(node, nodes.Or | nodes.And):
@@ -55,14 +55,14 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Od
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
     for version in (versions[name] for name in names):
         if any(re.fullmatch(rf"{version.partition('.')[0]}\.\d", number) for number in numbers):
-            hint = f"compare a version as a text: == '{version}', or in ['{version}', …]"
+            hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
             yield Oddity(f"{version} counts as a fraction, so 3.10 is 3.1 and less than 3.9", hint, is_slip=False)
 
 
 def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[Oddity]:
     is_or, parts = isinstance(node, nodes.Or), list(_parts_of(node, type(node)))
     if is_or and any(isinstance(one, nodes.Compare) and _is_compared_value(other) for one, other in pairwise(parts)):
-        yield Oddity("the value behind 'or' always holds: nothing is compared to it", _AS_LIST)
+        yield Oddity("the value after 'or' is always true: nothing is compared to it", _AS_LIST)
     compared = {
         (repr(part.expr), part.ops[0].expr.value)
         for part in parts
@@ -71,9 +71,9 @@ def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[Oddity]:
     }
     if len(dict(compared)) < len(compared):
         if is_or:
-            yield Oddity("one of the two '!=' always holds", _AS_NO_LIST)
+            yield Oddity("one of the two '!=' is always true", _AS_NO_LIST)
         else:
-            yield Oddity("one of the two '==' never holds", _AS_LIST, is_slip=False)
+            yield Oddity("one of the two '==' is never true", _AS_LIST, is_slip=False)
 
 
 def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iterator[Oddity]:
@@ -85,18 +85,18 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
     if isinstance(right.expr, nodes.List | nodes.Tuple):
         items = right.expr.items if is_of_many else []
         if not is_of_many and isinstance(scope.values.get(name), str):
-            effect = "always holds" if is_denial else "never holds"
-            yield Oddity(f"a text is compared to a list, which {effect}", hint, is_slip=is_denial)
+            effect = "is always true" if is_denial else "is never true"
+            yield Oddity(f"a string is compared to a list, which {effect}", hint, is_slip=is_denial)
     else:
         items = [] if is_of_many else [right.expr]
     texts = [one.value for one in items if isinstance(one, nodes.Const) and isinstance(one.value, str)]
     if is_of_many and len(items) == len(texts) == 1 and "," in texts[0]:
-        yield Oddity("the list has a single text, with a comma in it", hint, is_slip=False)
+        yield Oddity("the list has a single string, with a comma in it", hint, is_slip=False)
     yield from _of_fact(left, texts, scope)
     for text in texts:
         if len(text) > 1 and "*" in text:
-            hint = "for a part of a text write for example 'release/' in .branch"
-            yield Oddity(f"the '*' of '{shortened(text, 40)}' stands for itself alone", hint, is_slip=False)
+            hint = "for a part of a string write for example 'release/' in .branch"
+            yield Oddity(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
         elif text and (options := _options_of(name, scope)) and text not in options:
             what = f"'{shortened(text, 40)}' is none of the values that '{shortened(name, 40)}' can have"
             yield Oddity(what, f"they are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many)

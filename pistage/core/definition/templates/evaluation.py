@@ -93,7 +93,7 @@ def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
                 raise TemplateError(f"the list '{_spelled(tree)}' is indexed by a number, not by '{name}'")
             return owner[index] if -len(owner) <= index < len(owner) else missing
     raise TemplateError(
-        f"'{name}' is asked of '{_spelled(tree)}', which is neither a mapping nor a list", f"take '.{name}' out"
+        f"'{name}' cannot be read from '{_spelled(tree)}', which is neither a mapping nor a list", f"remove '.{name}'"
     )
 
 
@@ -241,7 +241,7 @@ def _sum(tree: nodes.Add | nodes.Sub, names: Mapping[str, Value], fuel: Fuel) ->
 def _joined(left: Value, right: Value, fuel: Fuel) -> str:
     """Concatenate two texts; a number or a boolean among them counts as it was written."""
     if not all(isinstance(one, str | Number | Boolean | bool) for one in (_present(left), _present(right))):
-        raise TemplateError("'+' in a template takes numbers", "use the filter 'int' on a text, '~' to join texts")
+        raise TemplateError("'+' in a template takes numbers", "use the filter 'int' on a string, '~' to join strings")
     return text_of(left, fuel) + text_of(right, fuel)
 
 
@@ -253,4 +253,6 @@ def _number(value: Value, sign: str) -> int | float:
             return number.value
         case (int() | float()) as number:
             return number
-    raise TemplateError(f"'{sign}' in a template takes numbers", "use the filter 'int' on a text, '~' to join texts")
+    raise TemplateError(
+        f"'{sign}' in a template takes numbers", "use the filter 'int' on a string, '~' to join strings"
+    )

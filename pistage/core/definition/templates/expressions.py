@@ -152,9 +152,9 @@ def _check_token(kind: str | None, token: str, count: int, depth: int, source: s
     if kind == "number" and len(token) > 64:
         raise TemplateError("a number in a template has more than 64 digits")
     if kind == "sign" and token in "'\"":
-        raise TemplateError("a text in a template does not end", "close its quotes")
+        raise TemplateError("a string in a template does not end", "close its quotes")
     if kind == "text" and _ESCAPE.search(token.replace("\\\\", "")):
-        raise TemplateError("a text in a template holds an escape other than \\\\ \\' \\\" \\n \\r \\t")
+        raise TemplateError("a string in a template contains an escape other than \\\\ \\' \\\" \\n \\r \\t")
 
 
 def _check_allowed(tree: nodes.Node) -> None:

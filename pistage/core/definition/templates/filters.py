@@ -26,7 +26,7 @@ def _sized(fuel: Fuel, value: Value, name: str) -> str | Sequence[Value] | Mappi
         return text_of(value, fuel)
     if isinstance(value, str | Sequence | Mapping):
         return value
-    raise TemplateError(f"the filter '{name}' takes a text, a list or a mapping")
+    raise TemplateError(f"the filter '{name}' takes a string, a list or a mapping")
 
 
 def _length(fuel: Fuel, value: Value) -> Value:
@@ -44,7 +44,7 @@ def _last(fuel: Fuel, value: Value) -> Value:
 def _end(fuel: Fuel, value: Value, name: str, index: int) -> Value:
     sized = _sized(fuel, value, name)
     if isinstance(sized, Mapping) or not sized:
-        raise TemplateError(f"the filter '{name}' takes a list or a text that is not empty")
+        raise TemplateError(f"the filter '{name}' takes a list or a string that is not empty")
     return sized[index]
 
 

@@ -102,27 +102,30 @@ def _problems_of_matrix(path: tuple[str, ...], names: LateNames) -> Iterator[tup
     if len(path) < 2 or path[1] not in names.matrix:
         spelled = shortened("." + ".".join(path), 60)
         known = ", ".join(f".matrix.{name}" for name in sorted(names.matrix)) or "no matrix"
-        yield f"'{spelled}' has no value here", f"this group has {known}"
+        yield f"'{spelled}' has no value here", f"this task has {known}"
 
 
 def _problems_of_need(path: tuple[str, ...], names: LateNames) -> Iterator[tuple[str, str]]:
     spelled = shortened("." + ".".join(path), 60)
     if names.needs is None:
-        yield f"'{spelled}' has a value only in a group", "write it into the group that needs the other one"
+        yield f"'{spelled}' has a value only in a task", "write it into the task that needs the other one"
     elif len(path) > 1 and path[1] in names.with_legs:
         if len(path) < 3 or path[2] != "legs":
             name = shortened(path[1], 40)
-            yield f"each leg of '{name}' has outputs of its own", f"write .needs.{name}.legs, a list with all of them"
+            yield (
+                f"each matrix job of '{name}' has outputs of its own",
+                f"write .needs.{name}.legs, a list with all of them",
+            )
     elif len(path) > 2 and path[2] == "legs" and path[1] in names.may_have_legs:
         return
     elif len(path) < 4 or path[2] != "outputs":
-        yield f"'{spelled}' is no value", "write .needs.GROUP.outputs.NAME"
+        yield f"'{spelled}' is no value", "write .needs.TASK.outputs.NAME"
     elif path[1] not in names.needs:
         known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"
-        yield f"this group does not need '{shortened(path[1], 40)}'", f"it needs {known}: add the group to 'needs'"
+        yield f"this task does not need '{shortened(path[1], 40)}'", f"it needs {known}: add the task to 'needs'"
     elif path[3] not in names.needs[path[1]]:
         known = ", ".join(sorted(names.needs[path[1]])[:20]) or "none"
-        message = f"the group '{shortened(path[1], 40)}' declares no output '{shortened(path[3], 40)}'"
+        message = f"the task '{shortened(path[1], 40)}' declares no output '{shortened(path[3], 40)}'"
         yield message, f"its outputs are {known}: add it to 'outputs' there"
 
 

@@ -51,7 +51,7 @@ def problem_of_body(template: str) -> str | None:
     except TemplateError as error:
         return f"is no template: {error.message}"
     if "git" in names:
-        return "takes 'git', which a notice has as .run.git"
+        return "takes 'git', which a notification has as .run.git"
     if strange := sorted(names - _NAMES):
         return f"takes '{strange[0][:40]}', but there are only {', '.join(sorted(_NAMES))}"
     return None

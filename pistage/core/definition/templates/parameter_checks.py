@@ -61,7 +61,7 @@ def given_value(value: object, depth: int = 0) -> Value:
             return value
         case str():
             if "\0" in value or any("\ud800" <= char <= "\udfff" for char in value):
-                raise TemplateError("holds a character that no command can take", code="bad-parameter")
+                raise TemplateError("contains a character that no command can take", code="bad-parameter")
             if len(value) > limits.TEMPLATE_OUTPUT_BYTES_MAX:
                 raise TemplateError(f"has more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes", code="bad-parameter")
             return value
@@ -76,4 +76,4 @@ def given_value(value: object, depth: int = 0) -> Value:
         case dict() if depth < limits.DOCUMENT_DEPTH_MAX and all(isinstance(key, str) for key in value):
             return {key: given_value(item, depth + 1) for key, item in value.items()}
         case _:
-            raise TemplateError("must be a text, a number, a boolean, a list or a mapping", code="bad-parameter")
+            raise TemplateError("must be a string, a number, a boolean, a list or a mapping", code="bad-parameter")

@@ -76,7 +76,7 @@ class Special(Flag):
 #: Settings whose values may be late.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
 _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET}
-_GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters after a dot, texts in straight quotes"
+_GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters after a dot, strings in straight quotes"
 _NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
 
 
@@ -187,7 +187,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return
         for at, path in self._free_texts(node, scope, trusts_quoting=report.is_of_action):
             name = shortened(".".join(path))
-            message = f"'.{name}' has a text that the maker of a commit chose, which could run as code here"
+            message = f"'.{name}' is chosen by the commit's author, and could run as code here"
             report.error(at, "free-text", message, how_scripts_read_text(path))
 
     def _free_texts(
@@ -388,7 +388,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if late := scope.late_names_in(names):
             if Special.LATE in may_have:
                 return self._late_text(node, template, late, scope, report)
-            message = f"'{sorted(late)[0]}' has its value only while the run goes on, too late for this place"
+            message = f"'{sorted(late)[0]}' is known only during the run, which is too late for this key"
             report.error(node, "late-value", message, f"{WHERE}; {how_scripts_read(template)}")
             return _unknown(node)
         if secret := scope.secret_names_in(names):
@@ -410,7 +410,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if template.names - late - scope.entries.keys():
             return self._without_parameters(node, unknown, template.names - late, scope, report)
         if scope.secret_names_in(template.names | template.optional):
-            message = "a text cannot be made of a secret parameter and of what is known only while the run goes on"
+            message = "a string cannot be made of a secret parameter and of what is known only during the run"
             report.error(node, "secret-value", message, "make it in a step")
             return unknown
         problems = list(problems_of(template, scope.late)) if scope.late is not None and late & LATE_NAMES else []
@@ -437,7 +437,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         text = text_with_secrets(template, scope.values, name, self.fuel)
         if text is None:
             message = f"the parameter '{name}' is a stored secret, so no other text can be made of it here"
-            report.error(node, "secret-value", message, "pass it on alone, or make the text in a step")
+            report.error(node, "secret-value", message, "pass it on alone, or make the string in a step")
         return text if text is None or not self.is_strict or any(map(scope.has_secret, secret)) else str(text)
 
     def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:

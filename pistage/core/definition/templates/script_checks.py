@@ -48,7 +48,7 @@ class ScriptChecks(Mutable, kw_only=False):
             for one, character in code_in(*self._traced(lines, scope, report, prefix)):
                 if one.giver is Giver.STRANGER:
                     message = f"the value of '{shortened(one.name)}' has {character!r}, which is shell syntax here"
-                    hint = f"give a value without it; or, in the definition, {_how_to_read(one.name)}"
+                    hint = f"give a value without it; or, in the pipeline, {_how_to_read(one.name)}"
                     report.error(lines[0], "shell-syntax", message, hint)
                 else:
                     self.injected.append(one)

@@ -26,7 +26,7 @@ def text_with_secrets(template: Template, values: Mapping[str, Value], secret: s
         if error.code == "template-too-large":
             raise
         message = f"no text can be made here of the parameter '{secret}'; the reason is not shown, since it is secret"
-        raise TemplateError(message, "pass it on alone, or make the text in a step", error.code) from None
+        raise TemplateError(message, "pass it on alone, or make the string in a step", error.code) from None
 
 
 def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str | None:

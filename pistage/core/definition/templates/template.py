@@ -68,7 +68,7 @@ def parse_template(text: str, fuel: Fuel | None = None) -> Template:
     """Parse a template, which spends fuel. TemplateError says what is wrong with it."""
     if len(text) > limits.TEMPLATE_BYTES_MAX:
         raise TemplateError(
-            f"a text with templates has {len(text)} characters; at most {limits.TEMPLATE_BYTES_MAX} are read",
+            f"a string with templates has {len(text)} characters; at most {limits.TEMPLATE_BYTES_MAX} are read",
             "keep long scripts in a file of the image or the repository",
             "template-too-large",
         )
@@ -207,7 +207,7 @@ class _Parser(Mutable, kw_only=False):
                 condition = self._expression(rest, "{% elif %}") if word == "elif" else None
                 branches = self._innermost(word).branches
                 if branches[-1][0] is None:
-                    raise TemplateError(f"'{{% {word} %}}' stands behind '{{% else %}}'", "put it before {% else %}")
+                    raise TemplateError(f"'{{% {word} %}}' comes after '{{% else %}}'", "put it before {% else %}")
                 branches.append((condition, []))
             case "endif":
                 self._innermost(word)

@@ -81,8 +81,8 @@ class Fuel:
         """Spend `size` bytes on one text; TemplateError if it, or all texts together, exceed their limit."""
         if size > limits.TEMPLATE_OUTPUT_BYTES_MAX:
             raise TemplateError(
-                f"the template makes a text of more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes",
-                "make the text in a step, into a file",
+                f"the template makes a string of more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes",
+                "make the string in a step, into a file",
                 "template-too-large",
             )
         self.burn(size)

@@ -124,7 +124,7 @@ def test_every_wrong_input_is_told_with_the_place_of_its_declaration(
     assert execute(["plan", "scale.yaml", "--with", "fast=maybe", "--with", "sise=3"]) == 2
     err = capsys.readouterr().err
     assert "scale.yaml:4:3: error: with.size: the input 'size' is not given (give it: an integer)" in err
-    assert "scale.yaml:5:3: error: with.fast: the input 'fast' must be true or false, not the text 'maybe'" in err
+    assert "scale.yaml:5:3: error: with.fast: the input 'fast' must be true or false, not the string 'maybe'" in err
     assert "with.sise: there is no input 'sise' (did you mean 'size'?)" in err
     assert execute(["plan", "scale.yaml", "-o", "json"]) == 2
     assert [finding["path"] for finding in json.loads(capsys.readouterr().out)["findings"]] == ["with.size"]

@@ -115,7 +115,7 @@ async def test_a_wrong_input_in_a_batch_is_reported_with_the_number_of_its_run(t
     async with a_master(tmp_path) as api:
         _, refused = await post(api, with_each("1", "one", definition=text))
         assert refused["detail"] == (
-            "runs[1].with: line 3, column 10, with.x: the input 'x' must be an integer, not the text 'one'"
+            "runs[1].with: line 3, column 10, with.x: the input 'x' must be an integer, not the string 'one'"
         )
         assert refused["run"] == 1
         assert (await post(api, with_each("1", 1, 2, definition=text)))[0] == 201

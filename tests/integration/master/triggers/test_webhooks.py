@@ -352,7 +352,7 @@ async def test_all_inputs_of_a_wrong_type_in_a_delivery_are_reported_together(tm
         status, problem = await send(api, wrong)
         assert status == 422
         assert [one["path"] for one in problem["findings"]] == ["with.ref", "with.count"]
-        assert "must be an integer, not the text 'many'" in problem["findings"][1]["message"]
+        assert "must be an integer, not the string 'many'" in problem["findings"][1]["message"]
         await put(api, inputs={"ref": "commits[0].count"})
         assert (await send(api, wrong))[0] == 201  # what made no run is not remembered
 
@@ -365,7 +365,7 @@ async def test_a_webhook_skips_deliveries_that_do_not_match(tmp_path: Path) -> N
         status, answer = await send(api, PUSH | {"head": {"ref": "\ud800"}}, **push)
         assert (status, answer["skipped"]) == (
             202,
-            "head.ref is the text '?', which does not match the webhook's 'when'",
+            "head.ref is the string '?', which does not match the webhook's 'when'",
         )
         status, answer = await send(api, PUSH | {"more": 1}, **{"X-GitHub-Event": "issues"})
         assert (status, answer["skipped"]) == (202, "the event 'issues' is none of push")
@@ -474,7 +474,7 @@ async def test_the_secret_of_a_webhook_is_shown_only_once(tmp_path: Path, caplog
         ({"inputs": {"nothing": "a"}}, "there is no input 'nothing'"),
         ({"inputs": {"count": "a"}}, "the input 'ref' is not given"),
         ({"with": {"count": "many"}}, "the input 'count' is both in 'inputs' and in 'with'"),
-        ({"inputs": {"ref": "a"}, "with": {"count": "many"}}, "must be an integer, not the text 'many'"),
+        ({"inputs": {"ref": "a"}, "with": {"count": "many"}}, "must be an integer, not the string 'many'"),
         ({"when": {"a b": "c"}}, "where a dot, or a number in brackets is expected"),
         ({"when": {"a": {"b": "c"}}}, "is a text, a number, a boolean or null"),
         ({"window_s": 1}, "window_s must be 60 to 604800 s, not 1"),

@@ -76,7 +76,7 @@ async def test_outputs_arrive_unchanged_from_every_container(master: FakeMaster)
     [
         ("true", "the output 'rows' is missing: a step writes it to $PISTAGE_OUTPUTS/rows"),
         ("echo 1 >$PISTAGE_OUTPUTS/row", "there are files for row"),
-        ("echo many >$PISTAGE_OUTPUTS/rows", "the output 'rows' must be an integer, not the text 'many'"),
+        ("echo many >$PISTAGE_OUTPUTS/rows", "the output 'rows' must be an integer, not the string 'many'"),
         ("printf '\\377' >$PISTAGE_OUTPUTS/rows", "the output 'rows' is no text in UTF-8"),
         ("head -c 65538 /dev/zero >$PISTAGE_OUTPUTS/rows", "the output 'rows' has more than 65536 bytes"),
         ("ln -s /etc/passwd $PISTAGE_OUTPUTS/rows", "the output 'rows' is missing"),

@@ -55,7 +55,7 @@ OF_SHAPE = {
 BEYOND = (
     "must be a duration up to 7d",
     "must be a size of at least 6m",
-    "always or a condition, not the text",
+    "always or a condition, not the string",
     "not the number .nan",
 )
 

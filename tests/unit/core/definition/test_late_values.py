@@ -135,8 +135,8 @@ def test_a_value_that_fits_no_image_or_label_fails_the_task(keys: dict[str, obje
 @pytest.mark.parametrize(
     ("keys", "message"),
     [
-        ({"steps": [{"run": "echo {{ .needs.build.outputs.version }}"}]}, "too late for this place"),
-        ({"workdir": "{{ .needs.build.outputs.version }}"}, "too late for this place"),
+        ({"steps": [{"run": "echo {{ .needs.build.outputs.version }}"}]}, "too late for this key"),
+        ({"workdir": "{{ .needs.build.outputs.version }}"}, "too late for this key"),
         ({"env": {"A": "{{ .needs.build.outputs.versions }}"}}, "declares no output 'versions'"),
         ({"env": {"A": "{{ .needs.other.outputs.version }}"}}, "does not need 'other'"),
         ({"env": {"A": "{{ .needs.build }}"}}, "is no value"),
@@ -151,7 +151,7 @@ def test_lint_refuses_what_could_have_no_value_or_would_be_a_script(keys: dict[s
 
 def test_an_output_has_a_value_in_groups_alone() -> None:
     [finding] = refused("env: {A: '{{ .needs.build.outputs.version }}'}\n" + BUILD)
-    assert "only in a group" in str(finding["message"])
+    assert "only in a task" in str(finding["message"])
 
 
 def test_a_parameter_called_needs_keeps_its_meaning_and_lint_says_so() -> None:
@@ -197,7 +197,10 @@ def test_tasks_that_share_volumes_choose_their_agent_late_together() -> None:
     assert plan.task_of("use").gang == plan.task_of("also").gang is not None
     for wrong, message in (
         (text.replace("zone", "rack", 1), "'also' shares volumes or networks with tasks that choose their agent"),
-        (document(shared | {"agent": "zone={{ .matrix.z }}", "matrix": {"z": ["a", "b"]}}), "the legs of 'use' share"),
+        (
+            document(shared | {"agent": "zone={{ .matrix.z }}", "matrix": {"z": ["a", "b"]}}),
+            "the matrix jobs of 'use' share",
+        ),
     ):
         [finding] = refused(wrong)
         assert message in str(finding["message"])
@@ -207,7 +210,7 @@ def test_tasks_that_share_volumes_choose_their_agent_late_together() -> None:
     ("declaration", "message"),
     [
         ("[a-b]", "cannot be the name of an output"),
-        ("{a: {required: true}}", "'required' means nothing for the output 'a'"),
+        ("{a: {required: true}}", "'required' has no effect for the output 'a'"),
         ("{a: {type: integer, default: x}}", "outputs.a.default must be an integer"),
         ("{a: {type: text}}", "outputs.a.type must be"),
         ("5", "outputs must be a list of names, or a mapping"),

@@ -167,18 +167,19 @@ OF_THE_RUN = {"priority", "queue", "concurrency"}
 
 
 @pytest.mark.parametrize("key", VALUES)
-@pytest.mark.parametrize("what", ["a step", "a group", "a task"])
+@pytest.mark.parametrize("what", ["a step", "a task", "a JSON task"])
 def test_a_misplaced_key_is_refused_with_the_place_where_it_belongs(key: str, what: str) -> None:
     value = json.dumps(VALUES[key])
     is_fine = what != "a step" and key not in OF_THE_RUN
     group = f"name: a\nuses: {{main: {{{key}: {value}, steps: [{{image: i, run: x}}]}}}}\n"
     step = f"name: a\nuses: {{main: [{{image: i, run: x, {key}: {value}}}]}}\n"
-    text = {"a group": group, "a step": step, "a task": pipeline({key: VALUES[key]})}[what]
+    text = {"a task": group, "a step": step, "a JSON task": pipeline({key: VALUES[key]})}[what]
+    what = what.replace("JSON ", "")
     findings = lint(text, actions=None).findings
     assert [each.code for each in findings] == ([] if is_fine else ["misplaced-key"])
     for each in findings:
         assert each.severity == ("warning" if key in ("priority", "queue") else "error")
-        home = "the whole definition" if key in OF_THE_RUN else "a definition, a group or a task"
+        home = "the whole pipeline" if key in OF_THE_RUN else "a pipeline or a task"
         assert each.message == f"'{key}' has no effect in {what}: it belongs to {home}"
 
 

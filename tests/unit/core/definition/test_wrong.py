@@ -29,7 +29,7 @@ def test_the_message_of_a_refusal_is_its_first_error() -> None:
         planned("name: a\nimage: alpine\nrun: x\ntimeout: soon\nqueue: a/b\n")
     assert caught.value.message == (
         "line 4, column 10, timeout: timeout must be a duration up to 7d: 90s, 10m, 1h30m or a number of seconds,"
-        " not the text 'soon' (and 1 more)"
+        " not the string 'soon' (and 1 more)"
     )
     assert caught.value.hint == "write for example 10m"
 

@@ -44,7 +44,7 @@ def test_all_conditions_must_match_one_of_their_values() -> None:
     webhook = Webhook(when={"a": (1, 2), "b": ("x",)})
     assert reason_to_skip(webhook, {"a": 2, "b": "x"}, None) is None
     assert reason_to_skip(webhook, {"a": 2, "b": "y"}, None) == (
-        "b is the text 'y', which does not match the webhook's 'when'"
+        "b is the string 'y', which does not match the webhook's 'when'"
     )
     assert reason_to_skip(webhook, {"b": "x"}, None) == "a is nothing, which does not match the webhook's 'when'"
 

@@ -35,20 +35,20 @@ def test_other_kinds_of_spaces_in_names_become_plain_ones() -> None:
     assert (plan.name, [task.name for task in plan.tasks]) == ("テスト 実行", ["Étape 1", "b"])
     assert (plan.tasks[1].needs, with_plain_spaces("plain")) == (("Étape 1",), "plain")
     (finding,) = refused(f"name: a\nuses: {{'{narrow}': [{{run: x}}], 'Étape 1': [{{run: y}}]}}\n")
-    assert finding["message"] == "two groups are called 'Étape 1'"
+    assert finding["message"] == "two tasks are called 'Étape 1'"
 
 
 @pytest.mark.parametrize(
     ("name", "problem"),
     [
-        ("a\u200bb", "holds U+200B (zero width space), which is invisible"),
-        ("\ufeffa", "holds U+FEFF (zero width no-break space), which is invisible"),
-        ("a\u202eb", "holds U+202E (right-to-left override), which is invisible"),
-        ("a\u200d", "holds U+200D (zero width joiner), which is invisible"),
-        ("a\U000e0041", "holds U+E0041 (tag latin capital letter a), which is invisible"),
-        ("a\nb", "holds a character that cannot be shown on one line"),
-        ("a\u2028b", "holds a character that cannot be shown on one line"),
-        ("a\u00a0", "begins or ends with a blank"),
+        ("a\u200bb", "contains U+200B (zero width space), which is invisible"),
+        ("\ufeffa", "contains U+FEFF (zero width no-break space), which is invisible"),
+        ("a\u202eb", "contains U+202E (right-to-left override), which is invisible"),
+        ("a\u200d", "contains U+200D (zero width joiner), which is invisible"),
+        ("a\U000e0041", "contains U+E0041 (tag latin capital letter a), which is invisible"),
+        ("a\nb", "contains a character that cannot be shown on one line"),
+        ("a\u2028b", "contains a character that cannot be shown on one line"),
+        ("a\u00a0", "begins or ends with a space"),
     ],
 )
 def test_invisible_characters_in_names_are_refused_and_identified(name: str, problem: str) -> None:

@@ -62,7 +62,7 @@ def test_a_misspelt_key_is_refused_with_a_suggestion(text: str, known: str) -> N
         ("rules", "when"),
         ("except", "when"),
         ("depends_on", "needs"),
-        ("needs", "group"),
+        ("needs", "belongs to a task"),
         ("runs-on", "agent"),
         ("nodeSelector", "agent"),
         ("tags", "agent"),
@@ -109,9 +109,9 @@ def test_a_key_of_another_tool_is_refused_with_its_equivalent(key: str, here: st
         (f"{LEAF}schedule: '0 3 * * *'\ntimezone: Asia/Tokyo\n", "schedule: {cron: '30 2 * * *', timezone:"),
         (f"{LEAF}schedule: {{cron: '0 3 * * *', tz: Asia/Tokyo}}\n", "'tz' is called 'timezone' here"),
         (f"{LEAF}schedule: {{cron: '0 3 * * *', suspend: true}}\n", "enabled: false"),
-        (f"{LEAF}schedule: {{cron: '0 3 * * *', if: x}}\n", "'when' of the definition"),
+        (f"{LEAF}schedule: {{cron: '0 3 * * *', if: x}}\n", "'when' of the pipeline"),
         (f"{LEAF}after: {{pipeline: Build, status: failed}}\n", "'status' is called 'state' here"),
-        (f"{LEAF}after: {{pipeline: Build, branches: [main]}}\n", "'when' of the definition"),
+        (f"{LEAF}after: {{pipeline: Build, branches: [main]}}\n", "'when' of the pipeline"),
         (in_task("if"), "a pipeline file with 'tasks' supports it"),
     ],
 )
@@ -179,7 +179,7 @@ def test_a_pipeline_needs_a_name_only_for_a_trigger() -> None:
     [
         ("name: a\nimage: i\nrun: |\n  #!/bin/bash\n  make\n", "warning", "asks for bash"),
         ("name: a\nimage: i\nrun: ['#!/usr/bin/env python3', 'print(1)']\n", "error", "asks for python"),
-        ("name: a\nimage: 'alpine,3'\nrun: make\n", "error", "it holds ','"),
+        ("name: a\nimage: 'alpine,3'\nrun: make\n", "error", "it contains ','"),
     ],
 )
 def test_images_and_interpreters_that_cannot_work_are_refused_before_the_run(
@@ -215,7 +215,7 @@ def test_the_advice_on_files_can_be_followed(key: str) -> None:
     is_cache = key == "cache"
     (finding,) = refused(in_group(key) if is_cache else in_step(key))
     place, _, example = str(finding["hint"]).partition(f"{key}: ")
-    assert ("in a step" if is_cache else "in the group") in place
+    assert ("in a step" if is_cache else "in the task") in place
     first = "  build: {artifacts: {dist: x}, steps: [{image: i, run: x}]}\n"
     text = in_step(key, example) if is_cache else in_group(key, example) + f"    needs: [build]\n{first}"
     assert planned(text).findings == ()

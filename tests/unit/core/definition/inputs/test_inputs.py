@@ -98,8 +98,8 @@ def test_values_are_converted_to_the_type_of_the_input(
         ({}, ["a"], ["the input 'x' must be a string, not a list"]),
         ({}, {"a": 1}, ["the input 'x' must be a string, not a mapping"]),
         ({}, object, ["the input 'x' must be a string, not a type"]),
-        ({}, "a\0b", ["the input 'x' holds a character that no command can take"]),
-        ({}, "\ud800", ["the input 'x' holds a character that no command can take"]),
+        ({}, "a\0b", ["the input 'x' contains a character that no command can take"]),
+        ({}, "\ud800", ["the input 'x' contains a character that no command can take"]),
         ({}, float("nan"), ["the input 'x' must be a string, not the number nan"]),
         ({"min_length": 3}, "ab", ["the input 'x' must have at least 3 characters, not 2"]),
         ({"max_length": 1}, "ab", ["the input 'x' must have at most 1 character, not 2"]),
@@ -109,22 +109,22 @@ def test_values_are_converted_to_the_type_of_the_input(
             "a",
             [
                 "the input 'x' must have at least 2 characters, not 1",
-                "the input 'x' must match ^b, which the text 'a' does not",
+                "the input 'x' must match ^b, which the string 'a' does not",
             ],
         ),
         (
             {"pattern": "^a$"},
             "a\n",
-            ["the input 'x' must match ^a$, which the text 'a' with a blank behind it does not"],
+            ["the input 'x' must match ^a$, which the string 'a' with a space after it does not"],
         ),
-        ({"options": ["a", "b"]}, "c", ["the input 'x' must be one of 'a', 'b', not the text 'c'"]),
+        ({"options": ["a", "b"]}, "c", ["the input 'x' must be one of 'a', 'b', not the string 'c'"]),
         ({"options": ["a"]}, "", ["the input 'x' must be 'a', not an empty text"]),
-        ({"type": "integer"}, "three", ["the input 'x' must be an integer, not the text 'three'"]),
+        ({"type": "integer"}, "three", ["the input 'x' must be an integer, not the string 'three'"]),
         ({"type": "integer"}, "", ["the input 'x' must be an integer, not an empty text"]),
-        ({"type": "integer"}, "007", ["the input 'x' must be an integer, not the text '007'"]),
+        ({"type": "integer"}, "007", ["the input 'x' must be an integer, not the string '007'"]),
         ({"type": "integer"}, 3.5, ["the input 'x' must be an integer, not the number 3.5"]),
         ({"type": "integer"}, True, ["the input 'x' must be an integer, not the boolean true"]),
-        ({"type": "integer"}, "1e300", ["the input 'x' must be an integer, not the text '1e300'"]),
+        ({"type": "integer"}, "1e300", ["the input 'x' must be an integer, not the string '1e300'"]),
         ({"type": "integer"}, 10**5000, ["the input 'x' must be an integer, not the number of more than 63 digits"]),
         (
             {"type": "integer", "min": 1, "max": 9},
@@ -135,15 +135,19 @@ def test_values_are_converted_to_the_type_of_the_input(
         ),
         ({"type": "integer", "min": 1}, 0, ["the input 'x' must be an integer of at least 1, not the number 0"]),
         ({"type": "integer", "options": [1, 2]}, 3, ["the input 'x' must be one of '1', '2', not the number 3"]),
-        ({"type": "number", "max": 0.5}, "0.6", ["the input 'x' must be a number of at most 0.5, not the text '0.6'"]),
-        ({"type": "number"}, ".inf", ["the input 'x' must be a number, not the text '.inf'"]),
+        (
+            {"type": "number", "max": 0.5},
+            "0.6",
+            ["the input 'x' must be a number of at most 0.5, not the string '0.6'"],
+        ),
+        ({"type": "number"}, ".inf", ["the input 'x' must be a number, not the string '.inf'"]),
         ({"type": "number"}, float("inf"), ["the input 'x' must be a number, not the number inf"]),
-        ({"type": "number"}, "1e999", ["the input 'x' must be a number, not the text '1e999'"]),
-        ({"type": "boolean"}, "yes", ["the input 'x' must be true or false, not the text 'yes'"]),
+        ({"type": "number"}, "1e999", ["the input 'x' must be a number, not the string '1e999'"]),
+        ({"type": "boolean"}, "yes", ["the input 'x' must be true or false, not the string 'yes'"]),
         ({"type": "boolean"}, 1, ["the input 'x' must be true or false, not the number 1"]),
         ({"type": "list"}, 3, ["the input 'x' must be a list, not the number 3"]),
-        ({"type": "list"}, "[1", ["the input 'x' must be a list, not the text '[1'"]),
-        ({"type": "list"}, "[" * 60_000, [f"the input 'x' must be a list, not the text '{'[' * 39}…'"]),
+        ({"type": "list"}, "[1", ["the input 'x' must be a list, not the string '[1'"]),
+        ({"type": "list"}, "[" * 60_000, [f"the input 'x' must be a list, not the string '{'[' * 39}…'"]),
         (
             {"type": "list"},
             [None, [1]],
@@ -156,8 +160,8 @@ def test_values_are_converted_to_the_type_of_the_input(
             {"type": "list", "items": "integer"},
             "1,b,c",
             [
-                "item 2 of the input 'x' must be an integer, not the text 'b'",
-                "item 3 of the input 'x' must be an integer, not the text 'c'",
+                "item 2 of the input 'x' must be an integer, not the string 'b'",
+                "item 3 of the input 'x' must be an integer, not the string 'c'",
             ],
         ),
         ({"type": "list", "min_items": 1}, [], ["the input 'x' must have at least 1 item, not 0"]),
@@ -265,9 +269,7 @@ def test_values_in_with_can_use_inputs_and_cannot_be_given() -> None:
     assert only_step(text, env="qa").script == "ping qa.example.org"
     (finding,) = refused(text, None, {"host": "x"})
     assert finding["message"] == "there is no input 'host'"
-    assert finding["hint"] == (
-        "it is a value of the definition's own; move it from 'with' to 'inputs' to let it be given"
-    )
+    assert finding["hint"] == ("the pipeline sets it; move it from 'with' to 'inputs' to let callers set it")
 
 
 def test_a_name_in_both_inputs_and_with_is_an_error() -> None:

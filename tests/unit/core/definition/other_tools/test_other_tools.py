@@ -84,20 +84,20 @@ def test_steps_at_the_top_are_read_as_those_of_one_group() -> None:
 
 def test_a_resource_of_kubernetes_is_called_so() -> None:
     said = findings_in("apiVersion: argoproj.io/v1alpha1\nkind: Workflow\nspec: {entrypoint: main}\n")
-    assert "a resource of Kubernetes (Workflow)" in said["kind"]
+    assert "a Kubernetes resource (Workflow)" in said["kind"]
 
 
 @pytest.mark.parametrize(
     ("text", "what"),
     [
-        ("#!/bin/sh\necho hello\n", "a script, no definition: run it with pistage script"),
-        ("#!/usr/bin/perl\nprint 1\n", "a script, no definition: run it in a step"),
+        ("#!/bin/sh\necho hello\n", "a script, not a pipeline file: run it with pistage script"),
+        ("#!/usr/bin/perl\nprint 1\n", "a script, not a pipeline file: run it in a step"),
         ("# m h\n30 2 * * *  /opt/backup.sh >>/var/log/backup 2>&1\n", "a crontab"),
         ("MAILTO=ops@example.org\n*/5 * * * * sync\n", "a crontab"),
         ("all: test\ntest: build/app\n\t./build/app\n", "a Makefile"),
         ("pipeline {\n  agent any\n  stages { stage('a') { steps { sh 'x' } } }\n}\n", "a Jenkinsfile"),
         ("- hosts: all\n  tasks: []\n", "an Ansible playbook"),
-        ("services: {web: {image: a, ports: ['80:80']}}\nvolumes: {data: {}}\n", "a file of Compose"),
+        ("services: {web: {image: a, ports: ['80:80']}}\nvolumes: {data: {}}\n", "a Compose file"),
         ("# syntax=docker/dockerfile:1\nFROM alpine\nRUN echo a: b\n", "a Dockerfile"),
         ("from airflow import DAG\nwith DAG('a') as dag:\n    x = Y(a='b: c')\n", "Python code"),
     ],

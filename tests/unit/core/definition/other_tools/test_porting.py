@@ -75,7 +75,7 @@ def test_a_port_runs_what_the_original_would(port: Port) -> None:
     ("text", "path", "expected"),
     [
         ("on: push\njobs: {a: {steps: [{}], services: {Db: {image: x}}}}", "jobs.a.services.Db", "host name"),
-        ("on: push\njobs: {a: {needs: b, steps: [{run: x}]}}", "jobs.a.needs", "there is no group 'b'"),
+        ("on: push\njobs: {a: {needs: b, steps: [{run: x}]}}", "jobs.a.needs", "there is no task 'b'"),
         ("on: push\njobs: {a: {steps: [{run: 'docker ps -f {{.ID}}'}]}}", "jobs.a.steps[0].run", "{% raw %}"),
         ("on: push\njobs: {a: {steps: [{run: 'source x'}]}}", "jobs.a.steps[0].run", "needs bash"),
         ("on: push\njobs: {a: {steps: [{run: x, if: always() && env.A}]}}", "jobs.a.steps[0].if", "either a condition"),
@@ -102,12 +102,12 @@ def test_a_port_runs_what_the_original_would(port: Port) -> None:
         (
             "on: push\njobs: {a: {strategy: {matrix: {v: [1]}}, steps: [{working-directory: '${{ matrix.v }}'}]}}",
             "jobs.a.steps[0].working-directory",
-            "too late for this place",
+            "too late for this key",
         ),
         ("a: {script: [x], when: manual}", "a.when", "write approve: true"),
         ("a: {script: x, timeout: 3 hours}", "a.timeout", "must be a duration"),
         ("a: {script: [echo $TOKEN]}", "a.script[0]", "nothing in this file sets $TOKEN"),
-        ("a: {script: [x], variables: {A: $B/c}}", "a.variables.A", "'$B' stays in the text"),
+        ("a: {script: [x], variables: {A: $B/c}}", "a.variables.A", "'$B' stays in the string"),
         ("a: {script: [x], except: [tags]}", "a.except", "when: not (.git.tag != '')"),
         ("a: {script: [x], only: [/^v/]}", "a.only", "write it anew"),
         ("a: {script: [x], parallel: {matrix: [{V: [1, 2]}]}}", "a.parallel", "env: {V: '{{ .matrix.V }}'}"),
@@ -149,7 +149,7 @@ def test_yaml_that_only_the_other_tool_reads_is_one_more_finding(text: str, faul
 
 def test_an_anchor_of_woodpecker_is_checked_as_what_it_is_used_for() -> None:
     text = "variables: [&a 'ls ${DIR}', &b 'i:${V}']\nsteps: [{image: *b, commands: [*a]}]\n"
-    assert "'${V}' stays in the text" in said(text) and "DIR" not in said(text)
+    assert "'${V}' stays in the string" in said(text) and "DIR" not in said(text)
 
 
 def test_a_definition_with_such_yaml_has_that_error_alone() -> None:
@@ -209,15 +209,15 @@ def test_an_expression_without_an_equivalent_gets_none(expression: str) -> None:
     ("keys", "expected"),
     [
         ("run: x, env: {A: '${{ matrix.v }}'}", "write {{ .matrix.v }}"),
-        ("run: 'echo ${{ who }}'", "take the '$' out"),
-        ("run: x, image: 'i:${{ .who }}'", "take the '$' out"),
+        ("run: 'echo ${{ who }}'", "remove the '$'"),
+        ("run: x, image: 'i:${{ .who }}'", "remove the '$'"),
         ("script: 'print(\"${{ who }}\")', language: python", "PISTAGE_PARAM_WHO"),
         ("run: 'ls $GITHUB_WORKSPACE'", "write /workspace"),
         ("run: [x, 'tar cf ${CI_COMMIT_SHA:-a}']", "$CI_COMMIT_SHA is a variable of other tools"),
         ("script: 'os.environ[\"DRONE_TAG\"]', language: python", "$DRONE_TAG is a variable of other tools"),
-        ("image: p, settings: {tags: [a, $CI_COMMIT_TAG]}", "stays in the text"),
-        ("run: x, env: {PATH: '$PATH:/opt'}", "'$PATH' stays in the text"),
-        ("run: x, cache: {key: '${branch}', paths: a}", "'${branch}' stays in the text"),
+        ("image: p, settings: {tags: [a, $CI_COMMIT_TAG]}", "stays in the string"),
+        ("run: x, env: {PATH: '$PATH:/opt'}", "'$PATH' stays in the string"),
+        ("run: x, cache: {key: '${branch}', paths: a}", "'${branch}' stays in the string"),
         ("command: [ls, $DIR]", "no shell reads 'command'"),
         ("command: [sh, -ec, 'ls $DIR']", ""),
         ("command: ['ls $DIR'], entrypoint: [sh, -c]", ""),

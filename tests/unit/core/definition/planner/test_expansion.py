@@ -216,7 +216,7 @@ def test_a_template_in_when_may_render_to_a_word() -> None:
 def test_a_condition_that_holds_by_a_slip_is_refused(when: str) -> None:
     text = f'name: a\nimage: i\nrun: x\nwith: {{branch: dev, go: false}}\nwhen: "{when}"\n'
     (finding,) = refused(text)
-    assert "always holds" in str(finding["message"])
+    assert "is always true" in str(finding["message"])
     (stored,) = lint(text, actions=None, is_stored=True).findings
     assert (stored.severity, stored.message) == ("warning", finding["message"])
 

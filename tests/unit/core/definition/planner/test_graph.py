@@ -52,7 +52,7 @@ def test_a_cycle_deep_in_the_graph_is_reported_with_its_names() -> None:
         "  c: {needs: [d, b], steps: [{image: i, run: x}]}\n  d: [{image: i, run: x}]\n"
     )
     (finding,) = refused(text)
-    assert finding["message"] == "groups need each other in a circle: b -> c -> b"
+    assert finding["message"] == "tasks have a circular dependency: b -> c -> b"
     assert (finding["line"], finding["path"]) == (4, "uses.b.needs")
 
 

@@ -38,9 +38,9 @@ def test_after_is_valid_in_pipeline_json() -> None:
         ("after: {state: failed}\n", "there is no 'after.pipeline'"),
         ("after: {pipeline: Build, state: done}\n", "after.state must be succeeded, failed or ended"),
         ("after: [[Build]]\n", "after must be a name"),
-        ("after: ' Build'\n", "after begins or ends with a blank"),
+        ("after: ' Build'\n", "after begins or ends with a space"),
         ("after: [Build, Deploy]\n", "'Deploy' runs after itself"),
-        (f"after: [{', '.join(f'B{n}' for n in range(21))}]\n", "'after' has 21 items; a definition has at most 20"),
+        (f"after: [{', '.join(f'B{n}' for n in range(21))}]\n", "'after' has 21 items; a pipeline file has at most 20"),
     ],
 )
 def test_invalid_values_of_after_are_refused(text: str, message: str) -> None:
@@ -52,4 +52,4 @@ def test_after_belongs_to_the_root_of_a_definition() -> None:
     text = "name: D\nimage: busybox\nuses:\n  main:\n    - run: echo\n      after: Build\n"
     (finding,) = lint(text, actions=None).findings
     assert "'after'" in finding.message
-    assert "the whole definition" in f"{finding.message} {finding.hint}"
+    assert "the whole pipeline" in f"{finding.message} {finding.hint}"

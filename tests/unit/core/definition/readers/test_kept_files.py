@@ -85,7 +85,7 @@ def test_a_task_begins_with_artifacts_of_groups_that_it_needs() -> None:
 )
 def test_containers_of_a_task_with_files_share_their_workspace(keys: dict[str, object]) -> None:
     assert use_of(**keys).shares_workspace and not use_of().shares_workspace
-    assert "take 'workspace: own' out" in message(document(workspace="own", **keys))
+    assert "remove 'workspace: own'" in message(document(workspace="own", **keys))
 
 
 def test_reports_are_paths_by_their_kind() -> None:
@@ -119,7 +119,7 @@ def test_a_plan_has_paths_in_their_shortest_form(text: str, clean: str) -> None:
     [
         ("/workspace/dist", "is absolute"),
         ("~/x", "in a home directory"),
-        ("../a", "holds '..'"),
+        ("../a", "contains '..'"),
         ("a/..", "holds"),
         ("!a", "begins with '!'"),
         ("a\nb", "control character"),
@@ -153,7 +153,7 @@ def test_a_cache_is_never_a_whole_machine(text: str) -> None:
         ({"artifacts": {"a": {"paths": "x", "missing": True}}}, "must be fail or ignore"),
         ({"artifacts": {"a": {"path": "x"}}}, "did you mean 'paths'?"),
         ({"files": {"in": "build"}}, "names no artifact of a group"),
-        ({"files": {"in": "other.dist"}}, "this group does not need 'other' | it needs build"),
+        ({"files": {"in": "other.dist"}}, "this task does not need 'other' | it needs build"),
         ({"files": {"in": "build.dits"}}, "declares no artifact 'dits' | its artifacts are dist, test report"),
         ({"files": {"in/": "build.dist", "./in": "build.test report"}}, "two artifacts go to the directory './in'"),
         ({"files": {"/in": "build.dist"}}, "the directory '/in' in files is absolute"),
@@ -176,7 +176,7 @@ def test_what_cannot_be_kept_is_refused(keys: dict[str, object], expected: str) 
         ("x", "must be a mapping"),
         ("{paths: /, key: x}", "is everything that there is"),
         ("{paths: x, key: ' '}", "cache.key is empty"),
-        ("{paths: [a/../b], key: x}", "holds '..'"),
+        ("{paths: [a/../b], key: x}", "contains '..'"),
         (f"{{paths: x, key: {'k' * 501}}}", "has 501 characters"),
     ],
 )
@@ -209,7 +209,7 @@ def test_an_action_keeps_only_what_the_group_that_uses_it_keeps() -> None:
     action = "name: B\nuses: {m: {artifacts: {a: x}, reports: {junit: y}, steps: [{image: i, run: x}]}}\n"
     use = "name: a\nuses: {m: {artifacts: {b: x}, steps: [{dep: B}]}}\n"
     found = [str(one["message"]) for one in refused(use, {"B": action})]
-    assert ["leaves the artifact 'a'" in found[0], "has 'reports'" in found[1]] == [True, True]
+    assert ["produces the artifact 'a'" in found[0], "has 'reports'" in found[1]] == [True, True]
     use = "name: a\nuses: {m: {artifacts: {a: x}, reports: {junit: z}, steps: [{dep: B}]}}\n"
     assert plan_of(use, {"B": action}).tasks[0].reports == ReportPaths(junit=("z",))
     beside = "name: a\nuses: {m: [{dep: B, cache: {paths: x, key: y}}]}\n"

@@ -46,7 +46,7 @@ def labels(matrix: str, **outputs: object) -> list[str]:
 def test_there_is_a_leg_for_each_combination_in_order() -> None:
     assert labels("{python: [3.10, '3.12'], os: [a, b]}") == ["3.10,a", "3.10,b", "3.12,a", "3.12,b"]
     assert labels("{python: '{{ .versions }}'}") == ["1.20", "3.10"]
-    assert labels("{a: [x, y, x]}") == ["x", "y"], "the same values are one leg"
+    assert labels("{a: [x, y, x]}") == ["x", "y"], "the same values are one matrix job"
 
 
 def test_legs_are_left_out_and_added() -> None:
@@ -157,7 +157,7 @@ def test_a_wrong_matrix_is_refused(matrix: str, message: str) -> None:
             "has outputs of its own",
         ),
         ("  one: {max_parallel: 2, steps: [{run: x}]}\n", "are for a 'matrix'"),
-        ("  one: {steps: [{run: 'echo {{ .matrix.a }}'}]}\n", "too late for this place"),
+        ("  one: {steps: [{run: 'echo {{ .matrix.a }}'}]}\n", "too late for this key"),
         ("  one: {steps: [{dep: B}, {run: x}]}\n", "has a matrix, so it cannot be a part of a task"),
     ],
 )
@@ -239,7 +239,7 @@ def test_lint_counts_the_legs_of_all_matrices_of_a_run() -> None:
 
 def test_too_many_legs_from_a_parameter_refuse_the_run_and_only_warn_in_a_stored_definition() -> None:
     text, given = TEXT.replace("MATRIX", "{a: '{{ .versions }}'}"), {"versions": list(range(1001))}
-    assert "has 1001 legs" in str(refused(text, parameters=given)[0]["message"])
+    assert "has 1001 jobs" in str(refused(text, parameters=given)[0]["message"])
     (warned,) = make_plan(text, actions=library({}), parameters=given, is_stored=True).findings
     assert warned.code == "matrix-too-large"
 

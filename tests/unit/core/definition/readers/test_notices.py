@@ -94,7 +94,7 @@ def test_all_faults_in_notify_are_reported_at_once_with_their_places(
 def test_a_misspelt_key_in_notify_and_notify_in_a_group_are_errors() -> None:
     (slip,) = lint(f"{YAML}notify: {{to: a, onn: failed}}\n", actions=None).findings
     assert (slip.severity, slip.code, slip.hint) == ("error", "unknown-key", "did you mean 'on'?")
-    with pytest.raises(PistageError, match="'notify' has no effect in a group"):
+    with pytest.raises(PistageError, match="'notify' has no effect in a task"):
         make_plan("name: a\nuses: {m: {steps: [{image: i, run: x}], notify: ops}}\n", actions=lambda name: None)
 
 

@@ -85,7 +85,7 @@ def test_a_slip_in_another_file_is_an_error_that_names_that_file() -> None:
     (error,) = errors_at(a_commit("dep: ./lib/a.yaml", {"lib/a.yaml": "run: x\niamge: i"}))
     assert error.in_file(FILE).startswith(".pistage/lib/a.yaml:2: ")
     (error,) = errors_at(a_commit("dep: ./a.yaml", {"a.yaml": "dep: ./lib/../b.yaml", "b.yaml": "dep: ./a.yaml"}))
-    assert error.in_file(FILE).startswith(".pistage/b.yaml:1: actions depend on each other in a circle")
+    assert error.in_file(FILE).startswith(".pistage/b.yaml:1: actions have a circular dependency")
 
 
 def test_lint_without_the_other_files_warns_of_them() -> None:

@@ -81,7 +81,7 @@ _OF_STRUCTURE: Final = (
         ROOTS,
         more="`dep` and `pistage run` use it to find a registered action.",
     ),
-    KeySpec("name", "The name.", name(), STEPS | Where.JSON_TASK),
+    KeySpec("name", "The name shown in logs and the console.", name(), STEPS | Where.JSON_TASK),
     KeySpec("description", "A description for readers.", {}, PISTAGES | Where.JSON_PIPELINE),
     KeySpec(
         "tasks",
@@ -215,7 +215,7 @@ _OF_STEPS: Final = (
     KeySpec("args", "Arguments of the script.", list_of(absent_or(word())), Where.STEP),
     KeySpec(
         "stdin",
-        "Standard input of the script: a string, or `{base64: …}`.",
+        "Standard input of the script: a string, or a mapping for binary data.",
         any_of({"type": "string"}, mapping(STDIN)),
         Where.STEP,
     ),
@@ -290,7 +290,7 @@ _SETTINGS: Final = (
     ),
     KeySpec(
         "secrets",
-        "Secrets as environment variables: `VARIABLE: name`, or `VARIABLE: {name: …, as: file}`.",
+        "Secrets as environment variables: `VARIABLE: name`, or a mapping.",
         secrets_schema(),
         EVERYWHERE,
         read=lambda report, node, _: secrets_field(report, node),
@@ -298,7 +298,7 @@ _SETTINGS: Final = (
     ),
     KeySpec(
         "id_tokens",
-        "OIDC identity tokens as environment variables: `VARIABLE: {audience: …}`.",
+        "OIDC identity tokens, by environment variable.",
         id_tokens_schema(),
         EVERYWHERE,
         read=lambda report, node, _: id_tokens_field(report, node),
@@ -385,7 +385,7 @@ _SETTINGS: Final = (
         refer("agent"),
         EVERYWHERE,
         read=lambda report, node, _: constraints_field(report, node),
-        more="See [labels](../concepts/scheduling.md#choose-the-agent).",
+        more="See [labels](../concepts/scheduling.md#select-agents-by-label).",
     ),
     KeySpec(
         "volumes",
@@ -434,14 +434,14 @@ _OF_REPOSITORIES: Final = (
         "The repository events that trigger the pipeline.",
         events_schema(),
         Where.DEFINITION,
-        more="See [events](../guides/triggers.md#events-of-a-repository).",
+        more="See [events](../guides/triggers.md#push-tag-and-pull-request-events).",
     ),
     KeySpec(
         "paths",
         "Skip the task if these files are unchanged since it last passed. `!` excludes files.",
         patterns_schema(),
         Where.TASK,
-        more="See [Checks](../concepts/checks.md#skip-unchanged-tasks-with-paths).",
+        more="See [checks](../concepts/checks.md#path-filters).",
     ),
     KeySpec(
         "checkout",
@@ -487,7 +487,7 @@ _OF_RUNS: Final = (
         "When to start scheduled runs: a cron expression, a mapping, or a list of these.",
         schedules_schema(),
         Where.DEFINITION,
-        more="See [schedules](../guides/schedules.md#schedules).",
+        more="See [schedules](../guides/schedules.md#cron-schedules).",
         home=WHOLE_DEFINITION,
     ),
     KeySpec(
@@ -495,7 +495,7 @@ _OF_RUNS: Final = (
         "Upstream pipelines whose runs trigger this pipeline.",
         afters_schema(),
         ROOTS,
-        more="See [triggers](../guides/triggers.md#after-other-runs).",
+        more="See [triggers](../guides/triggers.md#run-after-another-pipeline).",
         home=WHOLE_DEFINITION,
     ),
     KeySpec(
@@ -593,7 +593,7 @@ _OF_JSON: Final = (
         "Credentials to pull the image: username, password and serveraddress.",
         map_of(absent_or(word())),
         Where.JSON_STEP,
-        more="They override those of [`pistage registry login`](../guides/secrets.md#logins-of-registries).",
+        more="They override those of [`pistage registry login`](../guides/secrets.md#registry-login-for-private-images).",
         spellings=("auth_config",),
     ),
 )

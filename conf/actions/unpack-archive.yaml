@@ -1,16 +1,16 @@
-# Unpacks an archive (.tar, .tar.gz, .tar.bz2, .tar.xz or .zip), by its name.
+# Unpacks an archive (.tar, .tar.gz, .tar.bz2, .tar.xz or .zip), chosen by its extension.
 #
 #   name: Unpack
 #   workspace: shared
-#   uses:
+#   tasks:
 #     main:
 #       - dep: Fetch File
 #         with: {url: 'https://example.org/birds.tar.gz', path: birds.tar.gz}
 #       - dep: Unpack Archive
 #         with: {archive: birds.tar.gz, path: birds}
 #
-#   archive   the file to unpack; must be given
-#   path      the directory to unpack into, made if missing
+#   archive   the file to unpack; required
+#   path      the directory to unpack into, created if missing
 name: Unpack Archive
 image: alpine
 env: {GIVEN_ARCHIVE: '{{ .archive }}'} # by a template, so that no run starts without it

@@ -4,20 +4,20 @@
 #   name: Check JSON
 #   image: alpine
 #   workspace: shared
-#   uses:
+#   tasks:
 #     main:
 #       - run: mkdir -p data && echo '{"id":7}' >data/one.json
 #       - dep: Validate JSON
 #         with: {files: ['data/*.json']}
 name: Validate JSON
-description: Checks that files are valid JSON, and fit a JSON Schema if one is given.
+description: Checks that files are valid JSON, and match a JSON Schema if one is given.
 image: python:3.12-alpine
 workspace: shared
 inputs:
   files: {type: list, required: true, min_items: 1, description: 'files, or patterns such as `data/**/*.json`'}
   lines: {type: boolean, default: false, description: 'whether each line is a document, as in `.jsonl`'}
   schema: {default: '', description: 'a file with a JSON Schema of draft 4, 6 or 7; the package fastjsonschema is installed for it'}
-uses:
+tasks:
   main:
     - name: syntax
       language: python

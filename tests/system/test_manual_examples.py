@@ -6,6 +6,7 @@ and so does `<!-- needs … -->` before commands.
 """
 
 import asyncio
+import json
 import os
 import re
 import shlex
@@ -13,7 +14,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -240,7 +241,7 @@ class Reader:
             name: value for name, value in os.environ.items() if not name.startswith(("PISTAGE_", "XDG_", "DOCKER"))
         }
         self.env = kept | {"HOME": str(home), "TERM": "dumb", "PATH": f"{home}/bin:{os.environ['PATH']}"}
-        self.env |= no_registry()
+        self.env |= no_registry() | {"DOCKER_HOST": f"unix://{home}/no-engine.sock"}
         self.here = {"/tmp/weather": str(home), "8080": str(a_free_port())}  # paths and ports that differ here
         self.started: list[subprocess.Popen[str]] = []
 
@@ -305,8 +306,8 @@ def is_open(port: int) -> bool:
         ("README", "Run a pipeline"),
         ("start/tutorial", None),
         ("guides/scripts", ""),
-        ("guides/webhooks", "Webhooks"),
-        ("guides/notifications", "Receive and check them"),
+        ("guides/webhooks", "Create a webhook"),
+        ("guides/notifications", "Verify signatures"),
     ],
 )
 async def test_following_the_manual_prints_what_it_shows(page: str, section: str | None, tmp_path: Path) -> None:
@@ -320,10 +321,16 @@ async def test_following_the_manual_prints_what_it_shows(page: str, section: str
         reader.leave()
 
 
-async def test_the_step_that_the_readme_debugs_fails_and_is_fixed(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("page", "section", "fixed"),
+    [("README", "Debug a failed step", b"fixed"), ("guides/debugging", "Pause, fix and resume", b"hello again")],
+)
+async def test_the_step_that_a_page_debugs_fails_and_is_fixed(
+    page: str, section: str, fixed: bytes, tmp_path: Path
+) -> None:
     await require_sandbox()
     reader = Reader(tmp_path)
-    pipeline, commands = (one for one in examples_of("README") if one.section == "Debug a failed step")
+    pipeline, commands = (one for one in examples_of(page) if one.section == section)
     reader.follow(pipeline)
     words = ["env", "pistage", "run", "--runtime", "sandbox", "--hold", "30m", str(pipeline.file)]
     run = await asyncio.create_subprocess_exec(
@@ -340,4 +347,24 @@ async def test_the_step_that_the_readme_debugs_fails_and_is_fixed(tmp_path: Path
         if run.returncode is None:
             run.kill()
             await run.wait()
-    assert (run.returncode, b"fixed" in printed) == (0, True), said
+    assert (run.returncode, fixed in printed) == (0, True), said
+
+
+async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Path) -> None:
+    await require_sandbox()
+    slack, *others = examples_of("guides/notifications")
+    server = next(one for one in others if one.file == "receiver.py")
+    start = next(one for one in others if "receiver.py &" in one.text)
+    reader = Reader(tmp_path)
+    reader.here = {"https://hooks.slack.com": "http://127.0.0.1:8080", **reader.here}
+    reader.here["print(body.decode())"] = 'open("posted", "wb").write(body)'
+    (tmp_path / "fails.yaml").write_text("name: Nightly\nimage: alpine\nretry: 0\nrun: exit 3\n", encoding="utf-8")
+    run = "pistage run --runtime sandbox fails.yaml\n"
+    wait = "for _ in $(seq 100); do grep -qs 'Nightly#1' posted && break; sleep 0.1; done\n"
+    assert re.findall(r"https?://[^/]+", slack.text) == ["https://hooks.slack.com"]  # nothing leaves the machine
+    try:
+        for example in (server, start, replace(slack, text=slack.text + run + wait)):
+            await asyncio.to_thread(reader.follow, example)
+    finally:
+        reader.leave()
+    assert json.loads((tmp_path / "posted").read_bytes())["text"].startswith("Nightly#1 failed: ")

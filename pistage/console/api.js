@@ -67,7 +67,7 @@ async function ask(path, query, { take = (response) => response, ...options } = 
   }
 }
 
-const unreachable = () => new Problem({ code: 'unreachable', detail: 'the master does not answer', hint: 'try again in a moment' })
+const unreachable = () => new Problem({ code: 'unreachable', detail: 'the master is not responding', hint: 'try again in a moment' })
 
 async function read(path, query, options) {
   if (reads.isStale) {

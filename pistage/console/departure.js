@@ -31,15 +31,15 @@ export async function askToRemove(frame, { path, title, text, does }, remove) {
     return
   }
   ask(title, () => [
-    h('p', {}, text, items.length > 0 && ' This will stop:'),
-    items.length > 0 && h('ul', {}, items.map((one) => h('li', {}, named(one), !one.is_transferable && ', and cannot be handed over'))),
-    items.some((one) => one.is_transferable) && h('label', {}, 'Hand it over to (optional)', h('input', { name: 'heir', spellcheck: 'false', autocapitalize: 'off' })),
+    h('p', {}, text, items.length > 0 && ' The following will stop working:'),
+    items.length > 0 && h('ul', {}, items.map((one) => h('li', {}, named(one), !one.is_transferable && ' (cannot be transferred)'))),
+    items.some((one) => one.is_transferable) && h('label', {}, 'Transfer ownership to (optional)', h('input', { name: 'heir', spellcheck: 'false', autocapitalize: 'off' })),
   ], does, async ({ heir }) => {
     const answer = await remove({ transfer_to: heir })
     const renewed = answer?.items?.filter((one) => one.secret || one.problem) ?? []
-    if (renewed.length) dialog.open('New secrets', () => [h('p', {}, 'Give each to the program that uses it. They are not shown again.'), renewed.map(secretOf)])
+    if (renewed.length) dialog.open('New secrets', () => [h('p', {}, 'Update each secret in the program that uses it. These values are shown only once.'), renewed.map(secretOf)])
   })
 }
 
 /** @param {Dependent} one */
-const secretOf = (one) => [h('p', {}, named(one)), one.secret ? h('code', { class: 'once', tabindex: 0 }, one.secret) : h('p', { class: 'is-failed' }, `Set it up again: ${one.problem}`)]
+const secretOf = (one) => [h('p', {}, named(one)), one.secret ? h('code', { class: 'once', tabindex: 0 }, one.secret) : h('p', { class: 'is-failed' }, `Must be set up again: ${one.problem}`)]

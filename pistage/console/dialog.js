@@ -35,6 +35,6 @@ export function confirm(title, text, does, run) {
     h('p', {}, text),
     h('p', { class: 'actions' },
       h('button', { class: 'danger', on: { click: () => { dialog.close(); run() } } }, does),
-      h('button', { autofocus: true, on: { click: dialog.close } }, 'Keep as it is')),
+      h('button', { autofocus: true, on: { click: dialog.close } }, 'Go back')),
   ])
 }

@@ -34,7 +34,7 @@ export function editor({ id, name = '', label, text, findings = [], change = nul
 }
 
 export const editorHint = (id) => h('p', { id: `${id}-about`, class: 'hint' },
-  'While you write, ', h('kbd', {}, 'Tab'), ' indents; after ', h('kbd', {}, 'Esc'), ' it goes on to the next field.')
+  'While you type, ', h('kbd', {}, 'Tab'), ' indents. Press ', h('kbd', {}, 'Esc'), ' first to move to the next field.')
 
 const isError = (finding) => finding.severity === 'error'
 

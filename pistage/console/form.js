@@ -49,10 +49,10 @@ export function inputForm({ fields, values, findings = [], change }) {
     const isCheck = field.type === 'boolean' && field.default !== undefined
     return h('div', { class: ['field', isCheck && 'is-check'], key: `field ${field.name}` },
       h('label', { for: id }, h('bdi', {}, field.title || field.name),
-        props.required && h('span', { class: 'quiet' }, ' (needed)')),
+        props.required && h('span', { class: 'quiet' }, ' (required)')),
       h('div', { class: 'control' }, control(field, value, props, (to) => change(field.name, to)),
         isChanged && field.default !== undefined && h('button', {
-          type: 'button', class: 'plain', 'aria-label': inText`Use the default of ${field.name}`, title: 'Use the default',
+          type: 'button', class: 'plain', 'aria-label': inText`Reset ${field.name} to its default`, title: 'Reset to default',
           on: { click: () => change(field.name, undefined) },
         }, '↺')),
       h('p', { id: `${id}-about`, class: 'hint' }, about(field)),
@@ -66,7 +66,7 @@ function about(field) {
   if (least !== undefined && most !== undefined) said.push(`${least} to ${most}`)
   else if (least !== undefined) said.push(`at least ${least}`)
   else if (most !== undefined) said.push(`at most ${most}`)
-  if (field.type === 'array' && !field.items?.enum) said.push('one a line')
+  if (field.type === 'array' && !field.items?.enum) said.push('one per line')
   if (field.pattern) said.push(`matches ${field.pattern}`)
   return said.filter(Boolean).map(apart).join(' · ')
 }
@@ -79,7 +79,7 @@ function control(field, value, props, change) {
     return h('select', {
       ...props, value: value === undefined ? '' : String(value),
       on: { change: ({ target }) => change(target.value === '' && isOpen ? undefined : target.value) },
-    }, isOpen && h('option', { value: '' }, props.required ? 'choose …' : '–'), options.map((one) => h('option', { value: String(one) }, String(one))))
+    }, isOpen && h('option', { value: '' }, props.required ? 'Select …' : '–'), options.map((one) => h('option', { value: String(one) }, String(one))))
   }
   if (field.type === 'boolean') {
     return h('input', {
@@ -87,7 +87,7 @@ function control(field, value, props, change) {
     })
   }
   const stored = value?.from_secret // a run that is started again gets it from the store again
-  const shown = stored === undefined ? props : { ...props, required: false, placeholder: `the secret ${stored}` }
+  const shown = stored === undefined ? props : { ...props, required: false, placeholder: `from secret ${stored}` }
   return textControl(field, value === undefined || stored !== undefined ? '' : String(value), shown, change)
 }
 

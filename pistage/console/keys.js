@@ -40,5 +40,5 @@ function handle(event) {
 
 export function keyList() {
   const rows = (keys) => Object.entries(keys).map(([key, { does }]) => h('tr', {}, h('td', {}, h('kbd', {}, key)), h('td', {}, does)))
-  dialog.open('Keys', () => h('table', { class: 'keys' }, h('tbody', {}, rows(pageKeys()), rows(frameKeys()))))
+  dialog.open('Keyboard shortcuts', () => h('table', { class: 'keys' }, h('tbody', {}, rows(pageKeys()), rows(frameKeys()))))
 }

@@ -91,11 +91,11 @@ function drawNow() {
   isDue = false
   document.title = page?.title ? `${apart(page.title)} · Pistage` : 'Pistage'
   draw(root, [
-    h('a', { class: 'skip', href: '#main', on: { click: skip } }, 'To the content'),
+    h('a', { class: 'skip', href: '#main', on: { click: skip } }, 'Skip to content'),
     h('header', { class: 'top' }, navigation(here(), frame, openPalette)),
     neighbours(here()),
     connection(),
-    h('main', { id: 'main', tabindex: -1 }, page ? page.view() : h('p', { class: 'quiet' }, 'One moment …')),
+    h('main', { id: 'main', tabindex: -1 }, page ? page.view() : h('p', { class: 'quiet' }, 'Loading …')),
     // An open dialog covers the page and makes it inert, so messages stand in it then.
     dialog.isOpen() ? dialog.view(notices.view()) : notices.view(),
   ])
@@ -134,8 +134,8 @@ function connection() {
   if (isLogin || (live.isConnected && !live.isStale && !reads.isStale) || live.asOf === null) return null
   const as = `as of ${zonedClock(live.asOf)}`
   const text = live.isConnected
-    ? `The masters have no leader: this is the state ${as}, and nothing can be changed until they have elected one.`
-    : `${as}, reconnecting …`
+    ? `The cluster has no leader. This page shows data ${as} and is read-only until a leader is elected.`
+    : `Connection lost. Showing data ${as}, reconnecting …`
   return h('p', { class: 'connection', role: 'status' }, text)
 }
 
@@ -152,7 +152,7 @@ let sheets = null
 // Fails as an import does, so a sheet that did not come has the page loaded again, too.
 function loadSheets() {
   return (sheets ??= Promise.all(SHEETS.map((name) => new Promise((onload, reject) => {
-    const onerror = () => reject(new TypeError(`${name} did not come`))
+    const onerror = () => reject(new TypeError(`Failed to load ${name}`))
     document.head.append(Object.assign(document.createElement('link'), { rel: 'stylesheet', href: new URL(name, import.meta.url), onload, onerror }))
   }))))
 }
@@ -200,12 +200,12 @@ async function move(place) {
 }
 
 onKey(() => page?.keys ?? {}, {
-  '?': { does: 'show the keys', run: () => keyList(frame) },
+  '?': { does: 'show keyboard shortcuts', run: () => keyList(frame) },
   '/': { does: 'search', need: 'visitor', run: search },
-  'Control+k': { does: 'go anywhere', run: () => openPalette(frame) },
+  'Control+k': { does: 'go to a page, run or action', run: () => openPalette(frame) },
   'g p': { does: 'go to pipelines', need: 'visitor', run: () => go(address('')) },
   'g r': { does: 'go to runs', need: 'visitor', run: () => go(address('runs')) },
-  'g s': { does: 'go to start a run', need: 'runner', run: () => go(address('start')) },
+  'g s': { does: 'start a run', need: 'runner', run: () => go(address('start')) },
   'g a': { does: 'go to agents', need: 'operator', run: () => go(address('agents')) },
 })
 onMove(enter)

@@ -16,7 +16,7 @@ const PLACES = [
   ['pipelines', 'Pipelines', 'Pipelines'],
   ['runs', 'All runs', 'Runs'],
   ['approvals', 'Approvals', 'Runs'],
-  ['search', 'Search', 'Runs'],
+  ['search', 'Search logs', 'Runs'],
   ['start', 'Start', 'Runs'],
   ['repositories', 'Repositories', 'Repositories'],
   ['actions', 'Actions', 'Automation'],
@@ -27,7 +27,7 @@ const PLACES = [
   ['masters', 'Masters', 'Cluster'],
   ['members', 'Members', 'Settings'],
   ['secrets', 'Secrets', 'Settings'],
-  ['audit', 'Audit', 'Settings'],
+  ['audit', 'Audit log', 'Settings'],
   ['users', 'Users', 'Settings'],
   ['projects', 'Projects', 'Settings'],
   ['tokens', 'My tokens', OWN],
@@ -76,7 +76,7 @@ function projectChoice(at) {
   if (!names.length || (names.length === 1 && names[0] === 'default' && shown === 'default')) return null
   const change = ({ target: { value } }) => go(address(groupOf(at) && may(needOf({ path: [at] }), value) ? at : HOME, { project: value }))
   return h('select', { key: 'project', 'aria-label': 'Project', title: 'Project', on: { change } },
-    !names.includes(shown) && h('option', { key: '', value: shown, selected: true, disabled: true }, 'choose a project'),
+    !names.includes(shown) && h('option', { key: '', value: shown, selected: true, disabled: true }, 'Select a project'),
     names.map((name) => h('option', { key: name, value: name, selected: name === shown }, name)))
 }
 
@@ -96,21 +96,21 @@ function menu(frame) {
       options.map(([value, word]) => h('option', { value, selected: settings.get(name) === value }, word))))
   const user = me()?.kind && me().owner
   return h('details', { class: 'menu', on: { focusout: closeWhenLeft, keydown: closeOnEscape } },
-    h('summary', { 'aria-label': user ? `Menu of ${user}` : 'Menu' }, drawing('M10.7 5.2a2.7 2.7 0 1 1-5.4 0 2.7 2.7 0 0 1 5.4 0M3 14a5 4 0 0 1 10 0'), user && h('bdi', {}, user)),
+    h('summary', { 'aria-label': user ? `User menu for ${user}` : 'Menu' }, drawing('M10.7 5.2a2.7 2.7 0 1 1-5.4 0 2.7 2.7 0 0 1 5.4 0M3 14a5 4 0 0 1 10 0'), user && h('bdi', {}, user)),
     h('div', { class: 'sheet' },
       me()?.needs_login && h('p', { class: 'quiet' }, standing()),
       inGroup(OWN).map(([path, name]) => link(address(path), name, { on: { click: close } })),
-      choice('theme', 'Colours', [['system', 'as the system'], ['light', 'light'], ['dark', 'dark']]),
-      choice('zone', 'Times', [['local', 'in my zone'], ['utc', 'in UTC']]),
-      h('button', { on: { click: () => keyList(frame) } }, 'Keys'),
+      choice('theme', 'Theme', [['system', 'system'], ['light', 'light'], ['dark', 'dark']]),
+      choice('zone', 'Time zone', [['local', 'local'], ['utc', 'UTC']]),
+      h('button', { on: { click: () => keyList(frame) } }, 'Keyboard shortcuts'),
       me()?.needs_login && h('button', { on: { click: () => logOut().catch(frame.fail) } }, 'Log out')))
 }
 
 function standing() {
   const { kind, owner, is_operator: isOperator } = me()
-  if (!kind) return 'Logged in with the cluster’s token'
+  if (!kind) return 'Logged in with the cluster token'
   const { name, role } = projects().find((one) => one.name === (project() ?? 'default')) ?? {}
-  return [h('bdi', {}, owner), isOperator ? ', operator' : role && [`, ${role} of `, h('bdi', {}, name)]]
+  return [h('bdi', {}, owner), isOperator ? ', cluster administrator' : role && [`, ${role} of `, h('bdi', {}, name)]]
 }
 
 const close = ({ target }) => { target.closest('details').open = false }

@@ -8,7 +8,7 @@ export function once(text, frame) {
   const copy = () => {
     const shown = document.querySelector('.once')
     if (shown) getSelection()?.selectAllChildren(shown)
-    frame.say(document.execCommand('copy') ? 'Copied' : 'Press Ctrl-C to copy it') // the clipboard's API needs TLS
+    frame.say(document.execCommand('copy') ? 'Copied' : 'Press Ctrl-C to copy') // the clipboard's API needs TLS
   }
   return [
     h('code', { class: 'once', tabindex: 0 }, text),

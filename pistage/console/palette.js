@@ -35,11 +35,11 @@ export function openPalette(frame) {
   }
   dialog.open('Go to', () => [
     h('input', {
-      type: 'search', 'aria-label': 'A page, a run or an action', autofocus: true, role: 'combobox', 'aria-expanded': true,
+      type: 'search', 'aria-label': 'Page, run or action', autofocus: true, role: 'combobox', 'aria-expanded': true,
       'aria-controls': 'found', 'aria-activedescendant': found.length ? `found-${chosen}` : null, value: typed,
       on: { input: ({ target }) => { typed = target.value; chosen = 0; update() }, keydown },
     }),
-    h('ul', { id: 'found', role: 'listbox', 'aria-label': 'Found', class: 'found' }, found.map((one, at) => h('li', {
+    h('ul', { id: 'found', role: 'listbox', 'aria-label': 'Results', class: 'found' }, found.map((one, at) => h('li', {
       id: `found-${at}`, role: 'option', 'aria-selected': at === chosen, on: { click: () => open(one) },
     }, h('span', {}, one.view ?? h('bdi', {}, one.name)), one.state ? stateMark(one.state) : h('span', { class: 'quiet' }, one.kind)))),
   ])

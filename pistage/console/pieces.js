@@ -10,7 +10,7 @@ import { plain, said } from './said.js'
 export const badge = (text, tone, title) => h('span', { class: ['badge', tone && `is-${tone}`], title }, text)
 
 /** @param {{is_untrusted?: boolean}} run */
-export const untrusted = (run) => run.is_untrusted && badge('untrusted', 'waiting', 'It gets only the secrets that are for untrusted runs')
+export const untrusted = (run) => run.is_untrusted && badge('untrusted', 'waiting', 'This run gets only secrets that allow untrusted runs')
 
 /** In place of a list that has nothing: what to do first. Below a heading it needs no title. @param {unknown} title @param {unknown[]} content */
 export const empty = (title, ...content) => h('div', { class: 'empty' }, title && h('h2', {}, title), content)

@@ -37,7 +37,7 @@ export function saving(frame, key, { does, send, back }) {
     problem: () => problem && errorView(problem),
     // Of the form with the id `form`, wherever they stand.
     buttons: (form) => h('p', { class: 'actions' },
-      h('button', { form, class: 'main', disabled: isBusy }, isBusy ? 'One moment …' : does),
-      h('button', { type: 'button', on: { click: drop } }, 'Drop the changes')),
+      h('button', { form, class: 'main', disabled: isBusy }, isBusy ? 'Saving …' : does),
+      h('button', { type: 'button', on: { click: drop } }, 'Discard changes')),
   }
 }

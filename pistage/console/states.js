@@ -8,7 +8,7 @@ const STATES = {
   queued: { is: 'waiting', path: 'M8 4.5V8l2.3 1.6', word: 'queued' },
   pending: { is: 'waiting', path: 'M5 8v.4M8 8v.4M11 8v.4', word: 'pending' },
   running: { is: 'running', path: 'M6.6 5.2l4 2.8-4 2.8z', word: 'running' },
-  held: { is: 'waiting', path: 'M6.4 5.5v5M9.6 5.5v5', word: 'held' }, // of the page alone: see run/holds.js
+  held: { is: 'waiting', path: 'M6.4 5.5v5M9.6 5.5v5', word: 'paused' }, // of the page alone: see run/holds.js
   succeeded: { is: 'succeeded', path: CHECK, word: 'succeeded' },
   failed: { is: 'failed', path: CROSS, word: 'failed' },
   lost: { is: 'failed', path: 'M8 4.5v4.2M8 11v.4', word: 'lost' },

@@ -30,7 +30,7 @@ export function writing(frame, action, first) {
     await checked.now() // its name says where it goes
     const { name } = checked.found ?? {}
     const made = await send('PUT', `/actions/${encodeURIComponent(name ?? action?.name ?? 'nameless')}`, text)
-    frame.say(made.is_new ? inText`${name} has version ${made.version}` : 'nothing was changed')
+    frame.say(made.is_new ? inText`Registered ${name}, version ${made.version}` : 'No changes')
     return address(['actions', name])
   }
   const saved = saving(frame, key, { does: 'Register', send: register, back: address(action ? ['actions', action.name] : 'actions') })
@@ -42,13 +42,13 @@ export function writing(frame, action, first) {
       const { found } = checked
       const name = found?.name
       return h('div', { class: 'columns' },
-        h('form', { id: 'action', on: { submit: saved.submit } }, editor({ id: 'action-text', label: 'Text of the action', text, findings: found?.findings, change }),
+        h('form', { id: 'action', on: { submit: saved.submit } }, editor({ id: 'action-text', label: 'Action source', text, findings: found?.findings, change }),
           editorHint('action-text'), findingList(found?.findings ?? [], 'action-text')),
         h('div', { class: 'beside' }, saved.problem(),
-          newest > base && base > 0 && h('p', { class: 'is-waiting', role: 'status' }, `! Version ${newest} was registered while you wrote; yours would replace it.`),
-          name && action && name !== action.name && h('p', {}, 'This registers ', h('bdi', {}, name), inParts`; ${action.name} stays as it is.`),
+          newest > base && base > 0 && h('p', { class: 'is-waiting', role: 'status' }, `! Version ${newest} was registered while you were editing. Your text will replace that version.`),
+          name && action && name !== action.name && h('p', {}, 'This registers ', h('bdi', {}, name), inParts`; ${action.name} is not changed.`),
           saved.buttons('action'),
-          plan.view(checked, h('p', { class: 'quiet' }, 'It is shown when there are no errors and every input has a default.'))))
+          plan.view(checked, h('p', { class: 'quiet' }, 'The plan appears when the action has no errors and every input has a default.'))))
     },
   }
 }

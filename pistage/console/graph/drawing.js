@@ -40,7 +40,7 @@ export function cellView(box, at, { task, x, y, width }, { tasks, chosen, focuse
 export function listView({ boxes, edges }, tasks) {
   const needs = boxes.map(() => [])
   for (const [from, to] of edges) needs[to].push(boxes[from].name)
-  return h('ul', { 'aria-label': 'Tasks of the graph' }, boxes.map((box, at) => {
+  return h('ul', { 'aria-label': 'Tasks in the graph' }, boxes.map((box, at) => {
     const members = box.tasks.map((task) => tasks[task])
     const is = box.kind === 'task' ? wordOf(members[0].state) : summary(countsOf(members))
     return h('li', { key: box.id }, `${box.name}: ${is}${needs[at].length ? `; after ${needs[at].join(', ')}` : ''}`)

@@ -132,12 +132,12 @@ export function graphView({ choose, isStrip = false, heightPart = HEIGHT_PART })
   function frame(height, part) {
     const size = { width: `${scene.width * scale + 2 * EDGE}px`, height: `${scene.height * scale + 2 * EDGE}px` }
     return [
-      !isStrip && h('div', { class: 'graph-tools', role: 'group', 'aria-label': 'Size of the graph' },
-        h('button', { 'aria-label': 'Smaller', on: { click: () => zoom(scale / ZOOM) } }, '−'),
-        h('button', { on: { click: () => zoom(fitting(scene, room()), true) } }, 'All'),
-        h('button', { 'aria-label': 'Larger', on: { click: () => zoom(scale * ZOOM) } }, '+')),
+      !isStrip && h('div', { class: 'graph-tools', role: 'group', 'aria-label': 'Zoom' },
+        h('button', { 'aria-label': 'Zoom out', on: { click: () => zoom(scale / ZOOM) } }, '−'),
+        h('button', { on: { click: () => zoom(fitting(scene, room()), true) } }, 'Fit'),
+        h('button', { 'aria-label': 'Zoom in', on: { click: () => zoom(scale * ZOOM) } }, '+')),
       h('div', {
-        class: 'graph-scroll', role: 'application', 'aria-label': 'Graph of the tasks; arrow keys follow its lines',
+        class: 'graph-scroll', role: 'application', 'aria-label': 'Task graph; use the arrow keys to follow dependencies',
         style: { height: `${height}px` }, on: { scroll: onScroll, keydown, pointerdown: drag, click: zoomIn, wheel },
       }, h('div', { class: 'graph-sheet', style: size }, part && content(part))),
       h('div', { class: 'unseen', mount: (own) => { list = own; listed = null } }),

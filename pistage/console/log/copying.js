@@ -57,19 +57,19 @@ export function copying(body, { get, read, frame }) {
   async function copyLines(first, last, from = null, to = null) {
     const count = last - first + 1
     if (count > LINES_MAX) {
-      frame.say(`${count} lines are too many to copy: the download has them`)
+      frame.say(`Cannot copy ${count} lines. Download the log instead.`)
       return
     }
     try {
       const entries = []
       for await (const entry of entriesOf(read(first, count + 8), first)) if (entry.line <= last) entries.push(entry)
       if (entries.at(-1)?.line !== last || entries.some(({ rows }) => rows.some(({ isTooLong }) => isTooLong))) {
-        frame.say('a line is too long to copy: the download has it')
+        frame.say('A line is too long to copy. Download the log instead.')
         return
       }
       prepared = join(entries, from, to)
       if (document.execCommand('copy') && prepared === null) frame.say(count === 1 ? '1 line copied' : `${count} lines copied`)
-      else frame.say('copy again: the lines are ready')
+      else frame.say('The lines are loaded. Copy them again.')
     } catch (error) {
       frame.fail(error)
     }

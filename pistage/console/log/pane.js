@@ -63,12 +63,12 @@ export function outputPane(frame, { id, run, place, selection, isEnd, takesFocus
     get log() { return log },
     close: search.close,
     keys: () => log && {
-      n: { does: 'next hit', run: () => search.walk(1) },
-      N: { does: 'previous hit', run: () => search.walk(-1) },
-      ...(document.activeElement?.matches('.lines') && { Enter: { does: 'next hit', run: () => search.walk(1) } }),
+      n: { does: 'next match', run: () => search.walk(1) },
+      N: { does: 'previous match', run: () => search.walk(-1) },
+      ...(document.activeElement?.matches('.lines') && { Enter: { does: 'next match', run: () => search.walk(1) } }),
       // Where the page or the part with the focus scrolls, these keys are theirs.
       ...(document.documentElement.scrollHeight <= innerHeight && !document.activeElement?.closest('.command, .callout')
-        && Object.fromEntries(Object.entries(log.keys).map(([name, does]) => [name, { does: 'move', run: does }]))),
+        && Object.fromEntries(Object.entries(log.keys).map(([name, does]) => [name, { does: 'scroll', run: does }]))),
     },
     moved() {
       if (!log || key() !== opened) return // other lines are opened with the next drawing
@@ -98,7 +98,7 @@ function tools(id, run, shown) {
     h('div', { role: 'group', 'aria-label': 'Stream' }, [null, 'stdout', 'stderr'].map((stream) => h('button', {
       'aria-pressed': (shown.stream ?? null) === stream, on: { click: () => goWith({ stream }, { hash: '' }) },
     }, stream ?? 'both'))),
-    h('button', { 'aria-pressed': hasTimes, on: { click: () => settings.set('log.times', hasTimes ? 'no' : 'yes') } }, 'Times'),
+    h('button', { 'aria-pressed': hasTimes, on: { click: () => settings.set('log.times', hasTimes ? 'no' : 'yes') } }, 'Timestamps'),
     h('a', { class: 'button', download: file, href: addressOf(outputOf(id), { ...shown, download: 1 }) }, 'Download'),
   ]
 }
@@ -107,5 +107,5 @@ function tools(id, run, shown) {
 function rangeView({ state: { range: { first, last } }, copyLines }) {
   return h('p', { key: 'range', class: 'log-range' }, first === last ? `Line ${first + 1}` : `Lines ${first + 1}–${last + 1}`,
     h('button', { on: { click: () => copyLines(first, last) } }, 'Copy'),
-    h('button', { class: 'plain', 'aria-label': 'Unmark', on: { click: () => goWith({}, { hash: '' }) } }, '×'))
+    h('button', { class: 'plain', 'aria-label': 'Clear selection', on: { click: () => goWith({}, { hash: '' }) } }, '×'))
 }

@@ -47,7 +47,7 @@ export function piecesOf(entry, size) {
     const length = row.parts.reduce((sum, { text }) => sum + text.length, 0)
     const pieces = length > LONG ? cut(row.parts, size) : [row.parts]
     const found = pieces.map((parts, at) => ({ row, parts, at: at * size, isLong: pieces.length > 1, isFirst: at === 0 }))
-    return row.isTooLong ? [...found, { row: { gap: 'the rest of this line is not shown here: the download has it' } }] : found
+    return row.isTooLong ? [...found, { row: { gap: 'line truncated: download the log to see the rest' } }] : found
   })
   return entry.pieces
 }

@@ -52,8 +52,8 @@ export function searchBar(frame, { run, selection, log, place, show }) {
       else if (line !== null) {
         at = line
         show(line)
-      } else if (search.isStopped) frame.say('the search was stopped there')
-      else frame.say(search.count ? (by > 0 ? 'that was the last hit' : 'that was the first hit') : 'no line has that')
+      } else if (search.isStopped) frame.say('The search was stopped here')
+      else frame.say(search.count ? (by > 0 ? 'No later match' : 'No earlier match') : 'No matches')
     } catch (error) {
       frame.fail(error)
     }
@@ -84,13 +84,13 @@ export function searchBar(frame, { run, selection, log, place, show }) {
     walk,
     close: () => search?.stop(),
     view: () => h('form', { class: 'log-search', role: 'search', on: { submit } },
-      h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search this output',
+      h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search this log',
         value: typed ?? place().query.get('grep') ?? '', update: (element) => { input = element }, on: { input: () => { typed = input.value } } }),
-      h('div', { role: 'group', 'aria-label': 'How to search' }, toggle('case', 'Aa', 'Match case'), toggle('regex', '.*', 'Regular expression')),
+      h('div', { role: 'group', 'aria-label': 'Search options' }, toggle('case', 'Aa', 'Match case'), toggle('regex', '.*', 'Regular expression')),
       search && [
         h('span', { class: 'count', role: search.isDone ? 'status' : null }, countText()),
-        h('button', { type: 'button', 'aria-label': 'Previous hit', disabled: !search.count, on: { click: () => walk(-1) } }, '↑'),
-        h('button', { type: 'button', 'aria-label': 'Next hit', disabled: !search.count, on: { click: () => walk(1) } }, '↓'),
+        h('button', { type: 'button', 'aria-label': 'Previous match', disabled: !search.count, on: { click: () => walk(-1) } }, '↑'),
+        h('button', { type: 'button', 'aria-label': 'Next match', disabled: !search.count, on: { click: () => walk(1) } }, '↓'),
         !search.isDone && h('button', { type: 'button', on: { click: search.stop } }, 'Stop'),
       ]),
   }

@@ -32,7 +32,7 @@ export const titleOf = (step) => step.name || `step ${step.id}`
 /** @param {Run} run @param {Parts} parts */
 export function headingOf(run, { task, step }) {
   const { state, started_at: from, finished_at: to } = step ?? task ?? run
-  const title = step ? titleOf(step) : task ? 'All steps' : 'Everything'
+  const title = step ? titleOf(step) : task ? 'All steps' : 'All tasks'
   return h('p', { class: 'step-name' }, stateIcon(state), h('bdi', { title }, title),
     h('span', { class: 'unseen' }, wordOf(state)), h('span', { class: 'figure quiet' }, taken(from, to)))
 }
@@ -68,7 +68,7 @@ export function commandsOf(frame) {
     return h('div', { key: 'command', class: 'command' },
       h('pre', { tabindex: 0, role: 'region', 'aria-label': 'Command' }, h('bdo', { dir: 'ltr' }, isWhole ? text : start)),
       start !== text && h('button', { class: 'plain', 'aria-expanded': isWhole, on: { click: toggle } },
-        isWhole ? 'Less' : lines.length > LINES ? `All ${lines.length} lines` : 'All of it'))
+        isWhole ? 'Show less' : lines.length > LINES ? `Show all ${lines.length} lines` : 'Show all'))
   }
 }
 
@@ -80,7 +80,7 @@ export function usageOf(step) {
   const { cpu_s: seconds, memory_bytes: peak, cpus_reserved: cpus, memory_reserved_bytes: memory, hint } = step?.usage ?? {}
   const known = [
     ['Image', step?.image],
-    ['Processor time', seconds != null && `${duration(seconds * 1000)}${cpus ? `, with ${cpus} ${cpus === 1 ? 'CPU' : 'CPUs'} reserved` : ''}`],
+    ['CPU time', seconds != null && `${duration(seconds * 1000)}${cpus ? `, with ${cpus} ${cpus === 1 ? 'CPU' : 'CPUs'} reserved` : ''}`],
     ['Peak memory', peak != null && `${bytes(peak)}${memory ? ` of ${bytes(memory)} reserved` : ''}`],
   ].filter(([, value]) => value)
   if (!known.length && !step?.note) return null

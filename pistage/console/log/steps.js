@@ -40,7 +40,7 @@ export function stepList(frame, { hrefOf, hasEverything = false }) {
     const isAllOpen = run.tasks.reduce((rows, { attempts }) => rows + 1 + (attempts.at(-1)?.steps.length ?? 0), 0) <= ROWS_MAX
     return h('nav', { 'aria-label': 'Tasks and steps', update: reveal(shown), ...props },
       h('ul', { class: 'log-steps' },
-        hasEverything && h('li', { key: '' }, rowView(hrefOf({}), run, 'Everything', !shown.task)),
+        hasEverything && h('li', { key: '' }, rowView(hrefOf({}), run, 'All tasks', !shown.task)),
         tasks.map((task) => taskView(task, { shown, chosen, hrefOf, isOpen: isAllOpen || task === chosen.task }))),
       run.tasks.length > tasks.length && h('p', { class: 'quiet' }, `${tasks.length} of ${run.tasks.length} tasks `,
         h('button', { on: { click: () => { listed += 5 * LISTED; frame.draw() } } }, 'Show more')))
@@ -64,7 +64,7 @@ function taskView(task, { shown, chosen, hrefOf, isOpen }) {
 }
 
 function rowView(href, { state, started_at: from, finished_at: to, approval }, text, isHere) {
-  const note = approval?.state === 'waiting' ? 'to approve' : state === 'held' ? 'held' : null
+  const note = approval?.state === 'waiting' ? 'needs approval' : state === 'held' ? 'paused' : null
   return link(href, [
     stateIcon(state), h('bdi', { title: text }, text), h('span', { class: 'unseen' }, wordOf(state)),
     h('span', { class: ['figure', note ? 'is-waiting' : 'quiet'] }, note ?? (state === 'skipped' ? '' : taken(from, to))),

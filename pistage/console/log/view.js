@@ -127,9 +127,9 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
         on: { click, keydown, mousedown: (event) => { if (event.shiftKey && event.target.closest('a.number')) event.preventDefault() } },
       }),
       state.problem ? h('div', { key: 'note', class: 'note' }, errorView(state.problem))
-        : failures > 1 ? h('p', { key: 'note', class: 'note' }, 'These lines cannot be read now; the page tries again. ',
-          'If they were archived, the archive may not answer: the log of the master says more.')
-        : isEmpty && h('p', { key: 'note', class: 'note quiet' }, silence() || (state.isLive ? 'Nothing has been printed yet.' : 'Nothing was printed.')),
+        : failures > 1 ? h('p', { key: 'note', class: 'note' }, 'Cannot load these lines. Retrying … ',
+          'If the log is archived, the archive may be unavailable. See the master’s log for details.')
+        : isEmpty && h('p', { key: 'note', class: 'note quiet' }, silence() || (state.isLive ? 'No logs yet.' : 'No logs.')),
       news > 0 && !list?.seen.hasEnd && h('button', { key: 'news', class: 'news', on: { click: () => list.toEnd() } },
         news === 1 ? '1 new line ↓' : `${news} new lines ↓`),
     ])
@@ -188,7 +188,7 @@ export function openLog(element, { run, selection, path, frame, range, isEnd, ha
 
 function labelOf({ task, step, attempt, stream }) {
   const parts = [task && `task ${task}`, step && `step ${step}`, attempt && `attempt ${attempt}`, stream].filter(Boolean)
-  return `Output${parts.length ? ` of ${parts.join(', ')}` : ''}`
+  return `Logs${parts.length ? ` of ${parts.join(', ')}` : ''}`
 }
 
 const widths = new WeakMap()

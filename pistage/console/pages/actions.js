@@ -18,7 +18,7 @@ import { since } from '../time.js'
 import { watched } from '../watched.js'
 
 const FIRST = [
-  'name: My action', 'description: says hello', 'inputs:', '  who: {default: world}', 'image: alpine', 'run: echo hello, {{ .who | q }}', '',
+  'name: My action', 'description: Prints a greeting', 'inputs:', '  who: {default: world}', 'image: alpine', 'run: echo hello, {{ .who | q }}', '',
 ].join('\n')
 const PAGES = { action: (name) => ['actions', name], schedule: (name) => ['schedules', name] }
 
@@ -45,11 +45,11 @@ function list(frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Actions'), link(address('actions', { new: 1 }), 'Register an action', { class: 'button main' })),
         h('div', { class: 'filters' }, find.view()),
-        known.isKnown && shown.length === 0 && empty('No action is like that'),
-        shown.length > 0 && table(['Action', 'Version', 'Since', ''],
+        known.isKnown && shown.length === 0 && empty('No matching actions'),
+        shown.length > 0 && table(['Action', 'Version', 'Updated', ''],
           shown.map((action) => h('tr', { key: action.name },
             h('td', { class: 'name' }, link(address(['actions', action.name]), h('bdi', {}, action.name)), h('span', { class: 'reason cut', title: action.about?.replaceAll('`', '') }, withCode(action.about ?? ''))),
-            h('td', {}, action.is_predefined ? 'comes with Pistage' : `version ${action.version}`, action.is_accepted === false && h('span', { class: 'reason' }, 'not accepted')),
+            h('td', {}, action.is_predefined ? 'built-in' : `version ${action.version}`, action.is_accepted === false && h('span', { class: 'reason' }, 'not accepted')),
             h('td', {}, since(action.updated_at), action.owner && h('span', { class: 'reason' }, inText`by ${personOf(action.owner)}`)),
             h('td', {}, mayStart(action) && h('div', { class: 'actions' },
               link(address('start', { action: action.name }), 'Start', { class: 'button', 'aria-label': inText`Start ${action.name}` }))))), { class: 'wide-names' }),
@@ -75,14 +75,14 @@ function one(name, query, frame) {
   const remove = async () => {
     const { used_by: users } = await get(`${path}/dependents`)
     const named = users.map((user) => inText`${user.kind} ${user.name}`).join(', ')
-    const question = users.length ? `It is used by ${named}. Without an action of this name these fail.` : 'Nothing that is registered uses it.'
-    confirm(inText`Delete ${name}`, `${question} Runs keep their plans.`, 'Delete it', async () => {
-      if (await frame.act(inText`${name} is deleted`, 'DELETE', path)) go(address('actions'))
+    const question = users.length ? `This action is used by ${named}, which will fail without it.` : 'No registered action or trigger uses this action.'
+    confirm(inText`Delete ${name}`, `${question} Existing runs are not affected.`, 'Delete action', async () => {
+      if (await frame.act(inText`Deleted ${name}`, 'DELETE', path)) go(address('actions'))
     })
   }
   const accept = ({ version, sha256 }) => confirm(inText`Accept ${name}`,
-    `Version ${version} then gets the secrets that are bound to it, and those of the repositories that use it.`, 'Accept it',
-    () => frame.act(inText`${name} is accepted`, 'POST', `${path}/accept`, { sha256 }))
+    `Version ${version} will get the secrets bound to this action and the secrets of the repositories that use the action.`, 'Accept version',
+    () => frame.act(inText`Accepted ${name}`, 'POST', `${path}/accept`, { sha256 }))
   return {
     title: name,
     move(to) {
@@ -97,28 +97,28 @@ function one(name, query, frame) {
       text?.close()
     },
     view() {
-      if (known.isGone) return [h('h1', {}, name), h('p', {}, 'There is no such action. ', link(address('actions'), 'All actions'))]
-      if (!known.isKnown) return [h('h1', {}, name), h('p', { class: 'quiet' }, 'One moment …')]
+      if (known.isGone) return [h('h1', {}, name), h('p', {}, 'Action not found. ', link(address('actions'), 'All actions'))]
+      if (!known.isKnown) return [h('h1', {}, name), h('p', { class: 'quiet' }, 'Loading …')]
       const { newest, shown, versions, users, schema } = known.value
       if (query.has('edit')) {
         text ??= writing(frame, newest, shown.text)
-        return [h('div', { class: 'title' }, h('h1', {}, 'Change ', h('bdi', {}, name))), text.view(newest.version)]
+        return [h('div', { class: 'title' }, h('h1', {}, 'Edit ', h('bdi', {}, name))), text.view(newest.version)]
       }
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
           mayStart(newest) && link(address('start', { action: name }), 'Start', { class: 'button main' }),
           link(address('schedules', { new: 1, action: name }), 'Schedule', { class: 'button' }),
-          link(address(['actions', name], { edit: 1, version: shown === newest ? null : shown.version }), 'Change', { class: 'button' }),
+          link(address(['actions', name], { edit: 1, version: shown === newest ? null : shown.version }), 'Edit', { class: 'button' }),
           may('admin') && shown === newest && newest.is_accepted === false && h('button', { on: { click: () => accept(newest) } }, 'Accept'),
           may('editor') && !newest.is_predefined && h('button', { on: { click: () => remove().catch(frame.fail) } }, 'Delete'))),
         schema?.description && h('p', {}, withCode(schema.description)),
         h('div', { class: 'columns' },
-          editor({ id: 'action-text', label: 'Text of the action', text: shown.text }),
+          editor({ id: 'action-text', label: 'Action source', text: shown.text }),
           h('div', { class: 'beside sheet' }, facts([
-            ['Version', newest.is_predefined ? 'comes with Pistage' : versionChoice(versions, shown.version)],
-            ['Accepted', shown.is_accepted === false ? 'no: it gets no bound secret until an admin accepts it' : 'yes'],
-            ['Runs', link(address('runs', { name }), 'of this name')],
-            ['Used by', users.length ? h('ul', { class: 'plain' }, users.map(userView)) : 'nothing that is registered'],
+            ['Version', newest.is_predefined ? 'built-in' : versionChoice(versions, shown.version)],
+            ['Accepted', shown.is_accepted === false ? 'no: gets no bound secrets until an admin accepts this version' : 'yes'],
+            ['Runs', link(address('runs', { name }), 'View runs')],
+            ['Used by', users.length ? h('ul', { class: 'plain' }, users.map(userView)) : 'no action or trigger'],
           ]), inputTable(schema))),
       ]
     },
@@ -135,6 +135,6 @@ function inputTable(schema) {
   const fields = fieldsOf(schema)
   if (!fields.length) return null
   return [h('h2', {}, 'Inputs'), h('dl', {}, fields.map((field) => h('div', { key: field.name }, h('dt', {}, h('bdi', {}, field.name)),
-    h('dd', {}, [field.enum?.map(apart).join(' | ') ?? (field.type === 'array' ? 'list' : field.type), field.default !== undefined ? inText`${typeof field.default === 'string' ? inText`"${field.default}"` : JSON.stringify(field.default)} unless given` : field.isRequired && 'needed', field.description]
+    h('dd', {}, [field.enum?.map(apart).join(' | ') ?? (field.type === 'array' ? 'list' : field.type), field.default !== undefined ? inText`default: ${typeof field.default === 'string' ? inText`"${field.default}"` : JSON.stringify(field.default)}` : field.isRequired && 'required', field.description]
       .filter(Boolean).join(' · ')))))]
 }

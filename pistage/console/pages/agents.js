@@ -33,16 +33,16 @@ export function open(place, frame) {
 
   const change = async (agent, path, said, body) => {
     const where = `/agents/${agent.id}${path && `/${path}`}`
-    if (await frame.act(inText`${agent.name} ${said}`, path ? 'POST' : 'DELETE', where, body)) agents.refresh()
+    if (await frame.act(inText`${said} ${agent.name}`, path ? 'POST' : 'DELETE', where, body)) agents.refresh()
   }
   const invite = async (grant) => {
-    const made = await frame.act('A line for one agent is made', 'POST', '/agents/invitations', grant)
+    const made = await frame.act('Created a join token', 'POST', '/agents/invitations', grant)
     if (!made) return
     dialog.open('Add an agent', () => joining(made, frame))
     invitations.refresh()
   }
   const end = async ({ id }) => {
-    if (await frame.act('The line lets in no more', 'DELETE', `/agents/invitations/${id}`)) invitations.refresh()
+    if (await frame.act('Revoked the join token', 'DELETE', `/agents/invitations/${id}`)) invitations.refresh()
   }
   return {
     get title() {
@@ -63,21 +63,21 @@ export function open(place, frame) {
         h('div', { class: 'title' }, h('h1', {}, chosen ? (shown[0]?.name ?? 'Agent') : 'Agents'),
           chosen ? link(address('agents'), 'All agents') : h('div', { class: 'actions' },
             h('button', { class: 'main', on: { click: () => invite() } }, 'Add an agent'),
-            h('button', { on: { click: () => dialog.open('Add an agent', () => granting(invite)) } }, 'Add one with labels'))),
+            h('button', { on: { click: () => dialog.open('Add an agent', () => granting(invite)) } }, 'Add with labels'))),
         !chosen && items.length > 0 && h('div', { class: 'filters' }, find.view()),
-        agents.isKnown && !shown.length && (items.length ? h('p', {}, 'There is no such agent.') : none()),
+        agents.isKnown && !shown.length && (items.length ? h('p', {}, 'No matching agents.') : none()),
         h('div', { class: 'cards' }, shown.slice(0, count).map((agent) => card(agent, change))),
         shown.length > count && h('p', {}, `${count} of ${shown.length} agents. `, h('button', { on: { click: () => { count += SHOWN; frame.draw() } } }, 'Show more')),
         !chosen && invitations.value?.length > 0 && [
-          h('h2', {}, 'Lines that let agents in'),
-          table(['Line', 'For', 'Grants', 'Until', 'Made by', ''], invitations.value.map((one) => invitation(one, end)))],
+          h('h2', {}, 'Join tokens'),
+          table(['Token', 'Uses left', 'Name and labels', 'Expires', 'Created by', ''], invitations.value.map((one) => invitation(one, end)))],
       ]
     },
   }
 }
 
-const none = () => empty('No agent has registered',
-  h('p', {}, 'Runs wait until one does. “Add an agent” makes the line with which it joins.'))
+const none = () => empty('No agents',
+  h('p', {}, 'Runs stay queued until an agent joins. Select “Add an agent” to create a join token.'))
 
 // Asks what the line is to grant. A label without a value means true, as in the configuration.
 function granting(invite) {
@@ -88,23 +88,23 @@ function granting(invite) {
     invite({ name: agentName.value.trim(), labels: Object.fromEntries(pairs.map(([key, value = 'true']) => [key.trim(), value.trim()])) })
   }
   return h('form', { class: 'fields', autocomplete: 'off', on: { submit } },
-    h('label', {}, 'Name', h('input', { name: 'agentName', placeholder: 'its own', spellcheck: 'false' })),
-    h('label', {}, 'Labels, one a line', h('textarea', { name: 'labels', rows: 3, placeholder: 'such as zone=prod' })),
-    h('button', { class: 'main' }, 'Make the line'))
+    h('label', {}, 'Name', h('input', { name: 'agentName', placeholder: 'default: set by the agent', spellcheck: 'false' })),
+    h('label', {}, 'Labels (one per line)', h('textarea', { name: 'labels', rows: 3, placeholder: 'such as zone=prod' })),
+    h('button', { class: 'main' }, 'Create join token'))
 }
 
 const invitation = (one, end) => h('tr', { key: one.id },
   h('td', { class: 'name' }, h('code', {}, one.id)),
-  h('td', { 'data-name': 'for' }, `${one.agents_left} of ${one.agents}`),
-  h('td', { 'data-name': 'grants' }, one.name && h('bdi', {}, one.name), ' ', labelsOf(one).map((label) => h('span', { class: 'label' }, label))),
-  h('td', { 'data-name': 'until' }, time(one.expires_at), one.ends_with_session && h('span', { class: 'reason' }, 'or the end of the session that made it')),
-  h('td', { 'data-name': 'made by' }, personOf(one.owner)),
-  h('td', {}, h('button', { 'aria-label': `End the line ${one.id}`, on: { click: () => end(one) } }, 'End')))
+  h('td', { 'data-name': 'uses left' }, `${one.agents_left} of ${one.agents}`),
+  h('td', { 'data-name': 'name and labels' }, one.name && h('bdi', {}, one.name), ' ', labelsOf(one).map((label) => h('span', { class: 'label' }, label))),
+  h('td', { 'data-name': 'expires' }, time(one.expires_at), one.ends_with_session && h('span', { class: 'reason' }, 'or when its creator logs out')),
+  h('td', { 'data-name': 'created by' }, personOf(one.owner)),
+  h('td', {}, h('button', { 'aria-label': `Revoke join token ${one.id}`, on: { click: () => end(one) } }, 'Revoke')))
 
 // What to type on the new machine. The line is in this answer alone, and gone when the dialog is closed.
 function joining({ line, expires_at: end }, frame) {
   return [
-    h('p', {}, 'Run this on the new machine. It is good for one agent, until ', time(end), ' or until you log out, and is not shown again.'),
+    h('p', {}, 'Run this command on the new machine. The join token is shown only once and is valid for one agent until ', time(end), ' or until you log out.'),
     once(`pistage serve --role agent --join ${line}`, frame),
   ]
 }
@@ -113,16 +113,16 @@ const labelsOf = ({ labels }) => Object.entries(labels).map(([name, value]) => i
 
 function stateOf(agent) {
   if (agent.state !== 'up') return ['failed', agent.state]
-  if (agent.is_draining) return ['queued', 'takes nothing new']
-  if (!agent.is_connected) return ['lost', 'not connected']
-  return agent.refusal ? ['lost', 'takes no work'] : ['succeeded', 'ready']
+  if (agent.is_draining) return ['queued', 'draining']
+  if (!agent.is_connected) return ['lost', 'disconnected']
+  return agent.refusal ? ['lost', 'not accepting tasks'] : ['succeeded', 'ready']
 }
 
 function card(agent, change) {
   const { capacity, used, tasks = [] } = agent
-  const drain = () => change(agent, 'drain', 'takes nothing new', {})
-  const revoke = () => confirm(inText`Revoke ${agent.name}`, 'It is let in no more, nor are others by the line with which it joined. What it runs is tried again elsewhere.', 'Revoke it', () => change(agent, 'revoke', 'is let in no more'))
-  const remove = () => confirm(inText`Remove ${agent.name}`, 'It is forgotten. If it comes back, it registers anew.', 'Remove it', () => change(agent, '', 'is removed'))
+  const drain = () => change(agent, 'drain', 'Draining', {})
+  const revoke = () => confirm(inText`Revoke ${agent.name}`, 'The agent can no longer connect, and its join token stops working. Its running tasks are retried on other agents.', 'Revoke agent', () => change(agent, 'revoke', 'Revoked'))
+  const remove = () => confirm(inText`Remove ${agent.name}`, 'The agent is removed from the list. If the agent reconnects, it registers again.', 'Remove agent', () => change(agent, '', 'Removed'))
   return h('section', { key: agent.id, class: 'sheet card', 'aria-label': agent.name },
     h('h2', {}, link(address(['agents', agent.id]), agent.name), ' ', stateMark(...stateOf(agent))),
     (agent.reason || agent.refusal) && h('p', { class: 'reason' }, told(agent.reason || agent.refusal)),
@@ -133,16 +133,16 @@ function card(agent, change) {
     tasks.length > 0 && h('ul', { class: 'plain' }, tasks.map(({ project, run, name, started_at: since }) => h('li', { key: `${run.id} ${name}` },
       link(address(['runs', run.id], { project: project === 'default' ? null : project, task: name }), [nameOf(run), ' ', h('bdi', {}, name)]), ' ', h('span', { class: 'quiet' }, taken(since))))),
     facts([
-      ['Runs steps by', agent.runtimes.join(', ')],
+      ['Runtimes', agent.runtimes.join(', ')],
       ['Projects', agent.projects?.map((name) => h('span', { class: 'label' }, name))],
       ['Labels', labelsOf(agent).map((label) => h('span', { class: 'label' }, label))],
-      ['Last heard', agent.is_connected ? 'now' : [time(agent.last_seen), ` (${ago(agent.last_seen)})`]],
-      ['Its clock', Math.abs(agent.clock_offset_ms ?? 0) > 500 && `${duration(Math.abs(agent.clock_offset_ms))} off`],
+      ['Last seen', agent.is_connected ? 'now' : [time(agent.last_seen), ` (${ago(agent.last_seen)})`]],
+      ['Clock skew', Math.abs(agent.clock_offset_ms ?? 0) > 500 && duration(Math.abs(agent.clock_offset_ms))],
       ['Version', agent.version],
     ]),
     h('p', { class: 'actions' },
       agent.is_draining
-        ? h('button', { on: { click: () => change(agent, 'resume', 'takes work again') } }, 'Give it work again')
+        ? h('button', { on: { click: () => change(agent, 'resume', 'Resumed') } }, 'Resume')
         : h('button', { on: { click: drain } }, 'Drain'),
       agent.is_invited && h('button', { on: { click: revoke } }, 'Revoke'),
       !agent.is_connected && h('button', { on: { click: remove } }, 'Remove')))

@@ -22,10 +22,10 @@ export function open(place, frame) {
       const items = known?.items.toSorted((one, other) => Number(other.may_approve) - Number(one.may_approve))
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Approvals')),
-        items?.length === 0 && empty('Nothing waits for an approval',
-          h('p', {}, 'A task with ', h('code', {}, 'approve: true'), ' waits here until a person lets it run.')),
+        items?.length === 0 && empty('No pending approvals',
+          h('p', {}, 'A task with ', h('code', {}, 'approve: true'), ' is listed here until a user approves or rejects it.')),
         h('div', { class: 'cards' }, items?.map((one) => approvalCard(one, frame, page.refresh))),
-        known?.next && h('p', { class: 'quiet' }, `These are the oldest ${SHOWN_MAX}. Others follow as these are decided.`),
+        known?.next && h('p', { class: 'quiet' }, `Showing the ${SHOWN_MAX} oldest requests. Approve or reject them to see more.`),
       ]
     },
   }

@@ -18,7 +18,7 @@ const AT_ONCE = 100
 const DAY_MS = 86_400_000
 const FILTERS = ['user', 'action', 'outcome', 'days']
 const OUTCOMES = [['', 'any outcome'], ['done', 'done'], ['refused', 'refused'], ['failed', 'failed']]
-const DAYS = [['', 'at any time'], ['1', 'in the last day'], ['7', 'in the last 7 days'], ['30', 'in the last 30 days']]
+const DAYS = [['', 'any time'], ['1', 'last 24 hours'], ['7', 'last 7 days'], ['30', 'last 30 days']]
 
 /**
  * @param {Place} place
@@ -63,7 +63,7 @@ export function open(place, frame) {
   load(null)
 
   return {
-    title: 'Audit',
+    title: 'Audit log',
     /** @param {Place} to */
     move(to) {
       query = to.query
@@ -72,13 +72,13 @@ export function open(place, frame) {
     },
     close: () => request.abort(),
     view: () => [
-      h('div', { class: 'title' }, h('h1', {}, 'Audit')),
+      h('div', { class: 'title' }, h('h1', {}, 'Audit log')),
       h('form', { class: 'filters', role: 'search', on: { submit } },
-        text('user', 'User'), text('action', 'Action'), choice('outcome', 'Outcome', OUTCOMES), choice('days', 'When', DAYS),
-        h('button', { class: 'main' }, 'Show')),
-      rows?.length === 0 && empty('Nothing of that kind is recorded'),
-      rows?.length ? table(['When', 'Who', 'From', 'Project', 'Action', 'What', 'Outcome'], rows.map(rowView), { class: 'audit' }) : null,
-      next && h('button', { on: { click: () => load(next) } }, 'Show older rows'),
+        text('user', 'User'), text('action', 'Action'), choice('outcome', 'Outcome', OUTCOMES), choice('days', 'Time range', DAYS),
+        h('button', { class: 'main' }, 'Filter')),
+      rows?.length === 0 && empty('No matching events'),
+      rows?.length ? table(['Time', 'User', 'IP address', 'Project', 'Action', 'Target', 'Outcome'], rows.map(rowView), { class: 'audit' }) : null,
+      next && h('button', { on: { click: () => load(next) } }, 'Show older events'),
     ],
   }
 }
@@ -94,10 +94,10 @@ function rowView(row) {
   const details = Object.entries(row.details).map(([name, value]) => `${name}=${value}`).join(' ')
   return h('tr', { key: row.id },
     h('td', {}, time(row.at, {})),
-    cell('who', h('bdi', {}, row.user || 'unknown'), h('span', { class: 'reason' }, row.credential)),
-    cell('from', row.address),
+    cell('user', h('bdi', {}, row.user || 'unknown'), h('span', { class: 'reason' }, row.credential)),
+    cell('address', row.address),
     cell('project', row.project),
     cell('action', row.action),
-    cell('what', h('bdi', {}, row.target), aside(details)),
+    cell('target', h('bdi', {}, row.target), aside(details)),
     cell('outcome', row.count > 1 ? `${row.outcome} ${row.count} times` : row.outcome))
 }

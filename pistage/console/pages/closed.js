@@ -18,15 +18,15 @@ export function open() {
 function explain() {
   const need = needOf(here())
   const shown = project() ?? 'default'
-  if (need === 'operator') return [h('h1', {}, 'This page is for operators'), h('p', {}, link(address('runs'), 'All runs', { class: 'button' }))]
+  if (need === 'operator') return [h('h1', {}, 'This page is for cluster administrators'), h('p', {}, link(address('runs'), 'All runs', { class: 'button' }))]
   if (!projects().length) {
-    return [h('h1', {}, 'You are in no project yet'), h('p', {}, 'Ask an admin of your project, or an operator of this cluster, to add you as ', h('strong', {}, h('bdi', {}, me()?.owner)), '. This page then goes on by itself.')]
+    return [h('h1', {}, 'You are not a member of any project'), h('p', {}, 'Ask a project admin or a cluster administrator to add the user ', h('strong', {}, h('bdi', {}, me()?.owner)), '. This page updates automatically.')]
   }
   if (!may('visitor')) {
-    return [h('h1', {}, inParts`You see no project called ${shown}`), h('p', {}, 'Choose another one above, or ask one of its admins to add you.')]
+    return [h('h1', {}, inParts`Project ${shown} not found`), h('p', {}, 'The project does not exist or you are not a member. Select another project above, or ask a project admin to add you.')]
   }
   return [
-    h('h1', {}, `This page needs the role ${need}`),
-    h('p', {}, 'Ask ', link(address('members'), inParts`an admin of ${shown}`), ' for it.'),
+    h('h1', {}, `This page requires the ${need} role`),
+    h('p', {}, 'Ask ', link(address('members'), inParts`an admin of ${shown}`), ' to give you this role.'),
   ]
 }

@@ -45,14 +45,14 @@ export function open(place, frame) {
   }
 
   const content = () => {
-    if (isConfirmed) return h('p', { role: 'status' }, 'The terminal is logged in as ', h('bdi', {}, user), '. You can close this page.')
+    if (isConfirmed) return h('p', { role: 'status' }, 'The command line is logged in as ', h('bdi', {}, user), '. You can close this page.')
     if (waiting) return [question(waiting, user), h('button', { class: 'main', disabled: isBusy, on: { click: confirm } }, 'Confirm')]
-    return isBusy ? h('p', { class: 'quiet' }, 'One moment …') : codeForm()
+    return isBusy ? h('p', { class: 'quiet' }, 'Loading …') : codeForm()
   }
   return {
-    title: 'Log in a terminal',
+    title: 'Command-line login',
     view: () => h('div', { class: 'login sheet' },
-      h('h1', {}, 'Log in a terminal'),
+      h('h1', {}, 'Command-line login'),
       h('div', { role: 'alert', hidden: !problem }, problem && errorView(problem)),
       content()),
   }
@@ -61,9 +61,9 @@ export function open(place, frame) {
 /** @param {Waiting} waiting @param {string} user */
 const question = ({ code, address, is_same_address: isSame, age_s: ageS, project }, user) => [
   h('p', { class: 'device-code' }, code),
-  h('p', {}, `It was asked for ${ageS < 60 ? 'a moment' : `${Math.floor(ageS / 60)} min`} ago from `, h('code', {}, address),
+  h('p', {}, `This login was requested ${ageS < 60 ? 'a moment' : `${Math.floor(ageS / 60)} min`} ago from `, h('code', {}, address),
     isSame ? ', the address of this browser.' : [', which is ', h('strong', {}, 'not'), ' the address of this browser.']),
-  h('p', {}, 'That terminal gets a token to act as ', h('bdi', {}, h('strong', {}, user)),
+  h('p', {}, 'The command line will get a token to act as ', h('bdi', {}, h('strong', {}, user)),
     project === null ? ' in all your projects.' : [' in the project ', h('bdi', {}, project), '.']),
   h('p', {}, 'Confirm only if you ran ', h('code', {}, 'pistage login'), ' yourself and it shows this code. If somebody sent you here, close the page.'),
 ]
@@ -75,6 +75,6 @@ function submit(event) {
 }
 
 const codeForm = () => h('form', { class: 'fields', on: { submit } },
-  h('label', {}, h('span', {}, 'The code that ', h('code', {}, 'pistage login'), ' shows'),
+  h('label', {}, h('span', {}, 'Code shown by ', h('code', {}, 'pistage login')),
     h('input', { name: 'code', required: true, pattern: '[A-Za-z \\-]+', autocomplete: 'off', autocapitalize: 'characters', spellcheck: 'false' })),
-  h('button', { class: 'main' }, 'Go on'))
+  h('button', { class: 'main' }, 'Continue'))

@@ -37,14 +37,14 @@ export function open(place, frame) {
 
   const nextFailure = () => {
     const failures = reading.run ? failuresOf(reading.run) : []
-    if (!failures.length) return frame.say('nothing has failed')
+    if (!failures.length) return frame.say('No failed steps')
     const shown = JSON.stringify(selection())
     const at = failures.findIndex((one) => JSON.stringify(Object.fromEntries(Object.entries(one).map(([name, value]) => [name, String(value)]))) === shown)
     return go(address(['runs', id, 'log'], failures[(at + 1) % failures.length], 'end'))
   }
 
   return {
-    get title() { return reading.run ? `${textOf(reading.run)} ${wordOf(reading.run.state)}, output` : 'Output' },
+    get title() { return reading.run ? `${textOf(reading.run)} ${wordOf(reading.run.state)}, logs` : 'Logs' },
     get keys() { return { f: { does: 'end of the next failed step', run: nextFailure }, ...pane.keys() } },
     move(to) {
       if (to.path[1] !== id) return false
@@ -61,7 +61,7 @@ export function open(place, frame) {
       const shown = selection()
       return h('div', { class: 'log-page' },
         h('div', { key: 'title', class: 'title' },
-          h('h1', {}, run ? link(address(['runs', id], shown), nameOf(run)) : 'Output'),
+          h('h1', {}, run ? link(address(['runs', id], shown), nameOf(run)) : 'Logs'),
           run && [markOf(run), badgesOf(run)],
           h('button', { class: 'for-narrow', 'aria-expanded': isListOpen, on: { click: () => { isListOpen = !isListOpen; frame.draw() } } }, 'Steps')),
         run && list(run, shown, { key: 'list', class: ['task-list', !isListOpen && 'is-closed'] }),

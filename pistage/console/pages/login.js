@@ -80,28 +80,28 @@ export function open(place, frame) {
       bySso && h('a', { class: 'button main', target: '_self', href: `${base}/api/v1/sso/login?${new URLSearchParams({ next: target })}` }, `Log in with ${sso}`),
       (isByToken || takesPasswords) && [
         isByToken ? tokenField() : passwordFields(),
-        h('button', { key: 'submit', class: !bySso && 'main', disabled: isBusy }, isBusy ? 'One moment …' : 'Log in'),
+        h('button', { key: 'submit', class: !bySso && 'main', disabled: isBusy }, isBusy ? 'Logging in …' : 'Log in'),
       ],
-      isByToken && h('p', { class: 'quiet' }, 'It stands in the token file of the masters.'),
+      isByToken && h('p', { class: 'quiet' }, 'The token is in the token file on each master.'),
       hasUsers && takesToken && h('button', { type: 'button', class: 'plain quiet', on: { click: toggle } },
-        isByToken ? 'I am a user' : 'Use the cluster’s token'),
-      openOnes.length > 0 && h('p', { class: 'quiet' }, 'To read without a login: ', openOnes.map((name, at) =>
+        isByToken ? 'Log in as a user' : 'Use the cluster token'),
+      openOnes.length > 0 && h('p', { class: 'quiet' }, 'Public projects: ', openOnes.map((name, at) =>
         [at > 0 && ', ', h('a', { href: address('runs', { project: name }), target: '_self' }, name)])))
   }
   return {
     title: 'Log in',
-    view: () => (isByLink || !options ? h('p', { class: 'quiet' }, isByLink ? 'Logging in …' : 'One moment …') : form(options)),
+    view: () => (isByLink || !options ? h('p', { class: 'quiet' }, isByLink ? 'Logging in …' : 'Loading …') : form(options)),
   }
 }
 
 /** `autofocus` works once in a document. @param {HTMLElement} field */
 const mount = (field) => { field.focus() }
 
-const tokenField = () => h('label', {}, 'The token of the cluster',
+const tokenField = () => h('label', {}, 'Cluster token',
   h('input', { name: 'token', type: 'password', required: true, autocomplete: 'current-password', mount }))
 
 const passwordFields = () => [
-  h('label', {}, 'Name',
+  h('label', {}, 'Username',
     h('input', { name: 'user', required: true, autocomplete: 'username', autocapitalize: 'off', spellcheck: 'false', mount })),
   h('label', {}, 'Password', h('input', { name: 'password', type: 'password', required: true, autocomplete: 'current-password' })),
 ]

@@ -36,9 +36,9 @@ function summary({ masters, leader }) {
   const silent = voters.filter(isSilent).length
   const spare = Math.floor((voters.length - 1) / 2) - silent - voters.filter(({ own }) => own?.is_disk_full).length
   return [
-    !leader && 'They have no leader now. ',
-    voters.length > 1 && `${voters.length} masters vote${silent ? `, ${silent} of them without an answer` : ''}. `,
-    spare > 0 ? `${spare} may fail.` : spare === 0 && 'If a master fails, nothing can be changed until it is back.',
+    !leader && 'The cluster has no leader. ',
+    voters.length > 1 && `${voters.length} voting masters${silent ? `, ${silent} unreachable` : ''}. `,
+    spare > 0 ? `The cluster keeps its quorum if ${spare} ${spare === 1 ? 'master fails' : 'masters fail'}.` : spare === 0 && 'If a master fails, the cluster accepts no changes until that master is back.',
   ]
 }
 
@@ -48,21 +48,21 @@ function card(master, { masters }, change) {
   const { own } = master
   const isLeader = master.role === 'leader'
   const behind = own && Math.max(...masters.map((one) => one.own?.applied_index ?? 0)) - own.applied_index
-  const trouble = isSilent(master) ? 'does not answer' : master.last_heard_ms > 5000 && 'not heard'
-  const remove = () => confirm(`Remove ${master.url}`, 'It no longer votes, and stops. Its data stays on its disk.', 'Remove it',
-    () => change('remove', master, `${master.url} is removed`))
+  const trouble = isSilent(master) ? 'unreachable' : master.last_heard_ms > 5000 && 'no heartbeat'
+  const remove = () => confirm(`Remove ${master.url}`, 'The master leaves the cluster and stops. Its data stays on disk.', 'Remove master',
+    () => change('remove', master, `Removed ${master.url}`))
   return h('section', { key: master.id, class: 'sheet card', 'aria-label': master.url },
     h('h2', {}, h('bdi', {}, master.url), ' ', stateMark(trouble ? 'lost' : 'succeeded', trouble || master.role || 'follower')),
     facts([
-      ['State', own && (behind < FAR_BEHIND ? 'up to date' : `${behind} changes behind`)],
-      ['Disk', own && `${bytes(own.disk_free_bytes)} free${own.is_disk_full ? ', too little to take new runs' : ''}`],
-      ['Vote', !master.is_voter && 'not yet: it still catches up'],
-      ['Last heard', master.last_heard_ms > 0 && `${duration(master.last_heard_ms)} ago`],
-      ['Its clock', Math.abs(master.clock_offset_ms ?? 0) > 500 && `${duration(Math.abs(master.clock_offset_ms))} off`],
+      ['Replication', own && (behind < FAR_BEHIND ? 'up to date' : `${behind} changes behind`)],
+      ['Disk', own && `${bytes(own.disk_free_bytes)} free${own.is_disk_full ? ', too low to accept new runs' : ''}`],
+      ['Voting', !master.is_voter && 'not yet: catching up'],
+      ['Last seen', master.last_heard_ms > 0 && `${duration(master.last_heard_ms)} ago`],
+      ['Clock skew', Math.abs(master.clock_offset_ms ?? 0) > 500 && duration(Math.abs(master.clock_offset_ms))],
       ['Version', master.version],
-      ['Id', h('code', {}, master.id)],
+      ['ID', h('code', {}, master.id)],
     ]),
     masters.length > 1 && h('p', { class: 'actions' },
-      !isLeader && master.is_voter && h('button', { on: { click: () => change('transfer', master, `${master.url} leads`) } }, 'Make it lead'),
+      !isLeader && master.is_voter && h('button', { on: { click: () => change('transfer', master, `${master.url} is the leader`) } }, 'Make leader'),
       h('button', { on: { click: remove } }, 'Remove')))
 }

@@ -15,10 +15,10 @@ import { table } from '../table.js'
 
 /** @type {Record<string, string>} */
 const DOES = {
-  viewer: 'reads',
-  runner: 'also starts registered actions, cancels and retries',
-  editor: 'also runs any definition, and sets up actions, triggers and secrets',
-  admin: 'also manages members, and who may use a secret',
+  viewer: 'read-only access',
+  runner: 'can also start registered actions, and cancel and retry runs',
+  editor: 'can also run any pipeline, and manage actions, triggers and secrets',
+  admin: 'can also manage members and secret restrictions',
 }
 
 const pathOf = (/** @type {string} */ name) => `/members/${encodeURIComponent(name)}`
@@ -40,19 +40,19 @@ export function open(place, frame) {
     h('fieldset', { class: 'fields' }, h('legend', {}, 'Role'), ROLES.map((role) => h('label', { class: 'check' },
       h('input', { type: 'radio', name: 'role', value: role, checked: role === (member?.role ?? 'viewer') }),
       h('span', {}, role, h('span', { class: 'reason' }, DOES[role]))))),
-  ], 'Save', ({ user, role }) => change(inText`${user} is ${role} of ${shown}`, 'PUT', user, { role }))
+  ], 'Save', ({ user, role }) => change(inText`${user} has the ${role} role in ${shown}`, 'PUT', user, { role }))
 
   /** @param {Member} member */
   const remove = ({ name }) => askToRemove(frame,
-    { path: pathOf(name), title: inText`Remove ${name} from ${shown}`, text: 'Their tokens allow nothing in this project any more. Their finished runs stay.', does: 'Remove the member' },
-    (query) => change(inText`${name} is removed`, 'DELETE', name, undefined, query))
+    { path: pathOf(name), title: inText`Remove ${name} from ${shown}`, text: 'The member’s tokens lose access to this project. Finished runs are kept.', does: 'Remove member' },
+    (query) => change(inText`Removed ${name}`, 'DELETE', name, undefined, query))
 
   /** @param {Member} member */
   const row = (member) => h('tr', { key: member.name },
     h('td', { class: 'name' }, h('bdi', {}, member.name), member.kind === 'service' && h('span', { class: 'reason' }, 'service account')),
-    h('td', {}, member.role, h('span', { class: 'reason' }, member.is_operator ? 'an operator, and so an admin of every project' : member.is_by_group && 'by a group of single sign-on')),
+    h('td', {}, member.role, h('span', { class: 'reason' }, member.is_operator ? 'cluster administrator (admin of every project)' : member.is_by_group && 'from an SSO group')),
     h('td', {}, may('admin') && !member.is_by_group && h('div', { class: 'actions' },
-      h('button', { 'aria-label': inText`Change ${member.name}`, on: { click: () => edit(member) } }, 'Change'),
+      h('button', { 'aria-label': inText`Edit ${member.name}`, on: { click: () => edit(member) } }, 'Edit'),
       h('button', { 'aria-label': inText`Remove ${member.name}`, on: { click: () => remove(member) } }, 'Remove'))))
 
   return {
@@ -62,8 +62,8 @@ export function open(place, frame) {
       const items = members.items()
       return [
         h('div', { class: 'title' }, h('h1', {}, inParts`Members of ${shown}`), may('admin') && h('button', { class: 'main', on: { click: () => edit() } }, 'Add a member')),
-        items && (items.length ? table(['Member', 'Role', ''], items.map(row)) : empty('It has no members yet',
-          h('p', {}, 'Operators may do everything in it. Add a ', link(address('users'), 'user'), ' first, and then give them a role here.'))),
+        items && (items.length ? table(['Member', 'Role', ''], items.map(row)) : empty('No members yet',
+          h('p', {}, 'Cluster administrators have full access to every project. Add a ', link(address('users'), 'user'), ' first, then assign a role here.'))),
         members.more(),
       ]
     },

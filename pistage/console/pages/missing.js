@@ -5,5 +5,5 @@ import { address, link } from '../router.js'
 
 export const open = () => ({
   title: 'Not found',
-  view: () => h('div', { class: 'empty' }, h('h1', {}, 'There is no such page'), link(address('runs'), 'All runs', { class: 'button' })),
+  view: () => h('div', { class: 'empty' }, h('h1', {}, 'Page not found'), link(address('runs'), 'All runs', { class: 'button' })),
 })

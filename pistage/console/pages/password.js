@@ -25,9 +25,9 @@ export function open(place, frame) {
 
   /** @param {FormData} typed */
   const save = async (typed) => {
-    if (typed.get('password') !== typed.get('again')) throw new Error('the two new passwords differ')
+    if (typed.get('password') !== typed.get('again')) throw new Error('The new passwords do not match')
     await send('PUT', '/session/password', { password: typed.get('password'), current: typed.get('current') }, { project: null })
-    frame.say('Your password is set')
+    frame.say('Password saved')
     go(location.hash.startsWith('#/') && location.hash !== '#/' ? base + location.hash.slice(1) : address(''), { replace: true })
   }
   /** @param {SubmitEvent} event */
@@ -45,15 +45,15 @@ export function open(place, frame) {
   const form = ({ owner, is_invited: isInvited }) => h('form', { class: 'login sheet', on: { submit } },
     h('h1', {}, isInvited ? 'Choose your password' : 'Change your password'),
     h('div', { role: 'alert', hidden: !problem }, problem && errorView(problem)),
-    h('label', {}, 'Name', h('input', { name: 'user', value: owner, readonly: true, autocomplete: 'username' })),
+    h('label', {}, 'Username', h('input', { name: 'user', value: owner, readonly: true, autocomplete: 'username' })),
     !isInvited && field('Current password', 'current', 'current-password'),
     field('New password', 'password', 'new-password'),
-    field('Once more', 'again', 'new-password'),
-    h('p', { class: 'quiet' }, `At least ${CHARS_MIN} characters. Your other browsers are logged out; your tokens stay valid.`),
-    h('button', { class: 'main', disabled: isBusy }, isBusy ? 'One moment …' : 'Set the password'))
+    field('Confirm new password', 'again', 'new-password'),
+    h('p', { class: 'quiet' }, `At least ${CHARS_MIN} characters. Saving logs out your other browser sessions. Your tokens stay valid.`),
+    h('button', { class: 'main', disabled: isBusy }, isBusy ? 'Saving …' : 'Save password'))
   return {
     title: 'Password',
-    view: () => (me === null ? h('p', { class: 'quiet' }, 'One moment …') : me.kind === 'local' ? form(me) : none(me)),
+    view: () => (me === null ? h('p', { class: 'quiet' }, 'Loading …') : me.kind === 'local' ? form(me) : none(me)),
   }
 }
 
@@ -62,5 +62,5 @@ const field = (label, name, autocomplete) =>
   h('label', { key: name }, label, h('input', { name, type: 'password', required: true, autocomplete }))
 
 /** @param {Me} me */
-const none = ({ kind }) => h('div', { class: 'login sheet' }, h('h1', {}, 'You have no password here'),
-  h('p', {}, kind === 'sso' ? 'You log in by single sign-on.' : 'Only users have one, and this browser is not logged in as a user.'))
+const none = ({ kind }) => h('div', { class: 'login sheet' }, h('h1', {}, 'No password to change'),
+  h('p', {}, kind === 'sso' ? 'You log in with single sign-on (SSO).' : 'Only user accounts have passwords, and you are not logged in as a user.'))

@@ -43,17 +43,17 @@ function details(pipeline) {
   const numbers = new Map(runs.map(({ id, number }) => [id, number]))
   return [
     h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name), ' ', branch && h('bdi', { class: 'label' }, branch)),
-      link(address('runs', { name, branch }), 'Its runs', { class: 'button' })),
+      link(address('runs', { name, branch }), 'View runs', { class: 'button' })),
     figures(pipeline),
-    h('section', { class: 'sheet' }, h('h2', {}, runs.length === 1 ? 'Its only run' : `The last ${runs.length} runs`),
+    h('section', { class: 'sheet' }, h('h2', {}, runs.length === 1 ? 'Duration of the last run' : `Duration of the last ${runs.length} runs`),
       bars(runs.map((run) => ({ ...run, took_s: secondsOf(run) })), 'large')),
-    tasks.length > 0 && section('Tasks', table(['Task', 'Durations', 'Success', 'Usually', 'Trend'], tasks.map((task) => taskRow(task, numbers)), { class: 'trends' }),
-      pipeline.more_tasks > 0 && h('p', { class: 'quiet' }, `${pipeline.more_tasks} shorter tasks are left out.`)),
+    tasks.length > 0 && section('Tasks', table(['Task', 'Durations', 'Success rate', 'Median', 'Trend'], tasks.map((task) => taskRow(task, numbers)), { class: 'trends' }),
+      pipeline.more_tasks > 0 && h('p', { class: 'quiet' }, `${pipeline.more_tasks} shorter tasks are not shown.`)),
     h('div', { class: 'halves' },
-      steps.length > 0 && section('Slowest steps', table(['Step', 'Usually', 'CPU', 'Memory'], steps.map(stepRow), { class: 'trends' })),
+      steps.length > 0 && section('Slowest steps', table(['Step', 'Median', 'CPU', 'Memory'], steps.map(stepRow), { class: 'trends' })),
       section('Flaky tests', pipeline.flaky_tests.length > 0
-        ? table(['Test', 'Runs', 'Last'], pipeline.flaky_tests.map(testRow), { class: 'trends' })
-        : h('p', { class: 'sheet quiet' }, 'No test in the reports of these runs has failed and then passed on the same code.'))),
+        ? table(['Test', 'Flaky runs', 'Last seen'], pipeline.flaky_tests.map(testRow), { class: 'trends' })
+        : h('p', { class: 'sheet quiet' }, 'No flaky tests in these runs. A test is flaky if it fails and then passes on the same code.'))),
   ]
 }
 
@@ -67,29 +67,29 @@ function figures(pipeline) {
   const one = (name, value, more) => h('div', { key: name, class: 'sheet' }, h('dt', {}, name), h('dd', {}, value, h('span', { class: 'reason' }, more)))
   return h('dl', { class: 'figures' },
     one('Last run', link(address(['runs', last.id]), stateMark(last.state, wordOfRun(last)), { class: 'last' }), [`#${last.number}, `, since(last.created_at)]),
-    one('Success', successOf(pipeline)),
-    one('Usually takes', lasting(pipeline.usual_s), trendOf(pipeline)),
-    one('Usually waits', lasting(pipeline.usual_wait_s)),
-    one('Next', since(pipeline.next_at) ?? NONE))
+    one('Success rate', successOf(pipeline)),
+    one('Median duration', lasting(pipeline.usual_s), trendOf(pipeline)),
+    one('Median wait', lasting(pipeline.usual_wait_s)),
+    one('Next run', since(pipeline.next_at) ?? NONE))
 }
 
 /** @param {Task} task @param {Map<string, number>} numbers */
 const taskRow = (task, numbers) => h('tr', { key: task.name },
   h('td', { class: 'name' }, h('bdi', {}, task.name)),
   h('td', { class: 'history' }, bars(task.runs.map((run) => ({ ...run, number: numbers.get(run.id) ?? 0 })))),
-  h('td', { class: 'figure', 'data-name': 'success' }, successOf(task)),
-  h('td', { class: 'figure', 'data-name': 'usually' }, lasting(task.usual_s)),
+  h('td', { class: 'figure', 'data-name': 'success rate' }, successOf(task)),
+  h('td', { class: 'figure', 'data-name': 'median' }, lasting(task.usual_s)),
   h('td', { class: 'figure' }, trendOf(task) ?? NONE))
 
 /** @param {Step} step */
 const stepRow = (step) => h('tr', {},
   h('td', { class: 'name' }, h('div', { class: 'cut', title: step.name }, h('bdi', {}, step.name)), h('span', { class: 'reason cut' }, step.task)),
-  h('td', { class: 'figure', 'data-name': 'usually' }, lasting(step.usual_s)),
+  h('td', { class: 'figure', 'data-name': 'median' }, lasting(step.usual_s)),
   h('td', { class: 'figure', 'data-name': 'CPU' }, lasting(step.cpu_s)),
   h('td', { class: 'figure', 'data-name': 'memory' }, bytes(step.memory_bytes) || NONE))
 
 /** @param {Test} test */
 const testRow = (test) => h('tr', { key: test.name },
   h('td', { class: 'name' }, h('bdi', {}, test.name)),
-  h('td', { class: 'figure', 'data-name': 'runs' }, test.runs),
-  h('td', { class: 'figure', 'data-name': 'last' }, link(address(['runs', test.last_run.id]), `#${test.last_run.number}`)))
+  h('td', { class: 'figure', 'data-name': 'flaky runs' }, test.runs),
+  h('td', { class: 'figure', 'data-name': 'last seen' }, link(address(['runs', test.last_run.id]), `#${test.last_run.number}`)))

@@ -19,7 +19,7 @@ import { focusNext, nothingHasRun } from './runs.js'
 
 const PAGE = 50
 const COUNT_MAX = 500 // of one answer; others are found by their names
-const COLUMNS = ['State', 'Pipeline', 'Last runs', 'Success', 'Usually', 'Wait', 'Next']
+const COLUMNS = ['State', 'Pipeline', 'Recent runs', 'Success rate', 'Median', 'Median wait', 'Next run']
 
 /** @param {unknown} place @param {import('../listed.js').Frame} frame */
 export function open(place, frame) {
@@ -38,8 +38,8 @@ export function open(place, frame) {
     title: 'Pipelines',
     keys: {
       j: { does: 'next pipeline', run: () => focusNext(1) },
-      k: { does: 'pipeline before', run: () => focusNext(-1) },
-      f: { does: 'next pipeline that fails', run: () => focusNext(1, '.state.is-failed') || frame.say('No pipeline in the list fails') },
+      k: { does: 'previous pipeline', run: () => focusNext(-1) },
+      f: { does: 'next failing pipeline', run: () => focusNext(1, '.state.is-failed') || frame.say('No failing pipelines in the list') },
     },
     move() {
       known.refresh()
@@ -53,9 +53,9 @@ export function open(place, frame) {
         h('div', { class: 'title' }, h('h1', {}, 'Pipelines'),
           !isNothing && h('div', { class: 'actions' }, find.view(), may('runner') && link(address('start'), 'Start a run', { class: 'button main' }))),
         known.value && (isNothing ? nothingHasRun()
-          : items.length === 0 ? empty('No pipeline is called like that')
+          : items.length === 0 ? empty('No matching pipelines')
             : table(COLUMNS, items.map(row), { class: 'pipelines' })),
-        next && h('p', { class: 'quiet' }, count < COUNT_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'There are more: find them by a part of their name.'),
+        next && h('p', { class: 'quiet' }, count < COUNT_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'More pipelines exist. Search by name to find them.'),
       ]
     },
   }
@@ -71,8 +71,8 @@ function row(pipeline) {
       h('div', { class: 'parts-of-line' }, link(address(['pipelines', name]), h('bdi', {}, name), { title: name }), branch && h('bdi', { class: 'label' }, branch)),
       h('span', { class: 'reason cut' }, `#${last.number}, `, since(last.created_at))),
     h('td', { class: 'history' }, marks(runs.map((run) => ({ ...run, took_s: secondsOf(run) })))),
-    h('td', { class: 'figure', 'data-name': 'success' }, successOf(pipeline)),
-    h('td', { class: 'figure', 'data-name': 'usually' }, lasting(pipeline.usual_s), h('span', { class: 'reason' }, trendOf(pipeline))),
-    h('td', { class: 'figure', 'data-name': 'wait' }, lasting(pipeline.usual_wait_s)),
-    h('td', { class: 'figure', 'data-name': 'next' }, since(pipeline.next_at) ?? NONE))
+    h('td', { class: 'figure', 'data-name': 'success rate' }, successOf(pipeline)),
+    h('td', { class: 'figure', 'data-name': 'median' }, lasting(pipeline.usual_s), h('span', { class: 'reason' }, trendOf(pipeline))),
+    h('td', { class: 'figure', 'data-name': 'median wait' }, lasting(pipeline.usual_wait_s)),
+    h('td', { class: 'figure', 'data-name': 'next run' }, since(pipeline.next_at) ?? NONE))
 }

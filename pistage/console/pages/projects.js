@@ -13,7 +13,7 @@ import { bytes, cpus } from '../units.js'
 const LOOK_MS = 10_000
 /** @type {[key: string, name: string, write: (amount: number) => string][]} */
 const AMOUNTS = [
-  ['runs', 'Runs', String], ['cpus_milli', 'CPUs', cpus], ['memory_bytes', 'Memory', bytes], ['gpus', 'GPUs', String], ['stored_bytes', 'Stored', bytes],
+  ['runs', 'Runs', String], ['cpus_milli', 'CPUs', cpus], ['memory_bytes', 'Memory', bytes], ['gpus', 'GPUs', String], ['stored_bytes', 'Storage', bytes],
 ]
 
 /** @param {unknown} place @param {import('../listed.js').Frame} frame */
@@ -22,18 +22,18 @@ export function open(place, frame) {
   /** @param {Record<string, string>} typed */
   const add = async ({ project, strict, visible }) => {
     const settings = { is_strict: Boolean(strict), is_public: Boolean(visible) }
-    return projects.change(inText`${project} is added`, 'PUT', `/projects/${encodeURIComponent(project)}`, settings)
+    return projects.change(inText`Added ${project}`, 'PUT', `/projects/${encodeURIComponent(project)}`, settings)
   }
   /** The request would change a project that exists. @param {Event & {target: HTMLInputElement}} event */
   const refuseTaken = ({ target }) => {
     const isTaken = projects.items()?.some((/** @type {Project} */ one) => one.name === target.value.trim())
-    target.setCustomValidity(isTaken ? 'A project has this name already.' : '')
+    target.setCustomValidity(isTaken ? 'A project with this name already exists.' : '')
   }
   const askAdd = () => ask('Add a project', () => [
     h('label', {}, 'Name', h('input', { name: 'project', required: true, spellcheck: 'false', autocapitalize: 'off', on: { input: refuseTaken } })),
     h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'strict', checked: true }), 'Strict (recommended)'),
-    h('p', { class: 'hint' }, 'Repositories get only secrets that name them, and agents never get the token of a forge.'),
-    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'visible' }), 'Public: anybody may read its runs'),
+    h('p', { class: 'hint' }, 'A repository gets only the secrets that list it, and agents never get a Git provider’s token.'),
+    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'visible' }), 'Public: anyone can view its runs'),
   ], 'Add', add)
   return {
     title: 'Projects',
@@ -52,7 +52,7 @@ export function open(place, frame) {
 /** @param {Project} project */
 const row = ({ name, is_public: isPublic, is_strict: isStrict, quota, used }) => h('tr', { key: name },
   h('td', { class: 'name' }, link(address('runs', { project: name }), name), isStrict && h('span', { class: 'reason' }, 'strict'),
-    isPublic && h('span', { class: 'reason' }, 'public: anybody may read its runs')),
+    isPublic && h('span', { class: 'reason' }, 'public: anyone can view its runs')),
   AMOUNTS.map(([key, column, write]) => {
     const most = quota[key]
     return h('td', { 'data-name': column }, write(used[key]), most !== null && h('span', { class: 'quiet' }, ` of ${write(most)}`))

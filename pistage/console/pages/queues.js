@@ -31,14 +31,14 @@ export function open(place, frame) {
     },
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Queues'),
-        isOperator() && h('button', { on: { click: () => editQueue({ name: '', priority: 0, limit: null, placing: 'spread' }, save) } }, 'Set up a queue')),
-      queues.value && !queues.value.items.length && empty(null, h('p', {}, 'No run waits or runs, and no queue has limits or a priority of its own.'),
-        h('p', {}, 'A definition chooses its queue with the key ', h('code', {}, 'queue'), '.')),
-      queues.value?.items.length > 0 && table(['Queue', 'Running', 'Waiting', 'At most', 'Priority', 'Placing', ''],
+        isOperator() && h('button', { on: { click: () => editQueue({ name: '', priority: 0, limit: null, placing: 'spread' }, save) } }, 'Add a queue')),
+      queues.value && !queues.value.items.length && empty(null, h('p', {}, 'No runs are queued or running, and no queue is configured.'),
+        h('p', {}, 'A pipeline selects its queue with the key ', h('code', {}, 'queue'), '.')),
+      queues.value?.items.length > 0 && table(['Queue', 'Running', 'Queued', 'Concurrency limit', 'Priority', 'Placement', ''],
         queues.value.items.map((queue) => queueRow(queue, save))),
-      h('div', { class: 'title' }, h('h2', {}, 'How long things are kept'),
-        may('admin') && h('button', { on: { click: () => editRetention({ name: '', age_s: 90 * DAY_S }, save) } }, 'Set it for a pipeline')),
-      kept.value && table(['Pipeline', 'Output', 'Runs', 'There is now', ''],
+      h('div', { class: 'title' }, h('h2', {}, 'Retention'),
+        may('admin') && h('button', { on: { click: () => editRetention({ name: '', age_s: 90 * DAY_S }, save) } }, 'Add a retention policy')),
+      kept.value && table(['Pipeline', 'Log retention', 'Run retention', 'Current usage', ''],
         kept.value.items.map((one, _, { length }) => retentionRow(one, length === 1, save))),
     ],
   }
@@ -50,10 +50,10 @@ function queueRow(queue, save) {
   const path = `/queues/${encodeURIComponent(queue.name)}`
   const count = (state, number) => (number ? link(address('runs', { queue: queue.name, state }), number) : '0')
   return h('tr', { key: queue.name }, h('td', { class: 'name' }, h('bdi', {}, queue.name)),
-    cell('running', count('running', queue.running)), cell('waiting', count('queued', queue.waiting)),
-    cell('at most', queue.limit ?? 'any number'), cell('priority', queue.priority), cell('placing', queue.placing),
-    h('td', {}, isOperator() && h('div', { class: 'actions' }, h('button', { on: { click: () => editQueue(queue, save) } }, 'Change'),
-      queue.is_set && h('button', { on: { click: () => save('DELETE', path, undefined, inText`${queue.name} is as by default`) } }, 'Reset'))))
+    cell('running', count('running', queue.running)), cell('queued', count('queued', queue.waiting)),
+    cell('concurrency limit', queue.limit ?? 'no limit'), cell('priority', queue.priority), cell('placement', queue.placing),
+    h('td', {}, isOperator() && h('div', { class: 'actions' }, h('button', { on: { click: () => editQueue(queue, save) } }, 'Edit'),
+      queue.is_set && h('button', { on: { click: () => save('DELETE', path, undefined, inText`Reset ${queue.name} to its defaults`) } }, 'Reset'))))
 }
 
 function editQueue(queue, save) {
@@ -61,28 +61,28 @@ function editQueue(queue, save) {
     event.preventDefault()
     const form = new FormData(event.target)
     const body = { priority: Number(form.get('priority')), limit: form.get('limit') ? Number(form.get('limit')) : null, placing: form.get('placing') }
-    save('PUT', `/queues/${encodeURIComponent(form.get('name').trim())}`, body, inText`${form.get('name')} is set`)
+    save('PUT', `/queues/${encodeURIComponent(form.get('name').trim())}`, body, inText`Saved ${form.get('name')}`)
   }
-  dialog.open(queue.name ? `Queue ${queue.name}` : 'Set up a queue', () => h('form', { class: 'fields', on: { submit } },
+  dialog.open(queue.name ? `Queue ${queue.name}` : 'Add a queue', () => h('form', { class: 'fields', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'name', required: true, value: queue.name, readonly: Boolean(queue.name) })),
-    h('label', {}, 'Runs at one time, at most', h('input', { name: 'limit', type: 'number', min: 1, value: queue.limit ?? '', placeholder: 'any number' })),
-    h('label', {}, 'Priority: higher ones go first', h('input', { name: 'priority', type: 'number', min: 0, required: true, value: queue.priority })),
-    h('label', {}, 'Placing', h('select', { name: 'placing' }, ['spread', 'pack'].map((one) =>
-      h('option', { value: one, selected: one === queue.placing }, one === 'pack' ? 'pack: fill one agent after another' : 'spread over all agents')))),
+    h('label', {}, 'Concurrency limit (runs)', h('input', { name: 'limit', type: 'number', min: 1, value: queue.limit ?? '', placeholder: 'no limit' })),
+    h('label', {}, 'Priority (higher starts first)', h('input', { name: 'priority', type: 'number', min: 0, required: true, value: queue.priority })),
+    h('label', {}, 'Placement strategy', h('select', { name: 'placing' }, ['spread', 'pack'].map((one) =>
+      h('option', { value: one, selected: one === queue.placing }, one === 'pack' ? 'pack: fill one agent at a time' : 'spread: distribute across agents')))),
     h('button', { class: 'main' }, 'Save')))
 }
 
 const days = (seconds) => (seconds === null || seconds === undefined ? null : Math.round((seconds / DAY_S) * 100) / 100)
-const bounds = (age, count, size) => [duration(age && age * 1000), count && `the last ${count}`, size && bytes(size)].filter(Boolean).join(', ') || 'for ever'
+const bounds = (age, count, size) => [duration(age && age * 1000), count && `last ${count} runs`, size && bytes(size)].filter(Boolean).join(', ') || 'forever'
 
 function retentionRow(one, isAlone, save) {
   const name = one.name === '*' ? (isAlone ? 'all' : 'all others') : one.name
   return h('tr', { key: one.name }, h('td', { class: 'name' }, h('bdi', {}, name)),
-    cell('output', bounds(one.age_s, one.runs_max, one.bytes_max)),
-    cell('runs', bounds(one.history_age_s, one.history_runs_max)),
-    cell('now', `${one.runs} runs, ${bytes(one.output_bytes)}`),
-    h('td', {}, may('admin') && h('div', { class: 'actions' }, h('button', { on: { click: () => editRetention(one, save) } }, 'Change'),
-      one.is_set && h('button', { on: { click: () => save('DELETE', `/retention/${encodeURIComponent(one.name)}`, undefined, 'as by default') } }, 'Reset'))))
+    cell('log retention', bounds(one.age_s, one.runs_max, one.bytes_max)),
+    cell('run retention', bounds(one.history_age_s, one.history_runs_max)),
+    cell('current usage', `${one.runs} runs, ${bytes(one.output_bytes)}`),
+    h('td', {}, may('admin') && h('div', { class: 'actions' }, h('button', { on: { click: () => editRetention(one, save) } }, 'Edit'),
+      one.is_set && h('button', { on: { click: () => save('DELETE', `/retention/${encodeURIComponent(one.name)}`, undefined, 'Reset to the default') } }, 'Reset'))))
 }
 
 function editRetention(one, save) {
@@ -94,13 +94,13 @@ function editRetention(one, save) {
       age_s: number(form, 'age', DAY_S), runs_max: number(form, 'runs'), bytes_max: number(form, 'size', 2 ** 20),
       history_age_s: number(form, 'history', DAY_S), history_runs_max: number(form, 'historyRuns'),
     }
-    save('PUT', `/retention/${encodeURIComponent(form.get('name').trim())}`, body, 'saved')
+    save('PUT', `/retention/${encodeURIComponent(form.get('name').trim())}`, body, 'Saved')
   }
   const field = (name, text, value) => h('label', {}, text, h('input', { name, type: 'number', min: 0, step: 'any', value: value ?? '', placeholder: 'no limit' }))
-  dialog.open(one.name === '*' ? 'Kept of all others' : `Kept of ${one.name || 'a pipeline'}`, () => h('form', { class: 'fields', on: { submit } },
+  dialog.open(one.name === '*' ? 'Default retention' : `Retention for ${one.name || 'a pipeline'}`, () => h('form', { class: 'fields', on: { submit } },
     h('label', {}, 'Pipeline', h('input', { name: 'name', required: true, value: one.name, readonly: Boolean(one.name) })),
-    field('age', 'Output: days', days(one.age_s)), field('runs', 'Output: of the last … runs', one.runs_max),
-    field('size', 'Output: MiB', one.bytes_max ? one.bytes_max / 2 ** 20 : null),
-    field('history', 'Runs: days', days(one.history_age_s)), field('historyRuns', 'Runs: the last …', one.history_runs_max),
+    field('age', 'Keep logs for (days)', days(one.age_s)), field('runs', 'Keep logs of the latest (runs)', one.runs_max),
+    field('size', 'Keep logs up to (MiB)', one.bytes_max ? one.bytes_max / 2 ** 20 : null),
+    field('history', 'Keep runs for (days)', days(one.history_age_s)), field('historyRuns', 'Keep the latest (runs)', one.history_runs_max),
     h('button', { class: 'main' }, 'Save')))
 }

@@ -27,7 +27,7 @@ export function open(place, frame) {
   /** @param {{name: string}[]} some */
   const nextStep = (some) => (some.length
     ? may('admin') && h('button', { class: 'main', on: { click: () => askRepository(frame, some, known.refresh) } }, 'Add a repository')
-    : may('operator') && h('button', { class: 'main', on: { click: () => askForge(frame, forges.refresh) } }, 'Add a forge'))
+    : may('operator') && h('button', { class: 'main', on: { click: () => askForge(frame, forges.refresh) } }, 'Add a Git provider'))
   const find = finder('Find a repository')
   const showMore = () => {
     count += 10 * PAGE
@@ -37,8 +37,8 @@ export function open(place, frame) {
     title: 'Repositories',
     keys: {
       j: { does: 'next repository', run: () => focusNext(1) },
-      k: { does: 'repository before', run: () => focusNext(-1) },
-      f: { does: 'next repository that fails', run: () => focusNext(1, '.is-failed') || frame.say('No repository in the list fails') },
+      k: { does: 'previous repository', run: () => focusNext(-1) },
+      f: { does: 'next failing repository', run: () => focusNext(1, '.is-failed') || frame.say('No failing repositories in the list') },
     },
     move: () => true,
     close() {
@@ -51,8 +51,8 @@ export function open(place, frame) {
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Repositories'), h('div', { class: 'actions' }, all.length > 0 && find.view(), forges.value && nextStep(forges.value.items))),
         known.value && (all.length === 0 ? forges.value && nothing(forges.value.items.length > 0)
-          : found.length === 0 ? empty(`None of these ${all.length} is called like that`)
-            : table(['State', 'Repository', 'Commit', 'Runs', 'Moved'], found.map(row))),
+          : found.length === 0 ? empty(`No match among ${all.length} repositories`)
+            : table(['State', 'Repository', 'Commit', 'Runs', 'Updated'], found.map(row))),
         known.value?.next && h('p', {}, h('button', { on: { click: showMore } }, 'Show more')),
       ]
     },
@@ -69,7 +69,7 @@ const row = (one) => h('tr', { key: one.name },
   h('td', {}, one.head && since(one.head.moved_at)))
 
 /** @param {boolean} hasForge */
-const nothing = (hasForge) => empty('There is no repository yet',
-  h('p', {}, 'Once one is added, each push runs its files ', h('code', {}, '.pistage/*.yaml'), '.'),
-  h('p', {}, hasForge ? (may('admin') ? 'Add a repository of your forge.' : 'Ask an admin of the project to add one.')
-    : `First ${may('operator') ? 'add' : 'ask an operator to add'} the forge that has it: Gitea, Forgejo, GitHub or GitLab.`))
+const nothing = (hasForge) => empty('No repositories yet',
+  h('p', {}, 'After you add a repository, each push runs its pipeline files in ', h('code', {}, '.pistage/*.yaml'), '.'),
+  h('p', {}, hasForge ? (may('admin') ? 'Add a repository from your Git provider.' : 'Ask a project admin to add a repository.')
+    : `First ${may('operator') ? 'add' : 'ask a cluster administrator to add'} a Git provider: Gitea, Forgejo, GitHub or GitLab.`))

@@ -26,7 +26,7 @@ import { focusNext } from './runs.js'
 
 const [SHOWN, SHOWN_MAX] = [20, 500]
 /** @type {Record<string, string>} */
-const FORKS = { approve: 'run once a member approves the commit', run: 'run at once, untrusted', ignore: 'start nothing' }
+const FORKS = { approve: 'run after a member approves the commit', run: 'run immediately as untrusted', ignore: 'ignored' }
 /** @type {Record<string, string>} */
 const PREFIXES = { tag: 'tag ', pull_request: '#' }
 
@@ -52,36 +52,36 @@ export function open({ path: [, name] }, frame) {
       known.refresh()
     }
     return h('section', { key: kind, class: 'heads', 'aria-label': title }, h('h2', {}, title),
-      rows.length ? table(columns, rows) : empty(null, h('p', {}, 'There are none.')),
-      known.value[kind].next && h('p', { class: 'quiet' }, limits[kind] < SHOWN_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'Older ones are not shown.'))
+      rows.length ? table(columns, rows) : empty(null, h('p', {}, 'None.')),
+      known.value[kind].next && h('p', { class: 'quiet' }, limits[kind] < SHOWN_MAX ? h('button', { on: { click: showMore } }, 'Show more') : 'Older entries are not shown.'))
   }
   /** @param {string} title @param {string} kind @param {string} column @param {Head[]} heads */
   const headPart = (title, kind, column, heads = known.value[kind].items) =>
-    part(title, kind, ['State', column, 'Commit', 'Runs', 'Moved'], heads.map((head) => headRow(name, head, frame)))
+    part(title, kind, ['State', column, 'Commit', 'Runs', 'Updated'], heads.map((head) => headRow(name, head, frame)))
 
   return {
     title: name,
     keys: {
       j: { does: 'next branch, pull request or tag', run: () => focusNext(1, '.name a') },
-      k: { does: 'the one before', run: () => focusNext(-1, '.name a') },
-      f: { does: 'the next one that fails', run: () => focusNext(1, '.how .is-failed') || frame.say('Nothing here fails') },
+      k: { does: 'previous branch, pull request or tag', run: () => focusNext(-1, '.name a') },
+      f: { does: 'next failure', run: () => focusNext(1, '.how .is-failed') || frame.say('No failures on this page') },
     },
     close: known.close,
     view() {
-      if (known.isGone) return [h('h1', {}, 'There is no such repository'), h('p', {}, link(address('repositories'), 'All repositories'))]
-      if (!known.value) return h('p', { class: 'quiet' }, 'One moment …')
+      if (known.isGone) return [h('h1', {}, 'Repository not found'), h('p', {}, link(address('repositories'), 'All repositories'))]
+      if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
       const { repository, branch, deliveries } = known.value
       const { head } = repository
       const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
       return [
-        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), link(address('runs', { repository: name }), 'Its runs', { class: 'button' })),
+        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), link(address('runs', { repository: name }), 'View runs', { class: 'button' })),
         problemOf(repository), stopped(repository),
         repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
         repository.unposted.map(unposted),
         headPart('Branches', 'branch', 'Branch', head ? [head, ...others] : others),
         repository.forge && headPart('Open pull requests', 'pull_request', 'Pull request'),
         headPart('Tags', 'tag', 'Tag'),
-        part('Deliveries', 'deliveries', ['Of', 'Commit', 'Runs, or why none', 'At'], deliveries.items.map(deliveryRow)),
+        part('Events', 'deliveries', ['Ref', 'Commit', 'Result', 'Received'], deliveries.items.map(deliveryRow)),
         about(repository),
       ]
     },
@@ -99,7 +99,7 @@ function headRow(repository, head, frame) {
     h('td', {}, commitOfHead(head)),
     h('td', {}, runsOf(head)),
     h('td', {}, h('div', { class: 'moved' }, since(head.moved_at),
-      head.badge && h('button', { 'aria-label': inText`Badge of ${head.name}`, on: { click: () => showBadge(head, runs, frame) } }, 'Badge'))))
+      head.badge && h('button', { 'aria-label': inText`Badge for ${head.name}`, on: { click: () => showBadge(head, runs, frame) } }, 'Badge'))))
 }
 
 /** @param {Delivery} one */
@@ -111,10 +111,10 @@ const deliveryRow = (one) => h('tr', { key: one.number },
 
 /** @param {any} repository */
 const about = (repository) => h('section', { class: 'heads sheet', 'aria-label': 'Settings' }, h('h2', {}, 'Settings'), facts([
-  ['Address', outside(repository.page_url, h('code', {}, repository.url))],
-  ['Forge', repository.forge && h('bdi', {}, repository.forge)],
-  ['Polled', repository.poll_s && `every ${duration(repository.poll_s * 1000)}`],
-  ['Forks', repository.forge && (FORKS[repository.forks] ?? repository.forks)],
+  ['URL', outside(repository.page_url, h('code', {}, repository.url))],
+  ['Git provider', repository.forge && h('bdi', {}, repository.forge)],
+  ['Polling', repository.poll_s && `every ${duration(repository.poll_s * 1000)}`],
+  ['Fork pull requests', repository.forge && (FORKS[repository.forks] ?? repository.forks)],
   ['Untrusted branches', repository.untrusted_branches?.map(apart).join(', ')],
   ['Untrusted authors', repository.untrusted_authors?.map(apart).join(', ')],
   ['Added', [inParts`by ${personOf(repository.owner)}, `, time(repository.created_at)]],
@@ -124,9 +124,9 @@ const about = (repository) => h('section', { class: 'heads sheet', 'aria-label':
 function showBadge({ name, badge }, runs, frame) {
   if (!badge) return
   const top = badge.url?.slice(0, -badge.path.length) ?? location.origin + base
-  dialog.open(inText`Badge of ${name}`, () => [
-    h('p', {}, h('img', { src: base + badge.path, alt: 'The badge' })),
-    h('p', {}, 'For a README. Whoever has this address sees the state of the branch, without a login. Add ', h('code', {}, '&file=ci'), ' for one file.'),
+  dialog.open(inText`Badge for ${name}`, () => [
+    h('p', {}, h('img', { src: base + badge.path, alt: 'Status badge' })),
+    h('p', {}, 'Paste this Markdown into a README. Anyone with the URL can see the branch’s status without logging in. Add ', h('code', {}, '&file=ci'), ' to show a single pipeline file.'),
     once(`[![pistage](${top}${badge.path})](${top}${runs.slice(base.length)})`, frame),
   ])
 }

@@ -78,7 +78,7 @@ export function open(place, frame) {
     return h('div', { key: 'graph', class: 'graph', mount: graph.mount })
   }
   const viewsOf = (run) => [
-    run.tasks.length > 0 && { name: 'output', word: 'Output', view: outputView },
+    run.tasks.length > 0 && { name: 'output', word: 'Logs', view: outputView },
     sight.hasLines && { name: 'graph', word: 'Graph', view: graphTab },
     run.tasks.length > 0 && { name: 'timeline', word: 'Timeline', view: timeline },
     ...about.views(run),
@@ -88,13 +88,13 @@ export function open(place, frame) {
   const step = (among, by) => onRun((run, task) => {
     const next = nextOf(among(run.tasks), task?.name, by)
     if (next) choose(next, { replace: true })
-    else frame.say('No task has failed')
+    else frame.say('No failed tasks')
   })
   const keys = {
-    f: { does: 'next task that failed', run: step(failures, 1) },
+    f: { does: 'next failed task', run: step(failures, 1) },
     j: { does: 'next task', run: step((tasks) => tasks, 1) },
-    k: { does: 'task before', run: step((tasks) => tasks, -1) },
-    l: { does: 'the log, with all the window', run: onRun((run) => go(logOf(run, shown()))) },
+    k: { does: 'previous task', run: step((tasks) => tasks, -1) },
+    l: { does: 'open the full log', run: onRun((run) => go(logOf(run, shown()))) },
     r: { does: 'retry', need: 'runner', run: onRun((run, task) => isOver(run.state) && actions.askRetry(run, task)) },
     c: { does: 'cancel the run', need: 'runner', run: onRun((run) => !isOver(run.state) && actions.cancel(run)) },
   }
@@ -120,7 +120,7 @@ export function open(place, frame) {
     },
     view() {
       const { run, isGone } = reading
-      if (!run) return h('p', { class: 'quiet' }, isGone ? ['There is no such run. ', link(address('runs'), 'All runs')] : 'One moment …')
+      if (!run) return h('p', { class: 'quiet' }, isGone ? ['Run not found. ', link(address('runs'), 'All runs')] : 'Loading …')
       const views = viewsOf(run)
       const current = views.find(({ name }) => name === here.query.get('view')) ?? views[0]
       return h('div', { class: ['run-page', current.name === 'output' && 'is-filled'] },

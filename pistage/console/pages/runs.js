@@ -15,7 +15,7 @@ import { table } from '../table.js'
 
 const PAGE = 50
 const ROW_MIN = 40 // px
-const COLUMNS = ['', 'State', 'Run', 'Commit', 'Started', 'Took']
+const COLUMNS = ['', 'State', 'Run', 'Commit', 'Started', 'Duration']
 
 export function open(place, frame) {
   let filters = place.query
@@ -82,7 +82,7 @@ export function open(place, frame) {
   const picked = (isEnded) => [...chosen].filter((id) => runs.has(id) && isOver(runs.get(id).state) === isEnded)
   const cancel = () => {
     const ids = picked(false)
-    confirm('Cancel runs', `${ids.length} of the chosen runs go on now.`, `Cancel ${ids.length}`, () => each('cancelled', 'cancel', ids))
+    confirm('Cancel runs', `Selected runs still in progress: ${ids.length}.`, `Cancel ${ids.length}`, () => each('Cancelled', 'cancel', ids))
   }
 
   const choose = (id, isChosen) => {
@@ -94,8 +94,8 @@ export function open(place, frame) {
     title: 'Runs',
     keys: {
       j: { does: 'next run', run: () => focusNext(1) },
-      k: { does: 'run before', run: () => focusNext(-1) },
-      f: { does: 'next run that failed', run: () => focusNext(1, '.state.is-failed') || frame.say('No run in the list has failed') },
+      k: { does: 'previous run', run: () => focusNext(-1) },
+      f: { does: 'next failed run', run: () => focusNext(1, '.state.is-failed') || frame.say('No failed runs in the list') },
     },
     move(to) {
       filters = to.query
@@ -116,10 +116,10 @@ export function open(place, frame) {
         h('div', { class: 'title' }, h('h1', {}, 'Runs'), !isNothing && link(address('start'), 'Start a run', { class: 'button main' })),
         !isNothing && filterBar(filters, hasCommits),
         isNothing && nothingHasRun(),
-        chosen.size > 0 && may('runner') && h('p', { class: 'selection' }, `${chosen.size} chosen`,
+        chosen.size > 0 && may('runner') && h('p', { class: 'selection' }, `${chosen.size} selected`,
           h('button', { disabled: !picked(false).length, on: { click: cancel } }, 'Cancel'),
-          h('button', { disabled: !picked(true).length, on: { click: () => each('retried', 'retry', picked(true)) } }, 'Retry')),
-        isKnown && shown.length === 0 && !isNothing && empty('No run is like that', h('p', {}, link(address('runs'), 'Clear the filters', { class: 'button' }))),
+          h('button', { disabled: !picked(true).length, on: { click: () => each('Retried', 'retry', picked(true)) } }, 'Retry')),
+        isKnown && shown.length === 0 && !isNothing && empty('No matching runs', h('p', {}, link(address('runs'), 'Clear filters', { class: 'button' }))),
         shown.length > 0 && table(COLUMNS.filter((name) => hasCommits || name !== 'Commit'), shown.slice(0, isWhole ? shown.length : innerHeight / ROW_MIN).map((run) => runRow(run, {
           hasCommits, isChosen: chosen.has(run.id), choose, waiting: reasons.of(run),
         })), { class: 'runs' }),
@@ -139,7 +139,7 @@ export function focusNext(by, mark = 'a') {
   return next !== undefined
 }
 
-export const nothingHasRun = () => empty('Nothing has run yet',
-  h('p', {}, may('editor') ? 'Begin with an example, or with a definition of your own: a text that says which commands to run, and in what order.'
-    : 'Runs appear here as they begin.'),
-  link(address('start'), 'Start a first run', { class: 'button main' }))
+export const nothingHasRun = () => empty('No runs yet',
+  h('p', {}, may('editor') ? 'Start with an example, or write your own pipeline in YAML.'
+    : 'Runs appear here when they start.'),
+  link(address('start'), 'Start your first run', { class: 'button main' }))

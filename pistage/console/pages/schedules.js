@@ -12,7 +12,7 @@ import { address, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
 import { personOf, stopped } from '../run/starter.js'
 import { plain } from '../said.js'
-import { OVERLAPS, scheduleForm } from '../schedules/form.js'
+import { scheduleForm } from '../schedules/form.js'
 import { nextTimes } from '../schedules/times.js'
 import { stateMark } from '../states.js'
 import { facts, table } from '../table.js'
@@ -43,14 +43,14 @@ function list(frame) {
       const { items = [], next = null } = known.value ?? {}
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Schedules'), link(address('schedules', { new: 1 }), 'Schedule an action', { class: 'button main' })),
-        known.isKnown && !items.length && empty('Nothing is scheduled',
-          h('p', {}, may('editor') ? ['Schedule an action here, or start a definition that has a ', h('code', {}, 'schedule'), '.'] : 'An editor of the project can schedule an action.')),
-        items.length > 0 && table(['Schedule', 'When', 'Next', 'Last', 'Owner'],
+        known.isKnown && !items.length && empty('No schedules',
+          h('p', {}, may('editor') ? ['Schedule an action here, or start a pipeline that has a ', h('code', {}, 'schedule'), '.'] : 'A project editor can schedule an action.')),
+        items.length > 0 && table(['Schedule', 'Cron', 'Next run', 'Last run', 'Owner'],
           items.map((schedule) => h('tr', { key: schedule.id },
             h('td', { class: 'name' }, link(address(['schedules', schedule.name]), h('bdi', {}, schedule.name)), h('span', { class: 'reason cut' }, whatRuns(schedule))),
             h('td', {}, h('code', {}, schedule.cron), h('span', { class: 'reason' }, schedule.timezone)),
-            h('td', { 'data-name': 'next' }, stopped(schedule) || (schedule.is_enabled ? nextOf(schedule) : pausedMark())),
-            h('td', { 'data-name': schedule.last && 'last' }, schedule.last && [outcome(schedule.last), h('span', { class: 'reason' }, since(schedule.last.nominal))]),
+            h('td', { 'data-name': 'next run' }, stopped(schedule) || (schedule.is_enabled ? nextOf(schedule) : pausedMark())),
+            h('td', { 'data-name': schedule.last && 'last run' }, schedule.last && [outcome(schedule.last), h('span', { class: 'reason' }, since(schedule.last.nominal))]),
             h('td', { 'data-name': 'owner' }, personOf(schedule.owner))))),
         next && h('p', {}, h('button', { on: { click: () => { count += PAGE; known.refresh() } } }, 'Show more')),
       ]
@@ -61,7 +61,7 @@ function list(frame) {
 // In the zone of the schedule, so that it is the time that stands in the crontab.
 const nextOf = ({ next: [at], timezone }) => at && [timeIn(at, timezone), h('span', { class: 'reason' }, since(at))]
 const pausedMark = () => stateMark('cancelled', 'paused')
-const whatRuns = ({ action, definition, name, repository, file }) => (file ? inText`runs ${file} of ${repository}` : action ? inText`runs ${action}` : definition ? inText`of ${definition}` : inText`runs a definition called ${name}`)
+const whatRuns = ({ action, definition, name, repository, file }) => (file ? inText`runs ${file} in ${repository}` : action ? inText`runs ${action}` : definition ? inText`defined in pipeline ${definition}` : inText`runs the inline pipeline ${name}`)
 
 function one(name, query, frame) {
   const path = `/schedules/${encodeURIComponent(name)}`
@@ -83,8 +83,8 @@ function one(name, query, frame) {
     if (made && does === 'run') go(address(['runs', made.id]))
     else known.refresh()
   }
-  const remove = () => confirm(inText`Delete ${name}`, 'It runs no more, and its history goes with it. Its runs stay.', 'Delete it', async () => {
-    if (await frame.act(inText`${name} is deleted`, 'DELETE', path)) go(address('schedules'))
+  const remove = () => confirm(inText`Delete ${name}`, 'The schedule and its history are deleted. Its runs are kept.', 'Delete schedule', async () => {
+    if (await frame.act(inText`Deleted ${name}`, 'DELETE', path)) go(address('schedules'))
   })
   return {
     title: name,
@@ -102,29 +102,29 @@ function one(name, query, frame) {
       form?.close()
     },
     view() {
-      if (known.isGone) return [h('h1', {}, name), h('p', {}, 'There is no such schedule. ', link(address('schedules'), 'All schedules'))]
-      if (!known.isKnown) return [h('h1', {}, name), h('p', { class: 'quiet' }, 'One moment …')]
+      if (known.isGone) return [h('h1', {}, name), h('p', {}, 'Schedule not found. ', link(address('schedules'), 'All schedules'))]
+      if (!known.isKnown) return [h('h1', {}, name), h('p', { class: 'quiet' }, 'Loading …')]
       const { schedule, source, history } = known.value
       if (query.has('edit')) {
         form ??= scheduleForm(frame, { schedule, source })
-        return [h('div', { class: 'title' }, h('h1', {}, 'Change ', h('bdi', {}, name))), form.view()]
+        return [h('div', { class: 'title' }, h('h1', {}, 'Edit ', h('bdi', {}, name))), form.view()]
       }
       // A schedule that stands in a definition is changed there: the next time that is set up, it would be as before.
       const edit = schedule.definition ? address('start', { schedule: name }) : address(['schedules', name], { edit: 1 })
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
-          may('runner') && h('button', { on: { click: () => change('run', 'started') } }, 'Run now'),
+          may('runner') && h('button', { on: { click: () => change('run', 'Run started') } }, 'Run now'),
           may('editor') && [
-            schedule.is_enabled ? h('button', { on: { click: () => change('pause', inText`${name} is paused`) } }, 'Pause')
-              : h('button', { class: 'main', on: { click: () => change('resume', inText`${name} goes on`) } }, 'Resume'),
-            !schedule.file && [link(edit, 'Change', { class: 'button' }), h('button', { on: { click: remove } }, 'Delete')]])),
+            schedule.is_enabled ? h('button', { on: { click: () => change('pause', inText`Paused ${name}`) } }, 'Pause')
+              : h('button', { class: 'main', on: { click: () => change('resume', inText`Resumed ${name}`) } }, 'Resume'),
+            !schedule.file && [link(edit, 'Edit', { class: 'button' }), h('button', { on: { click: remove } }, 'Delete')]])),
         h('div', { class: 'columns' },
           h('div', {},
             h('section', { class: 'sheet', 'aria-label': 'Schedule' }, aboutIt(schedule, source)),
             h('section', { 'aria-label': 'History' }, h('h2', {}, 'History'), historyView(history, schedule.timezone),
               history.next && h('button', { on: { click: () => { count += PAGE; known.refresh() } } }, 'Show more'))),
-          h('section', { class: 'sheet', 'aria-label': 'Next times' }, h('h2', {}, 'Next times'),
-            schedule.next.length ? nextTimes(schedule.next, schedule.timezone) : h('p', { class: 'quiet' }, schedule.is_enabled ? 'There are none.' : 'None while it is paused.'))),
+          h('section', { class: 'sheet', 'aria-label': 'Upcoming runs' }, h('h2', {}, 'Upcoming runs'),
+            schedule.next.length ? nextTimes(schedule.next, schedule.timezone) : h('p', { class: 'quiet' }, schedule.is_enabled ? 'No upcoming runs.' : 'The schedule is paused.'))),
       ]
     },
   }
@@ -133,20 +133,20 @@ function one(name, query, frame) {
 function aboutIt(schedule, source) {
   const { catch_up: caught } = schedule
   return facts([
-    ['State', schedule.is_enabled ? stateMark('queued', 'waits for its next time') : [pausedMark(), schedule.paused_reason && inText` ${plain(schedule.paused_reason)}`]],
-    ['Runs', schedule.file ? inText`${schedule.file} of ${schedule.repository}` : schedule.action ? link(address(['actions', schedule.action]), schedule.action) : schedule.definition ?? 'a definition of its own'],
-    ['When', [h('code', {}, schedule.cron), ` ${schedule.timezone}`, schedule.is_once && ', once']],
+    ['State', schedule.is_enabled ? stateMark('queued', 'active') : [pausedMark(), schedule.paused_reason && inText` ${plain(schedule.paused_reason)}`]],
+    ['Pipeline', schedule.file ? inText`${schedule.file} in ${schedule.repository}` : schedule.action ? link(address(['actions', schedule.action]), schedule.action) : schedule.definition ?? 'inline pipeline'],
+    ['Cron', [h('code', {}, schedule.cron), ` ${schedule.timezone}`, schedule.is_once && ', once']],
     ['Parameters', Object.keys(source.with).length > 0 && Object.entries(source.with).map(([key, value]) => h('span', { class: 'label' }, inText`${key} = ${typeof value === 'string' ? value : JSON.stringify(value)}`))],
-    ['If one still goes on', Object.fromEntries(OVERLAPS)[schedule.overlap]],
-    ['Missed times', caught.mode === 'none' ? 'stay missed' : `${caught.mode}, at most ${caught.limit}, none older than ${duration(caught.window_s * 1000)}`],
-    ['Begins', schedule.jitter_s > 0 && `up to ${duration(schedule.jitter_s * 1000)} later`],
+    ['Overlap', schedule.overlap],
+    ['Catch-up', caught.mode === 'none' ? 'none' : `${caught.mode}, limit ${caught.limit}, window ${duration(caught.window_s * 1000)}`],
+    ['Jitter', schedule.jitter_s > 0 && `up to ${duration(schedule.jitter_s * 1000)}`],
     ['Owner', [personOf(schedule.owner), stopped(schedule)]],
   ])
 }
 
 function historyView({ items }, zone) {
-  if (!items.length) return empty(null, h('p', {}, 'It has not been due yet.'))
-  return table(['Time', 'Became', 'Run'],
+  if (!items.length) return empty(null, h('p', {}, 'No scheduled runs yet.'))
+  return table(['Scheduled for', 'Outcome', 'Run'],
     items.map((fire) => h('tr', { key: fire.nominal },
       h('td', {}, timeIn(fire.nominal, zone), fire.count !== 1 && [' to ', timeIn(fire.until, zone), h('span', { class: 'reason' }, `${fire.count ?? 'more than 100'} times`)]),
       h('td', { class: 'name' }, outcome(fire), fire.reason && line(fire.reason)),

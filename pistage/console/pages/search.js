@@ -69,7 +69,7 @@ export function open(place, frame) {
   search(null)
 
   return {
-    get title() { return query.get('grep') ? inText`${query.get('grep')} in all output` : 'Search' },
+    get title() { return query.get('grep') ? inText`${query.get('grep')} in all logs` : 'Search logs' },
     move(to) {
       query = to.query
       search(null)
@@ -77,21 +77,21 @@ export function open(place, frame) {
     },
     close: () => request.abort(),
     view: () => [
-      h('div', { class: 'title' }, h('h1', {}, 'Search in all output')),
+      h('div', { class: 'title' }, h('h1', {}, 'Search logs')),
       h('form', { class: 'filters', role: 'search', on: { submit } },
         h('input', { type: 'search', name: 'grep', class: 'wide', 'aria-label': 'Text', placeholder: 'Text', value: query.get('grep') ?? '', autofocus: true }),
         h('input', { type: 'search', name: 'name', 'aria-label': 'Pipeline', placeholder: 'Pipeline', value: query.get('name') ?? '' }),
-        h('select', { name: 'state', 'aria-label': 'Runs that' }, ['', 'failed', 'succeeded', 'running', 'cancelled'].map((state) =>
+        h('select', { name: 'state', 'aria-label': 'Run state' }, ['', 'failed', 'succeeded', 'running', 'cancelled'].map((state) =>
           h('option', { value: state, selected: (query.get('state') ?? '') === state }, state || 'any state'))),
         h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'regex', value: '1', checked: query.get('regex') === '1' }), 'regular expression'),
-        h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'case', value: '1', checked: query.get('case') === '1' }), 'upper and lower case differ'),
+        h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'case', value: '1', checked: query.get('case') === '1' }), 'match case'),
         h('button', { class: 'main' }, 'Search'),
         isGoing && h('button', { type: 'button', on: { click: () => { request.abort(); isGoing = false; frame.draw() } } }, 'Stop')),
       query.get('grep') && h('p', { role: 'status', class: 'quiet' }, said(hits.length, searched, next, { isGoing, isEnded })),
-      !query.get('grep') && empty(null, h('p', {}, 'Type what a step printed, such as the text of an error. The newest runs are searched first.')),
+      !query.get('grep') && empty(null, h('p', {}, 'Search the logs of all runs, for example for an error message. The newest runs are searched first.')),
       unread.map((one) => h('p', { class: 'reason' }, [nameOf(one), ' could not be searched: ', h('bdi', {}, plain(one.text))])),
       h('ol', { class: 'hits' }, groups(hits).map((some) => group(some, marked()))),
-      next && !isGoing && h('button', { on: { click: () => search(next) } }, 'Search on in older runs'),
+      next && !isGoing && h('button', { on: { click: () => search(next) } }, 'Search older runs'),
     ],
   }
 }
@@ -99,8 +99,8 @@ export function open(place, frame) {
 function said(count, runs, next, { isGoing, isEnded }) {
   const found = `${count} ${count === 1 ? 'line' : 'lines'} in ${runs} ${runs === 1 ? 'run' : 'runs'}`
   if (isGoing) return `${found} so far …`
-  if (!isEnded) return `${found} before the search stopped: there may be more`
-  return next ? `${found}; there are older ones` : `${found}: that is all`
+  if (!isEnded) return `${found}. The search stopped early, so there may be more matches.`
+  return next ? `${found}. Older runs have not been searched yet.` : `${found}. Search complete.`
 }
 
 function groups(hits) {

@@ -22,16 +22,16 @@ export function open(place, frame) {
     secrets.refresh()
     return true
   }
-  const remove = ({ name }) => confirm(inText`Remove ${name}`, 'Steps that name it fail until it is set again.', 'Remove it',
-    () => change('DELETE', name, undefined, inText`${name} is removed`))
+  const remove = ({ name }) => confirm(inText`Remove ${name}`, 'Steps that use this secret will fail until the secret is added again.', 'Remove secret',
+    () => change('DELETE', name, undefined, inText`Removed ${name}`))
   return {
     title: 'Secrets',
     close: secrets.close,
     view: () => [
-      h('div', { class: 'title' }, h('h1', {}, 'Secrets'), may('editor') && h('button', { class: 'main', on: { click: () => edit(null, change) } }, 'Set a secret')),
-      secrets.value?.length === 0 && empty('No secret is set',
-        h('p', {}, may('editor') && 'Set one here first. ', 'A step gets one by ', h('code', {}, 'secrets: {VARIABLE: NAME}'), '. Nobody can read it back.')),
-      secrets.value?.length > 0 && table(['Secret', 'For', 'Set', ''], secrets.value.map((secret) => row(secret, change, remove))),
+      h('div', { class: 'title' }, h('h1', {}, 'Secrets'), may('editor') && h('button', { class: 'main', on: { click: () => edit(null, change) } }, 'Add a secret')),
+      secrets.value?.length === 0 && empty('No secrets',
+        h('p', {}, may('editor') && 'Add a secret here first. ', 'A step uses a secret with ', h('code', {}, 'secrets: {VARIABLE: NAME}'), '. Stored values are never shown.')),
+      secrets.value?.length > 0 && table(['Secret', 'Available to', 'Updated', ''], secrets.value.map((secret) => row(secret, change, remove))),
     ],
   }
 }
@@ -48,15 +48,15 @@ async function allSecrets(signal) {
 
 const row = (secret, change, remove) => h('tr', { key: secret.name },
   h('td', { class: 'name' }, h('code', {}, secret.name)),
-  h('td', { 'data-name': 'for' }, users(secret), secret.suspended?.map(({ repository, reason }) => h('p', { class: 'is-failed' }, inText`Suspended for ${repository}: ${reason}`))),
-  h('td', { 'data-name': 'set' }, since(secret.at), h('span', { class: 'reason' }, inText`by ${personOf(secret.owner)}`)),
+  h('td', { 'data-name': 'available to' }, users(secret), secret.suspended?.map(({ repository, reason }) => h('p', { class: 'is-failed' }, inText`Suspended for ${repository}: ${reason}`))),
+  h('td', { 'data-name': 'updated' }, since(secret.at), h('span', { class: 'reason' }, inText`by ${personOf(secret.owner)}`)),
   h('td', {}, may('editor') && h('div', { class: 'actions' },
     may('admin') && secret.suspended?.length > 0 && h('button', { 'aria-label': `Renew ${secret.name}`, on: { click: () => renew(secret, change) } }, 'Renew'),
-    (may('admin') || !secret.source) && h('button', { 'aria-label': `Change ${secret.name}`, on: { click: () => edit(secret, change) } }, 'Change'),
+    (may('admin') || !secret.source) && h('button', { 'aria-label': `Edit ${secret.name}`, on: { click: () => edit(secret, change) } }, 'Edit'),
     (may('admin') || !hasRule(secret)) && h('button', { 'aria-label': `Remove ${secret.name}`, on: { click: () => remove(secret) } }, 'Remove'))))
 
-const renew = ({ name, repositories }, change) => confirm(inText`Renew ${name}`, 'It goes to the repositories and branches that have these names today. See that they are protected.',
-  'Renew it', () => change('PUT', name, { repositories }, inText`${name} is renewed`))
+const renew = ({ name, repositories }, change) => confirm(inText`Renew ${name}`, 'The secret becomes available to the repositories and branches that currently have these names. Make sure that they are protected.',
+  'Renew secret', () => change('PUT', name, { repositories }, inText`Renewed ${name}`))
 
 const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions, secret.agents, secret.approved_by, secret.repositories].some((part) => part?.length)
 
@@ -64,13 +64,13 @@ const hasRule = (secret) => secret.untrusted || secret.source || [secret.actions
 function users({ actions, agents, untrusted, approved_by: approvers = [], repositories = [], branches = [], tags = [] }) {
   const each = (names, view) => names.flatMap((name, at) => [at > 0 && ', ', view(name)])
   return [
-    actions.length ? ['steps of ', each(actions, (name) => link(address(['actions', name]), name))] : 'every run',
-    repositories.length > 0 && [' of ', each(repositories, (name) => h('span', { class: 'label' }, name))],
+    actions.length ? ['steps of ', each(actions, (name) => link(address(['actions', name]), name))] : 'all runs',
+    repositories.length > 0 && [' in ', each(repositories, (name) => h('span', { class: 'label' }, name))],
     branches.length > 0 && [' on branch ', each(branches, (pattern) => h('span', { class: 'label' }, pattern))],
     tags.length > 0 && [branches.length ? ' or tag ' : ' on tag ', each(tags, (pattern) => h('span', { class: 'label' }, pattern))],
     agents.length > 0 && [' on agents with ', each(agents, (label) => h('span', { class: 'label' }, label))],
     approvers.length > 0 && [', if approved by one of ', each(approvers, (who) => h('span', { class: 'label' }, who))],
-    untrusted && ', untrusted ones too',
+    untrusted && ', including untrusted runs',
   ]
 }
 
@@ -94,24 +94,24 @@ function edit(secret, change) {
       if (items.join('\n') !== (secret?.[key] ?? []).join('\n')) body[key] = items
     }
     const isShort = text && text.trim().length < MASKED_CHARS
-    const said = isShort ? `${name} is set. It is shorter than ${MASKED_CHARS} characters, so it is not masked in output` : `${name} is set`
+    const said = isShort ? `Saved ${name}. The value is shorter than ${MASKED_CHARS} characters, so it is not masked in logs` : `Saved ${name}`
     if (await change('PUT', name, text ? { ...body, value: text } : body, said)) value.value = ''
   }
   const lines = (name, text, values, placeholder) => h('label', {}, text, h('textarea', { name, rows: 2, placeholder, value: values?.join('\n') ?? '' }))
-  dialog.open(secret ? `Change ${secret.name}` : 'Set a secret', () => h('form', { class: 'fields', autocomplete: 'off', on: { submit } },
+  dialog.open(secret ? `Edit ${secret.name}` : 'Add a secret', () => h('form', { class: 'fields', autocomplete: 'off', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'secretName', required: true, value: secret?.name, readonly: Boolean(secret), spellcheck: 'false' })),
     h('label', {}, 'Value', h('textarea', {
       name: 'value', class: 'unread', rows: 2, required: !secret || !may('admin'), autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false',
-      placeholder: secret && may('admin') ? 'stays as it is' : null,
+      placeholder: secret && may('admin') ? 'leave empty to keep the current value' : null,
     })),
     may('admin') ? [
-      lines('actions', 'Only for steps of these actions, one a line', secret?.actions, 'every run'),
-      lines('repositories', 'Only for runs of these repositories, one a line', secret?.repositories, 'such as shop/prices'),
-      lines('branches', 'Of those, only for these branches, one a line', secret?.branches, 'such as main or release/*'),
-      lines('tags', 'Or for these tags, one a line', secret?.tags, 'such as v*'),
-      lines('agents', 'Only on agents with these labels, one a line', secret?.agents, 'such as zone=prod'),
-      lines('approvers', 'Only after an approval by one of these, one a line', secret?.approved_by, 'such as ada, role:admin or group:ops'),
-      h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'untrusted', checked: secret?.untrusted }), 'Untrusted runs may use it, too'),
-    ] : h('p', { class: 'hint' }, 'An admin of the project decides who may use it.'),
+      lines('actions', 'Restrict to actions (one per line)', secret?.actions, 'all runs'),
+      lines('repositories', 'Restrict to repositories (one per line)', secret?.repositories, 'such as shop/prices'),
+      lines('branches', 'Restrict to branches of these repositories (one per line)', secret?.branches, 'such as main or release/*'),
+      lines('tags', 'Or to tags (one per line)', secret?.tags, 'such as v*'),
+      lines('agents', 'Restrict to agents with labels (one per line)', secret?.agents, 'such as zone=prod'),
+      lines('approvers', 'Require approval by any of (one per line)', secret?.approved_by, 'such as ada, role:admin or group:ops'),
+      h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'untrusted', checked: secret?.untrusted }), 'Allow in untrusted runs'),
+    ] : h('p', { class: 'hint' }, 'Only a project admin can restrict access to this secret.'),
     h('button', { class: 'main' }, 'Save')))
 }

@@ -117,7 +117,7 @@ function sheet(query, frame) {
         go(address(['runs', made.id]))
       } else setUp = made
     } catch (error) {
-      if (error.changes?.length) confirm('Change all future runs', changesView(error.changes), 'Apply the changes', () => start(false, true))
+      if (error.changes?.length) confirm('Change all future runs', changesView(error.changes), 'Apply changes', () => start(false, true))
       else problem = error
     }
     isBusy = false
@@ -133,32 +133,32 @@ function sheet(query, frame) {
     const { schedules = [], after = [] } = checked.found?.triggers ?? {}
     const isTriggered = !draft.action && !draft.isUntrusted && schedules.length + after.length > 0
     const isEditing = isTriggered && query.has('schedule') // only the “Change” of a schedule leads here
-    const does = schedules.length ? 'Set or change its schedule' : 'Set or change what it runs after'
+    const does = schedules.length ? 'Save schedule' : 'Save trigger'
     return [
-      draft.commit !== undefined && h('p', {}, `This starts the text alone, not the commit ${draft.commit.slice(0, 7)}: without a checkout, a status, `,
-        'or the secrets and caches of its repository. To run the commit again, ', link(address(['runs', query.get('run')]), 'retry its run'), '.'),
-      draft.isUntrusted && h('p', {}, 'The run that this comes from is untrusted, so this one is, too.'),
-      isTriggered && h('p', {}, schedules.length ? 'This definition has a schedule.' : `This definition runs after ${after.map(apart).join(', ')}.`, ' Running it once does not change that.'),
+      draft.commit !== undefined && h('p', {}, `This run is not tied to commit ${draft.commit.slice(0, 7)}. It has no checkout, posts no commit status, `,
+        'and cannot use the repository’s secrets or caches. To run the commit again, ', link(address(['runs', query.get('run')]), 'retry the original run'), '.'),
+      draft.isUntrusted && h('p', {}, 'This run will be untrusted because the original run is untrusted.'),
+      isTriggered && h('p', {}, schedules.length ? 'This pipeline has a schedule.' : `This pipeline runs after ${after.map(apart).join(', ')}.`, ' “Run once now” does not change any trigger.'),
       h('p', { class: 'actions' },
-        h('button', { form: 'start', class: [!isEditing && 'main'], disabled: isBusy, title: 'Ctrl-Enter' }, isBusy ? 'Starting …' : isTriggered ? 'Run it once now' : 'Start'),
+        h('button', { form: 'start', class: [!isEditing && 'main'], disabled: isBusy, title: 'Ctrl-Enter' }, isBusy ? 'Starting …' : isTriggered ? 'Run once now' : 'Start'),
         isTriggered && h('button', { type: 'button', class: [isEditing && 'main'], disabled: isBusy, on: { click: () => start(false) } }, does),
-        isChanged(query) && h('button', { type: 'button', on: { click: drop } }, 'Drop the changes')),
+        isChanged(query) && h('button', { type: 'button', on: { click: drop } }, 'Discard changes')),
     ]
   }
-  const extras = ({ last }) => last && may('editor') && h('details', { key: 'extras' }, h('summary', {}, 'More'),
-    h('div', { class: 'field' }, h('label', { for: 'start-node' }, 'Begin at'),
+  const extras = ({ last }) => last && may('editor') && h('details', { key: 'extras' }, h('summary', {}, 'More options'),
+    h('div', { class: 'field' }, h('label', { for: 'start-node' }, 'Start from task'),
       h('select', { id: 'start-node', value: draft.startNode ?? '', on: { change: ({ target }) => { draft.startNode = target.value || null; changed() } } },
         h('option', { value: '' }, 'the first task'), last.tasks.slice(0, 500).map(({ name }) => h('option', { value: name }, name)))),
-    h('div', { class: 'field' }, h('label', { for: 'hold' }, 'Hold a step that fails'),
+    h('div', { class: 'field' }, h('label', { for: 'hold' }, 'Pause on failure'),
       h('select', { id: 'hold', value: hold, on: { change: ({ target }) => { hold = target.value; frame.draw() } } },
         h('option', { value: '' }, 'no'), HOLDS_S.map((seconds) => h('option', { value: String(seconds) }, `for ${duration(seconds * 1000)}`))),
-      h('p', { class: 'hint' }, 'its container stays, for a shell in it and to resume it')),
+      h('p', { class: 'hint' }, 'Keeps the container of a failed step, so that you can open a shell and resume the step.')),
     h('div', { class: 'field' }, h('label', { for: 'priority' }, 'Priority'),
       h('input', { id: 'priority', type: 'number', min: 0, max: 1000, placeholder: last.priority, value: priority, on: { input: ({ target }) => { priority = target.value; frame.draw() } } }),
-      h('p', { class: 'hint' }, 'higher ones go first')))
+      h('p', { class: 'hint' }, 'Runs with a higher priority start first.')))
 
   const view = () => {
-    if (!draft) return [h('h1', {}, 'Start a run'), problem ? errorView(problem) : h('p', { class: 'quiet' }, 'One moment …')]
+    if (!draft) return [h('h1', {}, 'Start a run'), problem ? errorView(problem) : h('p', { class: 'quiet' }, 'Loading …')]
     if (setUp) return setUpView(setUp)
     const { found } = checked
     const faults = checked.faults.filter(({ code }) => isTried || !MISSING.includes(code))
@@ -174,9 +174,9 @@ function sheet(query, frame) {
       h('div', { class: 'columns' },
         h('form', { id: 'start', novalidate: true, on: { submit, keydown } },
           draft.action
-            ? h('p', {}, h('bdi', {}, found?.inputs?.description), ' ', link(address(['actions', draft.action]), 'Its text'), may('editor') && [' · ',
-              h('button', { type: 'button', class: 'as-link', on: { click: () => editText().catch(frame.fail) } }, 'Change it for this run')])
-            : [editor({ id: 'definition', label: 'Definition', text: draft.text, findings: [...findings, ...own], change: (text) => { draft.text = text; changed() } }),
+            ? h('p', {}, h('bdi', {}, found?.inputs?.description), ' ', link(address(['actions', draft.action]), 'View source'), may('editor') && [' · ',
+              h('button', { type: 'button', class: 'as-link', on: { click: () => editText().catch(frame.fail) } }, 'Edit for this run')])
+            : [editor({ id: 'definition', label: 'Pipeline file', text: draft.text, findings: [...findings, ...own], change: (text) => { draft.text = text; changed() } }),
               editorHint('definition'), findingList(findings, 'definition')],
           shown.length > 0 && h('fieldset', {}, h('legend', {}, 'Parameters'), inputForm({ fields: shown, values: draft.values, findings: faults, change })),
           extras(checked)),
@@ -191,9 +191,9 @@ function sheet(query, frame) {
 
 function planless(found, faults, fields, { values }) {
   const missing = fields.filter(({ name, isRequired, default: known }) => isRequired && known === undefined && !values.get(name))
-  if (!found) return h('p', { class: 'quiet' }, 'One moment …')
-  if (missing.length) return h('p', { class: 'quiet' }, `It is shown once there is a value for ${missing.map(({ name }) => apart(name)).join(', ')}.`)
-  return faults.length ? findingList(faults, 'definition') : h('p', { class: 'quiet' }, 'There is none as long as there are errors.')
+  if (!found) return h('p', { class: 'quiet' }, 'Loading …')
+  if (missing.length) return h('p', { class: 'quiet' }, `To see the plan, enter a value for ${missing.map(({ name }) => apart(name)).join(', ')}.`)
+  return faults.length ? findingList(faults, 'definition') : h('p', { class: 'quiet' }, 'Fix the errors to see the plan.')
 }
 
 function changesView(changes) {
@@ -202,11 +202,11 @@ function changesView(changes) {
 
 function setUpView({ schedules, after, changes }) {
   return [
-    h('div', { class: 'title' }, h('h1', {}, changes?.length ? 'It is changed' : 'It is set up')),
+    h('div', { class: 'title' }, h('h1', {}, changes?.length ? 'Triggers updated' : 'Triggers saved')),
     changes?.length > 0 && h('p', {}, changesView(changes)),
     h('p', {}, 'No run was started.'),
-    schedules.map((one) => h('p', {}, 'It runs by the schedule ', link(address(['schedules', one.name]), one.name), one.next.length > 0 && [', next ', time(one.next[0])])),
-    after && h('p', {}, 'It runs ', link(address('triggers'), 'after others'), '.'),
+    schedules.map((one) => h('p', {}, 'The pipeline runs on the schedule ', link(address(['schedules', one.name]), one.name), one.next.length > 0 && [', next at ', time(one.next[0])])),
+    after && h('p', {}, 'The pipeline runs ', link(address('triggers'), 'after other pipelines'), '.'),
     h('p', {}, link(address('start'), 'Start something else', { class: 'button' })),
   ]
 }

@@ -30,29 +30,29 @@ export function open(place, frame) {
 
   /** @param {Record<string, string>} typed */
   const create = async ({ purpose, role, days }) => {
-    const made = await tokens.change('The token is made', 'POST', '/tokens', { name: purpose, project: shown, role, age_s: Number(days) * DAY_S })
+    const made = await tokens.change('Token created', 'POST', '/tokens', { name: purpose, project: shown, role, age_s: Number(days) * DAY_S })
     if (!made) return
     dialog.open('Your new token', () => [
-      h('p', {}, 'It is not shown again. Give it to a script as ', h('code', {}, 'PISTAGE_TOKEN'), '. It is good until ', time(made.expires_at), '.'),
+      h('p', {}, 'Copy the token now: it is shown only once. Pass it to scripts as ', h('code', {}, 'PISTAGE_TOKEN'), '. The token expires at ', time(made.expires_at), '.'),
       once(made.token, frame),
     ])
   }
   const askCreate = () => ask(inText`Create a token for ${shown}`, () => [
-    h('label', {}, 'What it is for', h('input', { name: 'purpose', placeholder: 'such as my laptop' })),
-    h('label', {}, 'Role, at most', h('select', { name: 'role' }, ROLES.filter((role) => may(role)).reverse().map((role) => h('option', { value: role }, role)))),
+    h('label', {}, 'Name', h('input', { name: 'purpose', placeholder: 'such as my laptop' })),
+    h('label', {}, 'Maximum role', h('select', { name: 'role' }, ROLES.filter((role) => may(role)).reverse().map((role) => h('option', { value: role }, role)))),
     h('label', {}, 'Expires in', h('select', { name: 'days' },
-      DAYS.map((days) => h('option', { value: days, selected: days === USUAL_DAYS }, days === 1 ? 'a day' : `${days} days`)))),
+      DAYS.map((days) => h('option', { value: days, selected: days === USUAL_DAYS }, days === 1 ? '1 day' : `${days} days`)))),
   ], 'Create', create)
 
   /** @param {Token} token */
-  const revoke = ({ id, name }) => confirm(inText`Revoke ${name || id}`, 'Whatever uses it is refused from now on.', 'Revoke it',
-    () => tokens.change(inText`${name || id} is revoked`, 'DELETE', `/tokens/${encodeURIComponent(id)}`))
+  const revoke = ({ id, name }) => confirm(inText`Revoke ${name || id}`, 'Requests that use this token will be rejected.', 'Revoke token',
+    () => tokens.change(inText`Revoked ${name || id}`, 'DELETE', `/tokens/${encodeURIComponent(id)}`))
 
   /** @param {Token} token */
   const row = (token) => h('tr', { key: token.id },
-    h('td', { class: 'name' }, h('bdi', {}, token.name || 'without a name'), h('span', { class: 'reason' }, h('code', {}, token.id))),
-    h('td', { 'data-name': 'for' }, h('bdi', {}, token.project ?? 'all your projects'), token.role && h('span', { class: 'reason' }, `at most ${token.role}`)),
-    h('td', { 'data-name': 'made' }, since(token.at), h('span', { class: 'reason' }, inParts`by ${personOf(token.owner)}`)),
+    h('td', { class: 'name' }, h('bdi', {}, token.name || 'unnamed'), h('span', { class: 'reason' }, h('code', {}, token.id))),
+    h('td', { 'data-name': 'scope' }, h('bdi', {}, token.project ?? 'all your projects'), token.role && h('span', { class: 'reason' }, `maximum role: ${token.role}`)),
+    h('td', { 'data-name': 'created' }, since(token.at), h('span', { class: 'reason' }, inParts`by ${personOf(token.owner)}`)),
     h('td', { 'data-name': 'last used' }, token.used_at ? since(token.used_at) : 'never'),
     h('td', { 'data-name': 'expires' }, time(token.expires_at), h('span', { class: 'reason' }, ago(token.expires_at))),
     h('td', {}, h('button', { 'aria-label': inText`Revoke ${token.name || token.id}`, on: { click: () => revoke(token) } }, 'Revoke')))
@@ -64,8 +64,8 @@ export function open(place, frame) {
       const items = tokens.items()
       return [
         h('div', { class: 'title' }, h('h1', {}, 'My tokens'), may('viewer') && h('button', { class: 'main', on: { click: askCreate } }, 'Create a token')),
-        items && (items.length ? table(['Token', 'For', 'Made', 'Last used', 'Expires', ''], items.map(row)) : empty('You have no token',
-          h('p', {}, 'A script acts for you with one. ', may('viewer') && 'Create one for each script, so that you can revoke it alone.'))),
+        items && (items.length ? table(['Token', 'Scope', 'Created', 'Last used', 'Expires', ''], items.map(row)) : empty('No tokens',
+          h('p', {}, 'An API token lets a script act with your permissions. ', may('viewer') && 'Create one token per script, so that you can revoke each separately.'))),
         tokens.more(),
       ]
     },

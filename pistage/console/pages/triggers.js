@@ -32,24 +32,24 @@ function list(frame) {
     }
     return answer
   }
-  const remove = (kind, { name }) => confirm(inText`Remove ${name}`, 'Its runs stay.', 'Remove it',
-    () => change('DELETE', `/${kind}/${encodeURIComponent(name)}`, undefined, inText`${name} is removed`))
+  const remove = (kind, { name }) => confirm(inText`Remove ${name}`, 'Existing runs are kept.', kind === 'notices' ? 'Remove channel' : 'Remove trigger',
+    () => change('DELETE', `/${kind}/${encodeURIComponent(name)}`, undefined, inText`Removed ${name}`))
   const test = async ({ name }) => {
-    const tried = await change('POST', `/notices/${encodeURIComponent(name)}/test`, undefined, 'sent')
-    if (tried) dialog.open(inText`A test to ${name}`, () => facts(Object.entries(tried).map(([key, value]) => [key, String(value ?? '')])))
+    const tried = await change('POST', `/notices/${encodeURIComponent(name)}/test`, undefined, 'Test sent')
+    if (tried) dialog.open(inText`Test notification to ${name}`, () => facts(Object.entries(tried).map(([key, value]) => [key, String(value ?? '')])))
   }
   return {
     title: 'Triggers',
     close: () => Object.values(sources).forEach((source) => source.close()),
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Triggers'), may('editor') && h('div', { class: 'actions' },
-        link(address('triggers', { new: 1 }), 'Add a webhook', { class: 'button main' }), button('Add a notice', () => addReceiver(change)))),
-      part('Webhooks', sources.webhooks, ['Webhook', 'Runs', 'Events', 'Untrusted runs', 'Owner'], webhook,
-        'A delivery from a forge or another program makes a run.', '“Add a webhook” gives you its address and its secret.'),
-      part('After other runs', sources.afters, ['Pipeline', 'After', 'Latest', 'Owner', ''], (one) => after(one, remove),
-        'A pipeline can run when another one ends.', ['Start a definition that has the key ', h('code', {}, 'after'), '.']),
-      part('Notices', sources.notices, ['Receiver', 'When', 'Pipelines', 'Owner', ''], (one) => receiver(one, remove, test),
-        'Receivers are told how runs end.', '“Add a notice” takes the address of a chat or another program.'),
+        link(address('triggers', { new: 1 }), 'Add a webhook', { class: 'button main' }), button('Add a notification channel', () => addReceiver(change)))),
+      part('Webhooks', sources.webhooks, ['Webhook', 'Pipeline', 'Events', 'Untrusted runs', 'Owner'], webhook,
+        'A webhook starts a run when a Git provider or another service sends a request.', 'Select “Add a webhook” to get a URL and a secret.'),
+      part('Downstream triggers', sources.afters, ['Pipeline', 'Runs after', 'Last run', 'Owner', ''], (one) => after(one, remove),
+        'A downstream trigger starts a pipeline when another pipeline finishes.', ['To add one, start a pipeline that has the key ', h('code', {}, 'after'), '.']),
+      part('Notifications', sources.notices, ['Channel', 'Events', 'Pipelines', 'Owner', ''], (one) => receiver(one, remove, test),
+        'A notification channel receives a message when a run finishes.', 'Select “Add a notification channel” and enter the webhook URL of a chat or another service.'),
     ],
   }
 }
@@ -57,7 +57,7 @@ function list(frame) {
 function part(title, source, columns, row, what, first) {
   const items = source.value?.items
   return h('section', { class: 'part', 'aria-label': title }, h('h2', {}, title),
-    items && (items.length ? table(columns, items.map(row)) : empty(null, h('p', {}, what, ' There is none yet.'), may('editor') && h('p', {}, first))))
+    items && (items.length ? table(columns, items.map(row)) : empty(null, h('p', {}, what, ' None is configured.'), may('editor') && h('p', {}, first))))
 }
 
 const button = (text, click) => h('button', { on: { click } }, text)
@@ -67,16 +67,16 @@ const actions = (...buttons) => h('td', {}, may('editor') && h('div', { class: '
 
 const webhook = (one) => h('tr', { key: one.name },
   h('td', { class: 'name' }, link(address(['triggers', one.name]), h('bdi', {}, one.name)), h('span', { class: 'reason cut' }, one.path)),
-  cell('runs', whatRuns(one)),
+  cell('pipeline', whatRuns(one)),
   cell('events', one.events.map(apart).join(', ') || 'all', Object.keys(one.when).length + one.changes.length > 0 && h('span', { class: 'reason' }, 'with conditions')),
-  cell('untrusted', one.untrusted === true ? 'all' : one.untrusted ? 'by a condition' : 'none'),
+  cell('untrusted', one.untrusted === true ? 'all' : one.untrusted ? 'conditional' : 'none'),
   owner(one))
 
 function after(one, remove) {
   const [latest] = one.latest ?? []
   return h('tr', { key: one.name },
     h('td', { class: 'name' }, h('bdi', {}, one.name)),
-    cell('after', one.after.map(({ pipeline, state, branches = [], tags = [] }) =>
+    cell('runs after', one.after.map(({ pipeline, state, branches = [], tags = [] }) =>
       inText`${pipeline} (${[state, ...branches.map((name) => `branch ${name}`), ...tags.map((name) => `tag ${name}`)].join(', ')})`).join(', ')),
     h('td', { class: 'name' }, latest && (latest.run ? link(address(['runs', latest.run.id]), nameOf(latest.run)) : line(latest.reason))),
     owner(one), actions(button('Remove', () => remove('afters', one))))
@@ -84,21 +84,21 @@ function after(one, remove) {
 
 const receiver = (one, remove, test) => h('tr', { key: one.name },
   h('td', { class: 'name' }, h('bdi', {}, one.name), h('span', { class: 'reason cut', title: one.url }, one.url)),
-  cell('when', one.on.join(', ')),
-  cell('pipelines', one.pipelines === null ? 'all' : one.pipelines.map(apart).join(', ') || 'those that name it'),
+  cell('events', one.on.join(', ')),
+  cell('pipelines', one.pipelines === null ? 'all' : one.pipelines.map(apart).join(', ') || 'only pipelines that name this channel'),
   owner(one), actions(button('Test', () => test(one)), button('Remove', () => remove('notices', one))))
 
 function addReceiver(change) {
   const submit = (event) => {
     event.preventDefault()
     const form = new FormData(event.target)
-    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on'), ...(form.has('untrusted') && { allows_untrusted: true }) }, 'saved')
+    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on'), ...(form.has('untrusted') && { allows_untrusted: true }) }, 'Saved')
   }
-  dialog.open('Add a notice of how runs end', () => h('form', { class: 'fields', on: { submit } },
+  dialog.open('Add a notification channel', () => h('form', { class: 'fields', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'name', required: true })),
-    h('label', {}, 'URL that takes a POST', h('input', { name: 'url', type: 'url', required: true })),
-    h('fieldset', {}, h('legend', {}, 'When a run'), ['failed', 'lost', 'cancelled', 'succeeded', 'approval'].map((end) =>
-      h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'on', value: end, checked: end === 'failed' || end === 'lost' }), end === 'approval' ? 'waits for an approval' : end))),
-    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'untrusted' }), 'Untrusted runs may name it'),
+    h('label', {}, 'Webhook URL', h('input', { name: 'url', type: 'url', required: true })),
+    h('fieldset', {}, h('legend', {}, 'Events'), ['failed', 'lost', 'cancelled', 'succeeded', 'approval'].map((end) =>
+      h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'on', value: end, checked: end === 'failed' || end === 'lost' }), end === 'approval' ? 'approval requested' : end))),
+    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'untrusted' }), 'Allow untrusted runs to use this channel'),
     h('button', { class: 'main' }, 'Save')))
 }

@@ -30,43 +30,43 @@ export function open(place, frame) {
 
   /** @param {string} name */
   const invite = async (name) => {
-    const made = await users.change(inText`A link for ${name} is made`, 'POST', `${pathOf(name)}/invitation`, {})
+    const made = await users.change(inText`Created an invitation link for ${name}`, 'POST', `${pathOf(name)}/invitation`, {})
     if (!made) return
     // Behind a proxy the master may not know how it is reached, but this page does.
     const url = `${location.origin}${base}/login${new URL(made.url).hash}`
     dialog.open(inText`Invite ${name}`, () => [
-      h('p', {}, inParts`Send this link to ${name} alone. It logs them in once, to choose a password. It is good until `, time(made.expires_at), ', and is not shown again.'),
+      h('p', {}, inParts`Send this link only to ${name}. The link works once, to choose a password, and expires at `, time(made.expires_at), '. It is not shown again.'),
       once(url, frame),
-      h('p', { class: 'hint' }, 'They see a project once they are among its ', link(address('members'), 'members'), '.'),
+      h('p', { class: 'hint' }, 'To give the user access to a project, add the user to its ', link(address('members'), 'members'), '.'),
     ])
   }
   /** @param {Record<string, string>} typed */
   const add = async ({ user, kind, operator }) => {
-    const made = await users.change(inText`${user} is added`, 'PUT', pathOf(user), { kind, is_operator: Boolean(operator) })
+    const made = await users.change(inText`Added ${user}`, 'PUT', pathOf(user), { kind, is_operator: Boolean(operator) })
     if (made && kind === 'local') await invite(made.name)
   }
   const askAdd = () => ask('Add a user', () => [
-    h('label', {}, 'Name', h('input', { name: 'user', required: true, spellcheck: 'false', autocapitalize: 'off' })),
-    h('label', {}, 'Kind', h('select', { name: 'kind' },
-      h('option', { value: 'local' }, 'a person, who logs in with a password'), h('option', { value: 'service' }, 'a service account, which has only tokens'))),
-    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'operator' }), 'Operator: may do everything in the cluster'),
-    h('p', { class: 'hint' }, 'Users of single sign-on need not be added: they come with their first login.'),
+    h('label', {}, 'Username', h('input', { name: 'user', required: true, spellcheck: 'false', autocapitalize: 'off' })),
+    h('label', {}, 'Type', h('select', { name: 'kind' },
+      h('option', { value: 'local' }, 'person (logs in with a password)'), h('option', { value: 'service' }, 'service account (tokens only)'))),
+    h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'operator' }), 'Cluster administrator (full access)'),
+    h('p', { class: 'hint' }, 'Single sign-on (SSO) users are added automatically at their first login.'),
   ], 'Add', add)
 
   /** @param {User} user */
-  const promote = ({ name }) => confirm(inText`Make ${name} an operator`, 'An operator may do everything, in every project.', 'Make them one',
-    () => users.change(inText`${name} is an operator`, 'PUT', `${pathOf(name)}/operator`))
+  const promote = ({ name }) => confirm(inText`Make ${name} a cluster administrator`, 'A cluster administrator has full access to the cluster and to every project.', 'Grant access',
+    () => users.change(inText`${name} is a cluster administrator`, 'PUT', `${pathOf(name)}/operator`))
   /** @param {User} user */
   const rename = ({ name }) => ask(inText`Rename ${name}`, () => [
     h('label', {}, 'New name', h('input', { name: 'user', required: true, spellcheck: 'false', autocapitalize: 'off' })),
-    h('p', { class: 'hint' }, 'Their roles, tokens, triggers and approvals follow. The old name is given to nobody else.'),
-  ], 'Rename', ({ user }) => users.change(inText`${name} is renamed to ${user}`, 'POST', `${pathOf(name)}/rename`, { name: user }))
+    h('p', { class: 'hint' }, 'The user keeps all roles, tokens, triggers and approvals. No other user can take the old name.'),
+  ], 'Rename', ({ user }) => users.change(inText`Renamed ${name} to ${user}`, 'POST', `${pathOf(name)}/rename`, { name: user }))
   /** @param {User} user */
-  const demote = ({ name }) => users.change(inText`${name} is no operator`, 'DELETE', `${pathOf(name)}/operator`)
+  const demote = ({ name }) => users.change(inText`${name} is no longer a cluster administrator`, 'DELETE', `${pathOf(name)}/operator`)
   /** @param {User} user */
   const remove = ({ name }) => askToRemove(frame,
-    { path: pathOf(name), title: inText`Remove ${name}`, text: 'Their roles, tokens and sessions end. Their finished runs stay.', does: 'Remove the user' },
-    (query) => users.change(inText`${name} is removed`, 'DELETE', pathOf(name), undefined, query))
+    { path: pathOf(name), title: inText`Remove ${name}`, text: 'The user’s roles, tokens and sessions are revoked. Finished runs are kept.', does: 'Remove user' },
+    (query) => users.change(inText`Removed ${name}`, 'DELETE', pathOf(name), undefined, query))
 
   /** @param {User} user */
   const row = (user) => {
@@ -75,13 +75,13 @@ export function open(place, frame) {
     return h('tr', { key: user.name },
       h('td', { class: 'name' }, h('bdi', {}, user.name), h('span', { class: 'reason' }, kindOf(user)),
         (user.accounts ?? []).map((one) => h('span', { class: 'reason' }, inParts`${one.logins.join(', ') || `#${one.account_id}`} at ${one.provider}`))),
-      h('td', {}, user.is_operator && h('span', { class: 'label' }, user.is_operator_by_group ? 'operator, by a group' : 'operator'),
+      h('td', {}, user.is_operator && h('span', { class: 'label' }, user.is_operator_by_group ? 'cluster administrator (SSO group)' : 'cluster administrator'),
         Object.entries(user.roles).map(([name, role]) => h('span', { class: 'label' }, inParts`${role} of ${name}`))),
       h('td', { 'data-name': 'added' }, since(user.at), h('span', { class: 'reason' }, inParts`by ${personOf(user.owner)}`)),
       // Nobody locks themselves out here.
       h('td', {}, user.name !== me()?.owner && h('div', { class: 'actions' },
-        user.kind === 'local' && button('New link', () => invite(user.name)),
-        !user.is_operator_by_group && (user.is_operator ? button('End as operator', () => demote(user)) : button('Make operator', () => promote(user))),
+        user.kind === 'local' && button('New invitation', () => invite(user.name)),
+        !user.is_operator_by_group && (user.is_operator ? button('Revoke cluster admin', () => demote(user)) : button('Make cluster admin', () => promote(user))),
         button('Rename', () => rename(user)),
         button('Remove', () => remove(user)))))
   }
@@ -93,8 +93,8 @@ export function open(place, frame) {
       const items = users.items()
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Users'), h('button', { class: 'main', on: { click: askAdd } }, 'Add a user')),
-        items && (items.length ? table(['User', 'Roles', 'Added', ''], items.map(row)) : empty('There are no users yet',
-          h('p', {}, 'Whoever has the cluster’s token may do everything. Add yourself first, as an operator: a user has a login of their own, and a role in each of their projects.'))),
+        items && (items.length ? table(['User', 'Roles', 'Added', ''], items.map(row)) : empty('No users yet',
+          h('p', {}, 'Anyone with the cluster token has full access. Users have their own login and a role in each of their projects. Add yourself first, as a cluster administrator.'))),
         users.more(),
       ]
     },
@@ -103,6 +103,6 @@ export function open(place, frame) {
 
 /** @param {User} user */
 function kindOf({ kind, has_password: hasPassword }) {
-  if (kind === 'local') return hasPassword ? 'logs in with a password' : 'has no password yet'
-  return kind === 'sso' ? 'logs in by single sign-on' : 'service account'
+  if (kind === 'local') return hasPassword ? 'logs in with a password' : 'no password set'
+  return kind === 'sso' ? 'logs in with SSO' : 'service account'
 }

@@ -14,7 +14,7 @@ export const wordOfRun = ({ state, is_debugged: isDebugged }) => (isDebugged ? `
 /** What a picture of these runs says. @param {Point[]} points */
 function inWords(points) {
   const counts = Map.groupBy(points, wordOfRun)
-  return `The last ${points.length}: ${Array.from(counts, ([word, some]) => `${some.length} ${word}`).join(', ')}`
+  return `Last ${points.length}: ${Array.from(counts, ([word, some]) => `${some.length} ${word}`).join(', ')}`
 }
 
 /** A click opens the run. The list of runs has them for the keyboard. @param {Point} point @param {object} [style] */

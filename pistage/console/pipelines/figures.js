@@ -23,8 +23,8 @@ export const lasting = (seconds) => (seconds === null ? NONE : duration(seconds 
 export function trendOf({ change }) {
   if (change === null) return null
   if (Math.abs(change) < CHANGE_MIN) return h('span', { class: 'quiet' }, 'steady')
-  return h('span', { class: change > 0 ? 'is-waiting' : 'is-succeeded', title: 'The newer half of the runs against the older half' },
-    `${Math.round(Math.abs(change) * 100)}% ${change > 0 ? 'longer' : 'shorter'}`)
+  return h('span', { class: change > 0 ? 'is-waiting' : 'is-succeeded', title: 'The newer half of the runs compared with the older half' },
+    `${Math.round(Math.abs(change) * 100)}% ${change > 0 ? 'slower' : 'faster'}`)
 }
 
 /** The seconds that a run took; null unless it began and ended. @param {TimedRun} run */

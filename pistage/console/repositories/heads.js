@@ -33,13 +33,13 @@ export const stateOf = (head) => (head?.state
 
 /** @param {{problem: string, was_read: boolean}} repository */
 export const problemOf = ({ problem, was_read: wasRead }) => (problem
-  ? h('p', { class: 'is-failed' }, 'It cannot be read: ', h('bdi', {}, said(problem)))
-  : !wasRead && h('p', { class: 'quiet' }, 'It has not been read yet.'))
+  ? h('p', { class: 'is-failed' }, 'Cannot read the repository: ', h('bdi', {}, said(problem)))
+  : !wasRead && h('p', { class: 'quiet' }, 'Not synced yet.'))
 
 /** @param {{commit: string, context: string, run: string, problem: string, is_given_up: boolean}} status */
 export const unposted = ({ commit, context, run, problem, is_given_up: isGivenUp }) => h('p', { key: run, class: isGivenUp ? 'is-failed' : 'is-waiting' },
-  inParts`The status ${context} of `, link(address(['runs', run]), commitLink({ commit })),
-  isGivenUp ? ' was given up: ' : ' is not posted yet: ', h('bdi', {}, said(problem)))
+  inParts`The commit status ${context} for `, link(address(['runs', run]), commitLink({ commit })),
+  isGivenUp ? ' could not be posted: ' : ' is not posted yet: ', h('bdi', {}, said(problem)))
 
 /** The short commit, with its message and its link if a run tells them. @param {{commit: string, runs: Run[]}} head */
 export function commitOfHead({ commit, runs }) {
@@ -50,8 +50,8 @@ export function commitOfHead({ commit, runs }) {
 /** Each run with its state, and with its commit if that is an older one. @param {{commit: string, runs: Run[]}} head */
 export const runsOf = ({ commit, runs }) => runs.map((run) => h('div', { key: run.id, class: 'head-run' },
   link(address(['runs', run.id]), [h('bdi', {}, shortName(run)), `#${run.number}`]), ' ',
-  stateMark(run.state, run.awaits_approval.length ? 'waits for an approval' : undefined),
-  run.debugged && [' ', badge('debugged', 'waiting', 'Somebody had a shell in it')],
+  stateMark(run.state, run.awaits_approval.length ? 'awaiting approval' : undefined),
+  run.debugged && [' ', badge('debugged', 'waiting', 'A debug shell was opened in this run')],
   run.git && run.git.commit !== commit && [' ', h('span', { class: 'older' }, 'at ', commitLink(run.git))]))
 
 /** Without the repository, which the page names. @param {Run} run */

@@ -55,15 +55,15 @@ export function aboutOf(frame, hrefOf) {
   }
   function details(run) {
     const part = (title, ...content) => h('section', { key: title, class: 'sheet', 'aria-label': title }, h('h2', {}, title), content)
-    const once = (path, view) => (answerOf(path) ? view(answerOf(path)) : h('p', { class: 'quiet' }, 'One moment …'))
+    const once = (path, view) => (answerOf(path) ? view(answerOf(path)) : h('p', { class: 'quiet' }, 'Loading …'))
     const notes = notesOf(run)
     return h('div', { key: 'details', class: 'about' },
       notes.length > 0 && part('Notes', notes.map((note) => h('p', {}, h('bdi', {}, note)))),
       may('viewer') && part('Parameters', once(`/runs/${run.id}/source`, (source) => given(source.with))),
-      run.git && part('About the commit', commitFacts(run.git)),
-      part('Output and notices', kept(run, may('viewer') ? answerOf('/retention')?.items : null),
+      run.git && part('Commit details', commitFacts(run.git)),
+      part('Logs and notifications', kept(run, may('viewer') ? answerOf('/retention')?.items : null),
         run.notices.map((notice) => h('p', { key: notice.delivery }, noticeLine(notice))),
-        may('viewer') && isOver(run.state) && !run.notices.length && h('p', { class: 'quiet' }, 'Nobody is told how it ended. ', link(address('triggers'), 'Notices'))),
+        may('viewer') && isOver(run.state) && !run.notices.length && h('p', { class: 'quiet' }, 'No notifications were sent. ', link(address('triggers'), 'Notification channels'))),
       may('viewer') && h('details', { key: 'plan', class: 'sheet', open: opened.has(null), on: { toggle: toggle(null) } }, h('summary', {}, 'Plan'),
         opened.has(null) && once(`/runs/${run.id}/plan`, ({ plan }) => planView(run, plan, opened, toggle))))
   }
@@ -81,19 +81,19 @@ const code = (text) => h('code', { class: 'value' }, h('bdi', {}, text))
 
 function given(values) {
   const entries = Object.entries(values)
-  if (!entries.length) return h('p', { class: 'quiet' }, 'None were given.')
+  if (!entries.length) return h('p', { class: 'quiet' }, 'No parameters were passed.')
   return h('dl', {}, entries.map(([name, value]) => h('div', { key: name },
-    h('dt', {}, h('bdi', {}, name)), h('dd', {}, typeof value === 'string' ? code(value) : ['the secret ', code(value.from_secret)]))))
+    h('dt', {}, h('bdi', {}, name)), h('dd', {}, typeof value === 'string' ? code(value) : ['from secret ', code(value.from_secret)]))))
 }
 
 // Of `with`, the key, nobody should read a word.
 const originView = (origin) => (origin.startsWith('with ') ? [h('code', {}, 'with'), h('bdi', {}, origin.slice('with'.length))] : h('bdi', {}, origin))
 
 function planView(run, plan, opened, toggle) {
-  const parameters = (list) => list.length > 0 && table(['Parameter', 'Value', 'From'], list.map(({ name, value, origin }) =>
+  const parameters = (list) => list.length > 0 && table(['Parameter', 'Value', 'Source'], list.map(({ name, value, origin }) =>
     h('tr', {}, h('td', {}, code(name)), h('td', {}, code(value)), h('td', {}, originView(origin)))))
   return [
-    h('p', {}, h('a', { href: addressOf(`/runs/${run.id}/plan`), target: '_blank' }, 'All of it as JSON')),
+    h('p', {}, h('a', { href: addressOf(`/runs/${run.id}/plan`), target: '_blank' }, 'View as JSON')),
     plan.tasks.map((task) => h('details', { key: task.name, open: opened.has(task.name), on: { toggle: toggle(task.name) } },
       h('summary', {}, h('bdi', {}, task.name), task.needs.length > 0 && h('span', { class: 'quiet' }, ` after ${task.needs.map(apart).join(', ')}`)),
       opened.has(task.name) && [
@@ -105,21 +105,21 @@ function planView(run, plan, opened, toggle) {
 }
 
 function kept(run, retention) {
-  const output = run.output_bytes === null ? '' : `${bytes(run.output_bytes)} of output`
-  if (run.output_dropped_at) return h('p', {}, 'Its output was dropped ', time(run.output_dropped_at), `: ${run.output_dropped_reason}.`)
-  if (run.is_pinned) return h('p', {}, `${output || 'Its output'} is pinned: it is kept until the run is unpinned.`)
+  const output = run.output_bytes === null ? '' : ` (${bytes(run.output_bytes)})`
+  if (run.output_dropped_at) return h('p', {}, 'Logs were deleted at ', time(run.output_dropped_at), `: ${run.output_dropped_reason}.`)
+  if (run.is_pinned) return h('p', {}, `Logs${output} are kept until the run is unpinned.`)
   const rule = retention?.find(({ name }) => name === run.name) ?? retention?.find(({ name }) => name === '*')
-  if (!rule) return output && h('p', {}, `${output}.`)
+  if (!rule) return output && h('p', {}, `Log size: ${bytes(run.output_bytes)}.`)
   const bounds = [
     rule.age_s !== null && `for ${duration(rule.age_s * 1000)}`,
     rule.runs_max !== null && `for the last ${rule.runs_max} runs`,
-    rule.bytes_max !== null && `up to ${bytes(rule.bytes_max)} of this pipeline`,
+    rule.bytes_max !== null && `up to ${bytes(rule.bytes_max)} per pipeline`,
   ].filter(Boolean)
-  return h('p', {}, `${output || 'Its output'} is kept ${bounds.join(', ') || 'without a limit'}.`)
+  return h('p', {}, `Logs${output} are kept ${bounds.join(', ') || 'indefinitely'}.`)
 }
 
 function noticeLine(notice) {
   const to = notice.receiver ?? notice.url
-  const tries = notice.tries > 1 ? ` after ${notice.tries} tries` : ''
-  return [h('bdi', {}, to), `: ${notice.state}${tries}`, notice.reason && inParts`, ${plain(notice.reason)}`, notice.due_at && !notice.ended_at && [', next try ', time(notice.due_at)]]
+  const tries = notice.tries > 1 ? ` after ${notice.tries} attempts` : ''
+  return [h('bdi', {}, to), `: ${notice.state}${tries}`, notice.reason && inParts`, ${plain(notice.reason)}`, notice.due_at && !notice.ended_at && [', next attempt at ', time(notice.due_at)]]
 }

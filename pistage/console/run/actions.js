@@ -21,47 +21,47 @@ export function actionsOf(frame, changed) {
     // `body` says what: nothing for all of it, {failed: true}, or {from: task}. The page goes on with the new run.
     async retry(run, body) {
       dialog.close()
-      const next = await act(`${textOf(run)} is run again`, `/runs/${run.id}/retry`, body)
+      const next = await act(`Retrying ${textOf(run)}`, `/runs/${run.id}/retry`, body)
       if (next) go(address(['runs', next.id]))
     },
     cancel(run) {
-      confirm(`Cancel ${textOf(run)}`, 'Its steps are stopped. Those that clean up get their time.', 'Cancel the run',
-        () => change(`${textOf(run)} is being cancelled`, `/runs/${run.id}/cancel`))
+      confirm(`Cancel ${textOf(run)}`, 'Running steps are stopped. Cleanup steps still run.', 'Cancel run',
+        () => change(`Cancelling ${textOf(run)}`, `/runs/${run.id}/cancel`))
     },
     cancelTask(run, { name }) {
-      confirm(inText`Cancel ${name}`, 'What needs this task is skipped; the rest of the run goes on.', 'Cancel the task',
-        () => change(inText`${name} is being cancelled`, `/runs/${run.id}/cancel`, undefined, { task: name }))
+      confirm(inText`Cancel ${name}`, 'Tasks that depend on this task are skipped. The rest of the run continues.', 'Cancel this task',
+        () => change(inText`Cancelling ${name}`, `/runs/${run.id}/cancel`, undefined, { task: name }))
     },
     endCleanup(run, task = null) {
-      confirm('End the clean-up now', 'Steps that clean up are stopped where they are, and may leave things behind.', 'End it now',
-        () => change('The clean-up is being ended', `/runs/${run.id}/cancel`, undefined, { task: task?.name, now: 1 }))
+      confirm('Stop cleanup', 'Cleanup steps are stopped immediately and may leave resources behind.', 'Stop now',
+        () => change('Stopping cleanup', `/runs/${run.id}/cancel`, undefined, { task: task?.name, now: 1 }))
     },
-    resume: (run, { name }) => change(inText`${name} is resumed`, `/runs/${run.id}/resume`, { task: name }),
+    resume: (run, { name }) => change(inText`Resumed ${name}`, `/runs/${run.id}/resume`, { task: name }),
     letFail(run, { name }) {
-      confirm(inText`Let ${name} fail`, 'Its container and its workspace are removed, with all that was changed there.', 'Let it fail now',
-        () => change(inText`${name} is held no longer`, `/runs/${run.id}/resume`, { task: name, fail: true }))
+      confirm(inText`Fail ${name}`, 'The container and the workspace are removed, including any changes made there.', 'Fail now',
+        () => change(inText`${name} is no longer paused`, `/runs/${run.id}/resume`, { task: name, fail: true }))
     },
-    pin: (run) => change(run.is_pinned ? 'Not pinned any more' : 'Pinned: its output is kept', `/runs/${run.id}/${run.is_pinned ? 'unpin' : 'pin'}`),
+    pin: (run) => change(run.is_pinned ? 'Unpinned' : 'Pinned: the logs are kept', `/runs/${run.id}/${run.is_pinned ? 'unpin' : 'pin'}`),
     prioritise(run) {
       const submit = (event) => {
         event.preventDefault()
         const priority = Number(event.target.elements.priority.value)
         dialog.close()
-        change(`The priority is ${priority}`, `/runs/${run.id}/priority`, { priority })
+        change(`Priority set to ${priority}`, `/runs/${run.id}/priority`, { priority })
       }
       dialog.open('Priority', () => h('form', { class: 'ask', on: { submit } },
-        h('label', {}, 'Higher ones go first. It counts for tasks that still wait.',
+        h('label', {}, 'Priority of the tasks that have not started (higher starts first)',
           h('input', { name: 'priority', type: 'number', min: 0, max: 1000, step: 1, required: true, autofocus: true, value: run.priority })),
-        h('button', { class: 'main' }, 'Set it')))
+        h('button', { class: 'main' }, 'Save')))
     },
     // Asks what to run again: for a key, which is pressed by mistake more easily than a button.
     askRetry(run, task) {
       const choice = (body, text, isFirst) => h('button', { class: isFirst ? 'main' : '', autofocus: isFirst, on: { click: () => actions.retry(run, body) } }, text)
       const count = failures(run.tasks).length + run.tasks.filter(({ state }) => state === 'cancelled').length
       dialog.open(`Retry ${textOf(run)}`, () => h('p', { class: 'actions' },
-        count > 0 && choice({ failed: true }, 'What failed', true),
-        choice(undefined, 'All of it', !count),
-        task && run.tasks.length > 1 && choice({ from: task.name }, inText`From ${task.name} on`, false)))
+        count > 0 && choice({ failed: true }, 'Failed tasks', true),
+        choice(undefined, 'All tasks', !count),
+        task && run.tasks.length > 1 && choice({ from: task.name }, inText`From ${task.name}`, false)))
     },
   }
   return actions
@@ -70,15 +70,15 @@ export function actionsOf(frame, changed) {
 export function actionBar(run, actions) {
   if (!may('runner')) return null
   const button = (text, does, props) => h('button', { key: text, ...props, on: { click: does } }, text)
-  const again = link(address('start', { run: run.id }), 'Start again with changes', { key: 'again', class: 'button' })
-  const pin = may('editor') && button('Pin', () => actions.pin(run), { 'aria-pressed': run.is_pinned, title: 'Keep its output, whatever the retention says' })
+  const again = link(address('start', { run: run.id }), 'Edit and rerun', { key: 'again', class: 'button' })
+  const pin = may('editor') && button('Pin', () => actions.pin(run), { 'aria-pressed': run.is_pinned, title: 'Keep the logs regardless of the retention policy' })
   if (!isOver(run.state)) {
     return h('div', { class: 'actions' },
-      run.is_cancelling ? button('End clean-up now', () => actions.endCleanup(run)) : button('Cancel', () => actions.cancel(run)),
+      run.is_cancelling ? button('Stop cleanup', () => actions.endCleanup(run)) : button('Cancel', () => actions.cancel(run)),
       may('editor') && button(`Priority ${run.priority}`, () => actions.prioritise(run)), again, pin)
   }
   const isUndone = run.tasks.some(({ state }) => ['failed', 'lost', 'cancelled'].includes(state))
   return h('div', { class: 'actions' },
-    isUndone && button(`Retry what ${failures(run.tasks).length ? 'failed' : 'was cancelled'}`, () => actions.retry(run, { failed: true }), { class: 'main' }),
+    isUndone && button(`Retry ${failures(run.tasks).length ? 'failed' : 'cancelled'} tasks`, () => actions.retry(run, { failed: true }), { class: 'main' }),
     button('Retry all', () => actions.retry(run)), again, pin)
 }

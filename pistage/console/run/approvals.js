@@ -94,13 +94,13 @@ export function approvalCard(one, frame, changed) {
       askerOf(one),
       ['Debugged', one.debugged && h('bdi', { class: 'is-waiting' }, debuggedText(one.debugged))],
       ['First approved by', one.first_approver && h('bdi', {}, [one.first_approver, ...Object.entries(one.inputs).map((pair) => pair.join(' = '))].join(', '))],
-      ['Gets secrets', labels(one.secrets)],
-      ['Asks for', labels(Object.keys(one.schema?.properties ?? {}))],
-      ['Gives up', [time(one.until), ` (${ago(one.until)})`]],
+      ['Secrets', labels(one.secrets)],
+      ['Inputs', labels(Object.keys(one.schema?.properties ?? {}))],
+      ['Expires', [time(one.until), ` (${ago(one.until)})`]],
     ]),
     one.may_approve
       ? h('p', { class: 'actions' }, button('Approve', false), button('Reject', true))
-      : h('p', { class: 'quiet' }, h('bdi', {}, sentence(`you cannot decide: ${one.refusal}`))))
+      : h('p', { class: 'quiet' }, h('bdi', {}, sentence(`you cannot approve or reject this task: ${one.refusal}`))))
 }
 
 /** The owner of a run of a repository is who added that, and has asked for nothing. @param {Waiting} one */
@@ -125,7 +125,7 @@ function decide(one, isRejected, frame, changed) {
     event.preventDefault()
     const comment = new FormData(/** @type {HTMLFormElement} */ (event.target)).get('comment')
     const body = { task: one.task, reject: isRejected, with: valuesToSend(fields, values), comment }
-    const said = inText`${one.task} is ${isRejected ? 'rejected' : 'approved'}`
+    const said = inText`${isRejected ? 'Rejected' : 'Approved'} ${one.task}`
     if (await frame.act(said, 'POST', `/runs/${one.run_id}/approve`, body)) dialog.close()
     changed()
   }
@@ -134,18 +134,18 @@ function decide(one, isRejected, frame, changed) {
     one.message && h('p', {}, h('bdi', {}, one.message)),
     inputForm({ fields, values, change }),
     h('label', {}, 'Comment', h('input', { name: 'comment', maxlength: COMMENT_CHARS_MAX, autocomplete: 'off' })),
-    h('button', { class: isRejected ? 'danger' : 'main' }, `${word} it`)))
+    h('button', { class: isRejected ? 'danger' : 'main' }, `${word} task`)))
 }
 
 /** Who decided on the approval of a task, when, and what they gave. @param {Approval | null | undefined} approval */
 export function decisionOf(approval) {
   if (!approval?.decided_by) return null
   return facts([
-    ['Asked', approval.message && h('bdi', {}, approval.message)],
+    ['Message', approval.message && h('bdi', {}, approval.message)],
     [approval.state === 'approved' ? 'Approved by' : 'Rejected by', [h('bdi', {}, personOf(approval.decided_by)), ' at ', time(approval.decided_at)]],
     ['First approved by', approval.first_approver && h('bdi', {}, approval.first_approver)],
-    ['Starter', approval.unknown_starter && h('bdi', {}, sentence(approval.unknown_starter))],
+    ['Started by', approval.unknown_starter && h('bdi', {}, sentence(approval.unknown_starter))],
     ['Comment', approval.comment && h('bdi', {}, approval.comment)],
-    ...Object.entries(approval.inputs).map(([name, value]) => [`With ${name}`, value && h('code', { class: 'value' }, h('bdi', {}, value))]),
+    ...Object.entries(approval.inputs).map(([name, value]) => [`Input ${name}`, value && h('code', { class: 'value' }, h('bdi', {}, value))]),
   ])
 }

@@ -35,9 +35,9 @@ export function artifactsOf(frame) {
     }
   }
   async function remove(run, artifact) {
-    if (await frame.act(inText`${artifact.name} is removed`, 'DELETE', pathOf(run, artifact))) load(run).catch(frame.fail)
+    if (await frame.act(inText`Removed ${artifact.name}`, 'DELETE', pathOf(run, artifact))) load(run).catch(frame.fail)
   }
-  const askRemove = (run, artifact) => confirm(inText`Remove ${artifact.name} of ${artifact.task}`, 'Its files are gone for good.', 'Remove it', () => remove(run, artifact))
+  const askRemove = (run, artifact) => confirm(inText`Remove ${artifact.name} of ${artifact.task}`, 'The files are deleted permanently.', 'Remove artifact', () => remove(run, artifact))
 
   function row(run, artifact) {
     const { task, name, files, size, sha256, kept_until: end } = artifact
@@ -48,14 +48,14 @@ export function artifactsOf(frame) {
       h('td', { class: 'name' }, h('bdi', {}, name), h('span', { class: 'reason' }, task)),
       h('td', { 'data-name': 'files' }, h('span', { class: 'took' }, files)),
       h('td', { 'data-name': 'size' }, h('span', { class: 'took' }, bytes(size))),
-      h('td', { 'data-name': 'kept' }, !end ? 'as long as its output' : end.startsWith(LAST_YEAR) ? 'for ever' : ['until ', time(end)]),
+      h('td', { 'data-name': 'expires' }, !end ? 'with the logs' : end.startsWith(LAST_YEAR) ? 'never' : time(end)),
       h('td', {}, h('div', { class: 'actions' },
         report && h('a', { ...does('Open'), class: 'button', target: '_blank', rel: 'noopener', href: addressOf(`${path}/${encodeURIComponent(report)}`, { view: 1 }) }, 'Open'),
         h('a', { ...does('Download'), class: 'button', download: true, href: addressOf(path, { as: 'tar' }) }, 'Download'),
         may('editor') && h('button', { ...does('Remove'), on: { click: () => askRemove(run, artifact) } }, 'Remove'))))
   }
   const view = (run) => h('section', { key: 'artifacts', class: 'about', 'aria-label': 'Artifacts' },
-    table(['Name', 'Files', 'Size', 'Kept', ''], items.map((artifact) => row(run, artifact))),
+    table(['Name', 'Files', 'Size', 'Expires', ''], items.map((artifact) => row(run, artifact))),
     next && h('p', {}, h('button', { on: { click: () => load(run, next).catch(frame.fail) } }, 'Show more')))
   return { load, tab: () => items.length > 0 && { name: 'artifacts', word: 'Artifacts', mark: badge(`${items.length}${next ? '+' : ''}`), view } }
 }

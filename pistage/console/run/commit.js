@@ -8,14 +8,14 @@ import { face, outside } from './git.js'
 
 /** Who asks to merge what. @param {import('./git.js').Pull} pull */
 export const mergeOf = ({ author, branch, base, is_fork: isFork }) => [
-  author && inParts`${author}: `, h('bdi', {}, branch), isFork && ' of a fork', inParts` into ${base}`,
+  author && inParts`${author}: `, h('bdi', {}, branch), isFork && ' (fork)', inParts` → ${base}`,
 ]
 
 /** In a line, without its message and who sent it. @param {import('./git.js').Git} git */
 export function commitOf(git) {
   const pull = git.pull_request
   return h('section', { class: 'run-commit', 'aria-label': 'Commit' },
-    git.repository ? link(address(['repositories', git.repository]), h('bdi', {}, git.repository)) : 'a working tree',
+    git.repository ? link(address(['repositories', git.repository]), h('bdi', {}, git.repository)) : 'local working tree',
     face(git), pull && h('span', {}, mergeOf({ ...pull, author: pull.author === git.sender ? '' : pull.author })))
 }
 
@@ -27,6 +27,6 @@ export function commitFacts(git) {
     ['Author', git.author && h('bdi', {}, git.author)],
     ['Commit', git.commit && outside(git.commit_url, h('code', {}, git.commit))],
     ['Pull request', pull && outside(pull.url, h('bdi', {}, pull.title || `#${pull.number}`))],
-    ['File', git.file && h('code', {}, git.file)],
+    ['Pipeline file', git.file && h('code', {}, git.file)],
   ])
 }

@@ -1,7 +1,7 @@
 // @ts-check
 // The commit that a run is of, in a line.
 
-import { h } from '../dom.js'
+import { h, inParts } from '../dom.js'
 import { badge } from '../pieces.js'
 import { address, link } from '../router.js'
 
@@ -17,7 +17,7 @@ export const outside = (url, content) => (/^https?:\/\//.test(url) ? h('a', { hr
 export const commitLink = ({ commit, commit_url: url = '' }) => outside(url, h('code', {}, commit.slice(0, 7)))
 
 /** @param {Pull} pull */
-export const pullLink = (pull) => [outside(pull.url, `#${pull.number}`), pull.is_fork && [' ', badge('fork', 'waiting')]]
+export const pullLink = (pull) => [outside(pull.url, `PR #${pull.number}`), pull.is_fork && [' ', badge('fork', 'waiting')]]
 
 /** The filters for the runs of the same head. @param {Git} git */
 export const sameHead = ({ repository, branch, tag, pull_request: pull }) => ({ repository, branch, tag, pull_request: branch ? null : pull?.number })
@@ -28,4 +28,4 @@ export const headLinks = (git) => [
   git.pull_request && h('span', {}, pullLink(git.pull_request))]
 
 /** @param {Git} git */
-export const face = (git) => h('span', { class: 'face' }, headLinks(git), commitLink(git), h('bdi', {}, git.author))
+export const face = (git) => h('span', { class: 'face' }, headLinks(git), commitLink(git), git.author && h('span', {}, inParts`by ${git.author}`))

@@ -20,7 +20,7 @@ import { sentence } from './words.js'
  */
 
 /** @param {Run} run */
-export const markOf = (run) => (run.is_cancelling ? stateMark(run.state, 'being cancelled') : stateMark(run.held?.length ? 'held' : run.state))
+export const markOf = (run) => (run.is_cancelling ? stateMark(run.state, 'cancelling') : stateMark(run.held?.length ? 'held' : run.state))
 
 /** @param {Run} run */
 export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
@@ -39,11 +39,11 @@ export function headOf(run, isGone, buttons) {
       run.git && commitOf(run.git),
       h('p', {}, 'Started by ', run.retry_of ? link(address(['runs', run.retry_of]), by) : by, ' at ', time(run.created_at),
         run.started_at && `, ${isOver(run.state) ? 'took' : 'running for'} ${taken(run.started_at, run.finished_at)}`,
-        run.queue !== 'default' && [', in the queue ', h('bdi', {}, run.queue)])),
+        run.queue !== 'default' && [', in queue ', h('bdi', {}, run.queue)])),
     isGone && h('p', { class: 'callout' }, 'This run has been removed.'),
     run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason))))
 }
 
 /** @param {View[]} views @param {string} current @param {(name: string) => string} hrefOf */
-export const tabsOf = (views, current, hrefOf) => h('nav', { key: 'views', class: 'neighbouring run-views', 'aria-label': 'Views of the run' },
+export const tabsOf = (views, current, hrefOf) => h('nav', { key: 'views', class: 'neighbouring run-views', 'aria-label': 'Run views' },
   views.map(({ name, word, mark }) => link(hrefOf(name), [word, mark && [' ', mark]], { key: name, 'aria-current': name === current ? 'page' : null })))

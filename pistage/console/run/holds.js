@@ -18,7 +18,7 @@ import { sentence } from './words.js'
 export const HOLD_S = 1800
 
 /** @type {Record<string, string>} */
-const OUTCOMES = { resumed: 'resumed', failed: 'the hold was ended', expired: 'its time was over', drained: 'its agent was drained', stopped: 'it was stopped' }
+const OUTCOMES = { resumed: 'resumed', failed: 'marked as failed', expired: 'timed out', drained: 'agent drained', stopped: 'stopped' }
 
 /** For the API a held task runs. On the page it has the state `held`, and so have its steps. @param {Task} task @returns {Task} */
 export function withHeld(task) {
@@ -36,15 +36,15 @@ export function holdView(run, task, actions, say) {
   /** @param {{currentTarget: HTMLElement}} event */
   const copy = ({ currentTarget }) => {
     getSelection()?.selectAllChildren(/** @type {Node} */ (currentTarget.previousSibling))
-    say(document.execCommand('copy') ? 'The command is copied' : 'The command is selected') // `clipboard` needs TLS
+    say(document.execCommand('copy') ? 'Command copied' : 'Press Ctrl-C to copy') // `clipboard` needs TLS
   }
-  return h('section', { key: 'hold', class: 'callout is-hold', 'aria-label': 'Hold' },
-    task.holds.map((hold) => h('p', { key: hold.number }, inParts`“${hold.step_name}” has failed. `, hold.reason && h('bdi', {}, sentence(hold.reason)))),
-    h('p', {}, 'Its container stays for another ', h('strong', { class: 'figure' }, duration(left)), '.'),
+  return h('section', { key: 'hold', class: 'callout is-hold', 'aria-label': 'Paused on failure' },
+    task.holds.map((hold) => h('p', { key: hold.number }, inParts`“${hold.step_name}” failed. `, hold.reason && h('bdi', {}, sentence(hold.reason)))),
+    h('p', {}, 'The task is paused, and its container is kept for another ', h('strong', { class: 'figure' }, duration(left)), '.'),
     may('editor') && h('div', { class: 'actions' },
       h('button', { class: 'main', on: { click: () => actions.resume(run, task) } }, 'Resume'),
-      h('button', { on: { click: () => actions.letFail(run, task) } }, 'Let it fail'),
-      h('p', { class: 'shell' }, h('span', { class: 'quiet' }, 'A shell in it'), h('code', {}, shellCommand(run, task)),
+      h('button', { on: { click: () => actions.letFail(run, task) } }, 'Fail task'),
+      h('p', { class: 'shell' }, h('span', { class: 'quiet' }, 'Open a shell'), h('code', {}, shellCommand(run, task)),
         h('button', { 'aria-label': 'Copy the command', on: { click: copy } }, 'Copy'))))
 }
 
@@ -60,8 +60,8 @@ export function endedHold(attempt) {
   const ended = attempt?.holds?.filter(({ outcome }) => outcome) ?? []
   const last = ended.at(-1)
   if (!last?.outcome) return null
-  const times = ended.length > 1 ? ` ${ended.length} times, last` : ''
-  return `Was held${times}${inText` at “${last.step_name}”: ${OUTCOMES[last.outcome] ?? last.outcome}`}${last.by ? inText` by ${personOf(last.by)}` : ''}.`
+  const times = ended.length > 1 ? ` ${ended.length} times, most recently` : ''
+  return `Paused on failure${times}${inText` at “${last.step_name}”: ${OUTCOMES[last.outcome] ?? last.outcome}`}${last.by ? inText` by ${personOf(last.by)}` : ''}.`
 }
 
 /** The mark of a run that somebody had a shell in. @param {{debugged?: import('./types.js').Debugged?}} run */

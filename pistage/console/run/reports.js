@@ -35,7 +35,7 @@ export function reportsOf(frame, hrefOf) {
     const count = counts.get(name) ?? SHOWN
     const more = () => { counts.set(name, count + 5 * SHOWN); frame.draw() }
     return [list.slice(0, count).map(view),
-      list.length > count && h('p', { key: `more ${name}` }, h('button', { on: { click: more } }, `Show more of ${list.length}`))]
+      list.length > count && h('p', { key: `more ${name}` }, h('button', { on: { click: more } }, `Show more (${list.length} total)`))]
   }
   const where = (isEarlier) => ({ task, attempt }) =>
     link(hrefOf({ task, attempt }), [h('bdi', {}, task), isEarlier && `, attempt ${attempt}`], { key: `${task} ${attempt}` })
@@ -45,19 +45,19 @@ export function reportsOf(frame, hrefOf) {
     const unnamed = last.reduce((sum, { tests, failures = [] }) => sum + Math.max(0, (tests?.failed ?? 0) - failures.length), 0)
     const fold = (title, isThere, content) => isThere && h('details', { key: title, class: 'sheet' }, h('summary', {}, title), content)
     return h('div', { key: 'tests', class: 'about' },
-      failed.length > 0 && h('section', { key: 'failed', class: 'sheet', 'aria-label': 'Tests that failed' },
+      failed.length > 0 && h('section', { key: 'failed', class: 'sheet', 'aria-label': 'Failed tests' },
         h('h2', {}, `${failed.length} ${failed.length === 1 ? 'test' : 'tests'} failed`),
         some('failed', failed, (test, at) => failureView(test, where(false), at === 0)),
-        unnamed > 0 && h('p', { class: 'quiet' }, `${unnamed} more failed: the files of the reports have them.`)),
+        unnamed > 0 && h('p', { class: 'quiet' }, `${unnamed} more failed. See the report files for the full list.`)),
       last.length > 0 && h('section', { key: 'counts', class: 'sheet' }, h('h2', {}, 'By task'), some('last', last, (report) => reportView(report, where(false)))),
-      fold(`${flaky.length} failed first and passed on a repeat`, flaky.length > 0, some('flaky', flaky, ([name, found]) =>
+      fold(`${flaky.length} flaky (failed, then passed on retry)`, flaky.length > 0, some('flaky', flaky, ([name, found]) =>
         h('p', { key: name, class: 'test' }, h('bdi', {}, name), labels(found)))),
       fold('Earlier attempts', earlier.length > 0, [
         some('earlier', earlier, (report) => reportView(report, where(true))),
         mended.length > 0 && h('h3', {}, 'Failed only in an earlier attempt'),
         some('mended', mended, (test) => failureView(test, where(true), false)),
       ]),
-      fold('The slowest', slowest.length > 0, slowest.map(({ name, time_s: seconds, task }) =>
+      fold('Slowest tests', slowest.length > 0, slowest.map(({ name, time_s: seconds, task }) =>
         h('p', { key: name, class: 'test' }, h('span', { class: 'figure quiet' }, duration(seconds * 1000)), h('bdi', {}, name), last.length > 1 && labels([{ task }])))))
   }
   return {
@@ -96,12 +96,12 @@ function labels(found) {
 
 // Where tasks say the same of a test, it stands once.
 function failureView([name, found], where, isOpen) {
-  const texts = [...Map.groupBy(found, ({ message, text }) => text || message || 'The report says no more.')]
+  const texts = [...Map.groupBy(found, ({ message, text }) => text || message || 'The report has no details.')]
   return h('details', { key: `test ${name}`, class: 'failure', open: isOpen },
     h('summary', {}, h('span', { class: 'test' }, h('bdi', {}, name), labels(found), found[0].message && h('span', { class: 'reason' }, found[0].message))),
     texts.map(([text, alike]) => [
       h('pre', { tabindex: 0 }, h('bdi', {}, text)),
-      h('p', { class: 'legs' }, h('span', { class: 'quiet' }, 'Output of'), [...new Map(alike.map((one) => [`${one.task} ${one.attempt}`, one])).values()].map(where)),
+      h('p', { class: 'legs' }, h('span', { class: 'quiet' }, 'Logs:'), [...new Map(alike.map((one) => [`${one.task} ${one.attempt}`, one])).values()].map(where)),
     ]))
 }
 
@@ -115,6 +115,6 @@ function reportView(report, where) {
       tests && stateMark(tests.passed && !tests.is_incomplete ? 'succeeded' : 'skipped', `${tests.passed} passed`),
       tests?.skipped > 0 && stateMark('skipped', `${tests.skipped} skipped`),
       tests && h('span', { class: 'quiet' }, `in ${duration(tests.time_s * 1000)}`),
-      coverage && h('span', { title: `${coverage.covered} of ${coverage.lines}` }, `${coverage.percent} % of the lines covered${coverage.is_incomplete ? ' (incomplete)' : ''}`)),
+      coverage && h('span', { title: `${coverage.covered} of ${coverage.lines} lines` }, `${coverage.percent}% line coverage${coverage.is_incomplete ? ' (incomplete)' : ''}`)),
     notes.map((note) => h('p', { class: 'reason' }, sentence(note))))
 }

@@ -4,18 +4,18 @@ import { me } from '../access.js'
 import { h } from '../dom.js'
 import { apart, inText } from '../marks.js'
 
-const TRIGGERS = { schedule: 'the schedule', webhook: 'the webhook', run: 'the end of', repository: 'the repository' }
+const TRIGGERS = { schedule: 'schedule', webhook: 'webhook', run: 'upstream run', repository: 'repository' }
 const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request' }
 
 // The API calls all who have the cluster's token "cluster", and "local" where none is needed. They have no name.
 const isNamed = (owner) => Boolean(owner) && !['cluster', 'local'].includes(owner)
-export const personOf = (owner) => (isNamed(owner) ? owner : owner === 'cluster' && me()?.kind ? 'the cluster’s token' : 'a user')
+export const personOf = (owner) => (isNamed(owner) ? owner : owner === 'cluster' && me()?.kind ? 'the cluster token' : 'a user')
 // Why a trigger or a receiver does not act for its owner, and what takes it over.
 export const stopped = (one) => Boolean(one.stopped) && h('p', { class: 'is-failed' }, 'Stopped: ', h('bdi', {}, one.stopped))
 
 // Who or what began a run: "ada", "the schedule nightly, for ada", "ada, as a retry of #3".
 export function startedBy({ started_by: by, owner, retry_of_number: retried, git }) {
   const event = by.kind === 'repository' && EVENTS[git?.event]
-  const who = event ? event + (git.sender && inText` from ${git.sender}`) : by.name ? inText`${TRIGGERS[by.kind] ?? by.kind} ${by.name}` + (isNamed(owner) ? inText`, for ${owner}` : '') : apart(personOf(owner))
-  return `${who}${retried ? `, as a retry of #${retried}` : ''}`
+  const who = event ? event + (git.sender && inText` from ${git.sender}`) : by.name ? inText`${TRIGGERS[by.kind] ?? by.kind} ${by.name}` + (isNamed(owner) ? inText`, as ${owner}` : '') : apart(personOf(owner))
+  return `${who}${retried ? ` (retry of #${retried})` : ''}`
 }

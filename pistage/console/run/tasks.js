@@ -50,11 +50,11 @@ function buttons(run, task, actions) {
   if (!may('runner')) return null
   const button = (text, click, title) => h('button', { key: text, title, on: { click } }, text)
   if (!isOver(task.state)) {
-    return task.cleanup_until ? button('End clean-up now', () => actions.endCleanup(run, task)) : button('Cancel task', () => actions.cancelTask(run, task))
+    return task.cleanup_until ? button('Stop cleanup', () => actions.endCleanup(run, task)) : button('Cancel task', () => actions.cancelTask(run, task))
   }
   return isOver(run.state) && [
-    canBeHeld(task) && may('editor') && button('Retry and hold', () => actions.retry(run, { failed: true, hold_s: HOLD_S }),
-      `Runs again what failed. If a step fails, its container stays for ${duration(HOLD_S * 1000)}, for a shell in it`),
+    canBeHeld(task) && may('editor') && button('Retry and pause on failure', () => actions.retry(run, { failed: true, hold_s: HOLD_S }),
+      `Retries the failed tasks. If a step fails, its container is kept for ${duration(HOLD_S * 1000)} so that you can open a shell`),
     run.tasks.length > 1 && button('Retry from here', () => actions.retry(run, { from: task.name })),
   ]
 }
@@ -68,7 +68,7 @@ function attemptLine({ attempts }, attempt) {
     attempts.length > 1 ? `Attempt ${attempt.number} of ${attempts.length} on ` : 'On ',
     link(address(['agents', attempt.agent_id]), h('bdi', {}, attempt.agent_name ?? attempt.agent_id)),
     ' at ', time(attempt.started_at ?? attempt.assigned_at),
-    attempt.started_at && `, ${attempt.finished_at ? 'took' : 'for'} ${taken(attempt.started_at, attempt.finished_at)}`,
+    attempt.started_at && `, ${attempt.finished_at ? 'took' : 'running for'} ${taken(attempt.started_at, attempt.finished_at)}`,
   ]
 }
 
@@ -77,7 +77,7 @@ function reasons(task, attempt, step, why) {
   const lines = why ? explain(why) : [task.reason || task.waiting].filter(Boolean).map(sentence)
   const own = step?.reason ? `“${titleOf(step)}”: ${step.reason}` : attempt?.reason
   const isSaid = !own || [task.reason, ...(why ? task.attempts.map(({ reason }) => reason) : [])].some((said) => said?.includes(step?.reason || own))
-  return [...lines, !isSaid && sentence(own), endedHold(attempt), task.may_fail && hasFailed(task.state) && 'It may fail: the run goes on.'].filter(Boolean)
+  return [...lines, !isSaid && sentence(own), endedHold(attempt), task.may_fail && hasFailed(task.state) && 'This task is allowed to fail, so the run continues.'].filter(Boolean)
 }
 
 // Of a task that has not begun.
@@ -92,10 +92,10 @@ function relatedTo(run, task, legs, hrefOf) {
   const [needs, group] = [new Set(task.needs), task.leg_of ?? task.name]
   return [
     ['Matrix', values(task.matrix)],
-    ['Legs', named(legs)],
+    ['Matrix jobs', named(legs)],
     ['Needs', named(run.tasks.filter(({ name }) => needs.has(name)))],
     ['Needed by', named(run.tasks.filter((other) => !other.leg_of && other.needs.includes(group)))],
-    ['Values for other tasks', task.has_more_outputs ? 'They are too large to be listed with those of all tasks.' : values(task.outputs)],
+    ['Outputs', task.has_more_outputs ? 'Too large to show here.' : values(task.outputs)],
   ].filter(([, value]) => value)
 }
 

@@ -11,8 +11,8 @@ import { endsOf, marksOf, spansOf } from './spans.js'
 
 // How a bar can look, by its class. The legend names those that are drawn.
 const LOOKS = {
-  waiting: 'waited', starting: 'was made ready', 'is-running': 'is running', 'is-waiting': 'is held',
-  'is-succeeded': 'succeeded', 'is-failed': 'failed', 'is-skipped': 'was cancelled',
+  waiting: 'waiting', starting: 'preparing', 'is-running': 'running', 'is-waiting': 'paused',
+  'is-succeeded': 'succeeded', 'is-failed': 'failed', 'is-skipped': 'cancelled',
 }
 const MARKS = 5
 const MS_MIN = 100 // an axis has a length, however short the run
@@ -37,7 +37,7 @@ export function timelineOf(frame, hrefOf) {
     return h('div', { key: 'timeline', class: 'sheet timeline' },
       h('p', { class: 'legend quiet' },
         Object.entries(LOOKS).map(([look, word]) => drawn.has(look) && h('span', { key: look }, h('span', { class: ['span', look] }), word)),
-        rows.some(({ task }) => stepsOf(task).length) && h('span', { key: 'steps' }, h('span', { class: 'step' }), 'its steps')),
+        rows.some(({ task }) => stepsOf(task).length) && h('span', { key: 'steps' }, h('span', { class: 'step' }), 'steps')),
       h('div', { class: 'axis', 'aria-hidden': 'true' },
         marksOf(length, MARKS).filter((at) => at < 0.92 * length).map((at) => h('span', { key: at, style: { left: part(at) } }, at ? duration(at) : '0'))),
       h('ol', {}, rows.map(({ task, spans }) => h('li', { key: task.name }, rowView(task, spans, { bar, now, href: hrefOf({ task: task.name }) })))),
@@ -50,7 +50,7 @@ function rowView(task, spans, { bar, now, href }) {
   const total = (kind) => spans.filter((span) => span.kind === kind).reduce((sum, { from, to }) => sum + to - from, 0)
   const [waited, ran] = [total('waiting'), total('running')]
   const words = [waited >= 1000 && `waited ${duration(waited)}`, ran && `ran ${duration(ran)}`].filter(Boolean).join(', ')
-    || (task.kept_from ? 'kept from the run before' : plain(task.reason || task.waiting))
+    || (task.kept_from ? 'reused from the previous run' : plain(task.reason || task.waiting))
   return link(href, [
     h('span', { class: 'who' }, stateIcon(task.state), h('bdi', {}, task.name)),
     h('span', { class: 'track' },

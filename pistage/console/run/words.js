@@ -15,20 +15,20 @@ export function explain(task, now = Date.now()) {
 }
 
 function stateLine({ state, reason, needs, running, waiting, approval, kept_from: kept }, now) {
-  if (kept) return 'Its result was kept from the run that this one retries.'
+  if (kept) return 'The result was reused from the original run.'
   if (state === 'pending' && !approval) {
     const open = needs.filter((need) => need.state !== 'succeeded').map((need) => inText`${need.task} (${need.state})`)
-    return open.length ? `Waits for ${open.join(', ')}.` : reason ? sentence(reason) : 'Is about to be queued.'
+    return open.length ? `Waiting for ${open.join(', ')}.` : reason ? sentence(reason) : 'About to be queued.'
   }
   if (running) {
     const where = inText`${running.agent_name ?? running.agent_id}, attempt ${running.attempt}`
-    if (reason) return `Has been waiting on ${where}, for ${since(running.since, now)}. ${sentence(reason)}`
-    return running.is_accepted ? `Runs on ${where}, for ${since(running.since, now)}.` : `Was given to ${where}, ${since(running.since, now)} ago.`
+    if (reason) return `Waiting on ${where}, for ${since(running.since, now)}. ${sentence(reason)}`
+    return running.is_accepted ? `Running on ${where}, for ${since(running.since, now)}.` : `Assigned to ${where}, ${since(running.since, now)} ago.`
   }
   if (waiting) {
     const begun = now - moment(waiting.since)
-    const until = waiting.until ? `, and gives up in ${duration(moment(waiting.until) - now)}` : ''
-    return begun < 0 ? `Is tried again in ${duration(-begun)}${until}.` : `Has been waiting for an agent for ${duration(begun)}${until}.`
+    const until = waiting.until ? `; times out in ${duration(moment(waiting.until) - now)}` : ''
+    return begun < 0 ? `Retrying in ${duration(-begun)}${until}.` : `Waiting for an agent for ${duration(begun)}${until}.`
   }
   return reason ? sentence(reason) : ''
 }
@@ -42,27 +42,27 @@ function waitingLines(waiting) {
   const { holds, turn, agents, other_agents: others, is_placeable: isPlaceable } = waiting
   const alike = new Map()
   for (const { name, reasons } of agents) {
-    const why = reasons.map((one) => (one === 'draining' ? 'takes nothing new, as it is drained' : one)).join(', ') || 'suitable, waits for its turn'
+    const why = reasons.map((one) => (one === 'draining' ? 'draining, accepts no new tasks' : one)).join(', ') || 'eligible, but other tasks are ahead in the queue'
     alike.set(why, [...(alike.get(why) ?? []), name])
   }
   return [
     ...holds.map(sentence),
-    turn && `Is number ${turn.place} of ${turn.count} in the queue${turn.behind ? inText`, behind tasks of ${turn.behind}` : ''}.`,
+    turn && `Position ${turn.place} of ${turn.count} in the queue${turn.behind ? inText`, behind tasks of ${turn.behind}` : ''}.`,
     ...Array.from(alike, ([why, names]) => `${listed(names)}: ${apart(why)}.`),
-    others ? sentence(others) : !agents.length && 'No agent has registered.',
-    agents.length > 0 && !isPlaceable && 'No agent that exists can ever take it.',
+    others ? sentence(others) : !agents.length && 'No agents are registered.',
+    agents.length > 0 && !isPlaceable && 'No registered agent meets this task’s requirements.',
   ]
 }
 
 function retryLines({ number, reason, state, retried_at: retried, memory_bytes_then: memory }, task) {
   if (!retried) return []
   const more = memory ? `, with ${bytes(memory)} of memory` : ''
-  return [`Was tried again after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${plain(reason || state)}`}.`]
+  return [`Retried after attempt ${number}${more}${reason === task.reason ? '' : inText`: ${plain(reason || state)}`}.`]
 }
 
 function cancelledLine({ cancelled, reason }) {
   if (!cancelled) return null
-  const what = cancelled.of === 'run' ? 'The run' : 'It'
+  const what = cancelled.of === 'run' ? 'The run' : 'The task'
   const because = cancelled.reason && cancelled.reason !== reason ? inText`: ${cancelled.reason}` : ''
   return `${what} was cancelled${cancelled.by ? inText` by ${personOf(cancelled.by)}` : ''}${because}.`
 }
@@ -79,6 +79,6 @@ export function silenceOf(parts) {
   const { task, attempt, step } = parts
   if (!step || !isOver(step.state) || hasPrinted(step)) return null
   if (!step.started_at) return 'This step did not run.'
-  if (!task.attempts.some(({ steps }) => steps.some(hasPrinted))) return 'It printed nothing.'
-  return inText`“${step.name}” printed nothing${task.attempts.length > 1 ? ` in attempt ${attempt.number}` : ''}.`
+  if (!task.attempts.some(({ steps }) => steps.some(hasPrinted))) return 'This task has no logs.'
+  return inText`“${step.name}” has no logs${task.attempts.length > 1 ? ` in attempt ${attempt.number}` : ''}.`
 }

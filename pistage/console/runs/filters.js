@@ -5,7 +5,7 @@ import { goWith } from '../router.js'
 
 const STATES = ['running', 'queued', 'failed', 'succeeded', 'cancelled']
 const STARTERS = { api: 'a user', schedule: 'a schedule', webhook: 'a webhook', repository: 'a repository', run: 'another run', retry: 'a retry' }
-const SPANS = { '1h': ['the last hour', 3600], '1d': ['the last day', 86_400], '7d': ['the last week', 604_800], '30d': ['the last month', 2_592_000] }
+const SPANS = { '1h': ['last hour', 3600], '1d': ['last 24 hours', 86_400], '7d': ['last 7 days', 604_800], '30d': ['last 30 days', 2_592_000] }
 const FACTS = { repository: 'Repository', branch: 'Branch', tag: 'Tag', commit: 'Commit', pull_request: 'Pull request' }
 const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request', schedule: 'a schedule' }
 const FORMS = { commit: /^[0-9a-f]{4,64}$/i, pull_request: /^\d{1,15}$/ } // what is still being typed is no filter
@@ -46,9 +46,9 @@ export function filterBar(filters, hasCommits) {
       type: 'button', 'aria-pressed': filters.get('state') === state, on: { click: () => goWith({ state }) },
     }, state ?? 'all'))),
     search('part', 'Name'), search('queue', 'Queue'),
-    choice('by', 'Started by', 'started by anybody', STARTERS),
-    choice('span', 'Time', 'at any time', Object.fromEntries(Object.entries(SPANS).map(([key, [text]]) => [key, text]))),
+    choice('by', 'Trigger', 'any trigger', STARTERS),
+    choice('span', 'Time range', 'any time', Object.fromEntries(Object.entries(SPANS).map(([key, [text]]) => [key, text]))),
     filters.get('name') && h('button', { type: 'button', class: 'long', on: { click: () => goWith({ name: null }) } }, inParts`only ${filters.get('name')} ×`),
-    (hasCommits || isByFacts) && h('details', { update: (element) => { element.open ||= isByFacts } }, h('summary', {}, 'By commit'),
+    (hasCommits || isByFacts) && h('details', { update: (element) => { element.open ||= isByFacts } }, h('summary', {}, 'Git filters'),
       h('div', { class: 'filters' }, Object.entries(FACTS).map(([key, label]) => search(key, label)), choice('event', 'Event', 'any event', EVENTS))))
 }

@@ -15,17 +15,17 @@ import { since, taken } from '../time.js'
 export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
   const { git } = run
   const tasks = run.awaits_approval ?? []
-  const ofTasks = tasks.join() === 'approval' ? '' : ` of ${tasks.map(apart).join(', ')}` // so a fork's task is called
-  const held = run.held?.length > 0 && `a step of ${run.held.map(apart).join(', ')} failed, and is held`
-  const why = run.reason || held || (tasks.length ? `waits for an approval${ofTasks}` : waiting)
+  const ofTasks = tasks.join() === 'approval' ? '' : `: ${tasks.map(apart).join(', ')}` // so a fork's task is called
+  const held = run.held?.length > 0 && `paused on failure: ${run.held.map(apart).join(', ')}`
+  const why = run.reason || held || (tasks.length ? `awaiting approval${ofTasks}` : waiting)
   const starter = startedBy(run)
   return h('tr', { key: run.id, on: { click: openRun } },
-    h('td', { class: 'choose' }, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Choose ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
+    h('td', { class: 'choose' }, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Select ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
     h('td', { class: 'how' }, stateMark(held ? 'held' : run.state), !isOver(run.state) && progress(run.task_counts ?? {})),
     h('td', { class: 'name' },
       h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), nameOf(run), { title: textOf(run) }),
         git && h('bdi', { class: 'subject', title: git.subject }, git.subject), untrusted(run),
-        run.debugged && badge('debugged', 'waiting', 'Somebody had a shell in it')),
+        run.debugged && badge('debugged', 'waiting', 'A debug shell was opened in this run')),
       why && line(why)),
     hasCommits && h('td', { class: 'of' }, git && [h('div', { class: 'face' }, headLinks(git)), h('div', { class: 'face' }, commitLink(git), h('bdi', {}, git.author))]),
     h('td', { class: 'when' }, since(run.created_at), h('span', { class: 'reason cut', title: starter }, starter)),

@@ -14,9 +14,9 @@ import { zoneName } from '../time.js'
 import { nextTimes } from './times.js'
 
 const PAUSE_MS = 250
-const OFTEN = [['0 * * * *', 'every hour'], ['0 2 * * *', 'every day at 2:00'], ['0 7 * * 1-5', 'on weekdays at 7:00'], ['0 3 * * 0', 'on Sundays at 3:00'], ['0 4 1 * *', 'on the first of a month']]
-export const OVERLAPS = [['skip', 'no new one'], ['queue', 'the new one waits'], ['cancel-old', 'the old one is cancelled']]
-const MISSED = [['none', 'stay missed'], ['last', 'the last one is made up for'], ['all', 'all are made up for']]
+const OFTEN = [['0 * * * *', 'every hour'], ['0 2 * * *', 'every day at 2:00'], ['0 7 * * 1-5', 'on weekdays at 7:00'], ['0 3 * * 0', 'on Sundays at 3:00'], ['0 4 1 * *', 'on the first of each month']]
+const OVERLAPS = [['skip', 'skip: do not start the new run'], ['queue', 'queue: wait for the previous run'], ['cancel-old', 'cancel-old: cancel the previous run']]
+const MISSED = [['none', 'none: skip missed runs'], ['last', 'last: start the latest missed run'], ['all', 'all: start every missed run']]
 
 const usualOverlap = (mode) => (mode === 'all' ? 'queue' : 'skip')
 const zones = () => [...new Set(['UTC', ...(Intl.supportedValuesOf?.('timeZone') ?? [])])]
@@ -88,7 +88,7 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
     // A definition with a concurrency group refuses `overlap`, so it is sent only if somebody chose it.
     if (values.overlap !== usualOverlap(values.mode) && !(values.overlap === 'skip' && checked.plan?.concurrency)) said.overlap = values.overlap
     await send('PUT', `/schedules/${encodeURIComponent(values.name)}`, { ...what, schedule: said })
-    frame.say(inText`${values.name} is set`)
+    frame.say(inText`Saved ${values.name}`)
     return address(['schedules', values.name])
   }
   const saved = saving(frame, key, { does: 'Save', send: setUp, back: address(schedule ? ['schedules', schedule.name] : 'schedules') })
@@ -100,9 +100,9 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
 
   const what = () => values.text === null
     ? field('schedule-action', 'Action', h('select', { id: 'schedule-action', required: true, value: values.action, on: { change: ({ target }) => set('action', target.value) } },
-      h('option', { value: '' }, 'choose …'), [...new Set([...actions.map(({ name }) => name), values.action].filter(Boolean))].map((name) => h('option', { value: name }, name))),
-    ['A definition may also have a schedule of its own: ', link(address('start', { new: 1 }), 'write one')])
-    : [editor({ id: 'schedule-text', label: 'Definition', text: values.text, findings: checked.found?.findings, change: (to) => set('text', to) }),
+      h('option', { value: '' }, 'Select …'), [...new Set([...actions.map(({ name }) => name), values.action].filter(Boolean))].map((name) => h('option', { value: name }, name))),
+    ['A pipeline can also define its own schedule: ', link(address('start', { new: 1 }), 'write a pipeline')])
+    : [editor({ id: 'schedule-text', label: 'Pipeline file', text: values.text, findings: checked.found?.findings, change: (to) => set('text', to) }),
       editorHint('schedule-text'), findingList(checked.found?.findings ?? [], 'schedule-text')]
 
   return {
@@ -116,20 +116,20 @@ export function scheduleForm(frame, { schedule = null, source = null, action = n
         !schedule && field('schedule-name', 'Name', text('schedule-name', 'name', { required: true })),
         what(),
         fields().length > 0 && h('fieldset', {}, h('legend', {}, 'Parameters'), inputForm({ fields: fields(), values: given, findings: checked.faults.filter(({ code }) => code !== 'missing-input'), change: give })),
-        field('cron', 'When', text('cron', 'cron', { required: true, list: 'often', 'aria-invalid': wrong !== null, 'aria-describedby': 'cron-about' }), 'minute, hour, day, month, day of the week'),
+        field('cron', 'Cron expression', text('cron', 'cron', { required: true, list: 'often', 'aria-invalid': wrong !== null, 'aria-describedby': 'cron-about' }), 'minute, hour, day of month, month, day of week'),
         h('datalist', { id: 'often' }, OFTEN.map(([cron, does]) => h('option', { value: cron }, does))),
         h('p', { id: 'cron-about', class: 'is-failed', role: 'status' }, wrong && `✗ ${plain(wrong.message)}`),
         field('timezone', 'Time zone', text('timezone', 'timezone', { required: true, list: 'zones' })),
         h('datalist', { id: 'zones' }, zones().map((value) => h('option', { value }))),
-        field('overlap', 'If the last run still goes on', choose('overlap', 'overlap', OVERLAPS),
-          values.mode === 'all' && values.overlap !== 'queue' && 'This drops times. To run all of them, let the new one wait.'),
-        field('missed', 'Times that no master saw', choose('missed', 'mode', MISSED)),
-        values.mode !== 'none' && [field('limit', 'At most so many of them', text('limit', 'limit', { inputmode: 'numeric' })), field('window', 'None older than', text('window', 'window'), 'such as 24h')],
-        field('jitter', 'Begin later by up to', text('jitter', 'jitter'), 'such as 5m: not everything begins at the same second'),
-        h('p', {}, h('label', { class: 'check' }, h('input', { type: 'checkbox', checked: values.isOnce, on: { change: ({ target }) => set('isOnce', target.checked) } }), 'Only once, then pause'))),
+        field('overlap', 'Overlap', choose('overlap', 'overlap', OVERLAPS),
+          values.mode === 'all' && values.overlap !== 'queue' && 'This setting drops missed runs. Select “queue” to run all of them.'),
+        field('missed', 'Catch-up', choose('missed', 'mode', MISSED)),
+        values.mode !== 'none' && [field('limit', 'Catch-up limit', text('limit', 'limit', { inputmode: 'numeric' })), field('window', 'Catch-up window', text('window', 'window'), 'Older missed runs are skipped. Example: 24h')],
+        field('jitter', 'Jitter', text('jitter', 'jitter'), 'Maximum start delay, to spread the load. Example: 5m'),
+        h('p', {}, h('label', { class: 'check' }, h('input', { type: 'checkbox', checked: values.isOnce, on: { change: ({ target }) => set('isOnce', target.checked) } }), 'Run once, then pause'))),
       h('div', { class: 'beside' }, saved.problem(),
         saved.buttons(),
-        h('section', { class: 'sheet', 'aria-label': 'Next times' }, h('h2', {}, 'Next times'),
-          preview && !wrong ? [preview.warnings.map((one) => h('p', { class: 'is-waiting' }, `! ${plain(one.message)}`)), nextTimes(preview.next, values.timezone)] : h('p', { class: 'quiet' }, 'None yet')))),
+        h('section', { class: 'sheet', 'aria-label': 'Upcoming runs' }, h('h2', {}, 'Upcoming runs'),
+          preview && !wrong ? [preview.warnings.map((one) => h('p', { class: 'is-waiting' }, `! ${plain(one.message)}`)), nextTimes(preview.next, values.timezone)] : h('p', { class: 'quiet' }, 'Enter a valid cron expression and time zone.')))),
   }
 }

@@ -7,9 +7,9 @@ import { ago, textIn, zoneName } from '../time.js'
 export function nextTimes(times, zone) {
   const own = zoneName()
   const isSame = zone === own
-  return [times.length > 0 && h('p', {}, `The next is ${ago(times[0])}.`), table(
-    isSame ? [`${zone}, also yours`] : [zone, `${own}, yours`],
+  return [times.length > 0 && h('p', {}, `The next run is ${ago(times[0])}.`), table(
+    isSame ? [`${zone} (your time zone)`] : [zone, `${own} (your time zone)`],
     times.map((at) => h('tr', { key: at },
       h('td', { 'data-name': isSame ? null : zone }, h('time', { datetime: at }, textIn(at, zone))),
-      !isSame && h('td', { 'data-name': 'yours' }, textIn(at, own)))), { class: 'times' })]
+      !isSame && h('td', { 'data-name': 'your time zone' }, textIn(at, own)))), { class: 'times' })]
 }

@@ -44,11 +44,11 @@ export function choice(frame) {
       h('h3', {}, titleOf(one)), h('p', {}, withCode(one.about)),
       h('p', { class: 'actions' },
         h('button', { class: [isNew && one.name === 'demo' && 'main'], disabled: busy !== '', 'aria-label': `Start ${titleOf(one)}`, on: { click: () => begin(one) } }, busy === one.name ? 'Starting …' : 'Start'),
-        link(address('start', { example: one.name }), 'Look and change', { class: 'button', 'aria-label': `Look at ${titleOf(one)} and change it` }))))))
+        link(address('start', { example: one.name }), 'View and edit', { class: 'button', 'aria-label': `View and edit ${titleOf(one)}` }))))))
 
   const actionList = ({ actions: all }) => {
     const actions = all.filter(mayStart)
-    if (!actions.length) return h('p', { key: 'actions' }, 'This project has no action yet. Ask one of its editors to register one.')
+    if (!actions.length) return h('p', { key: 'actions' }, 'This project has no actions yet. Ask a project editor to register an action.')
     const found = find.among(actions)
     return h('section', { key: 'actions', 'aria-label': 'Actions' }, h('h2', {}, 'Actions'),
       find.view(), h('p', { role: 'status', class: 'quiet' }, found.length < actions.length && `${found.length} of ${actions.length}`),
@@ -62,11 +62,11 @@ export function choice(frame) {
     close: known.close,
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Start a run')),
-      may('editor') && h('section', { class: 'sheet own', 'aria-label': 'Your own' },
-        h('p', {}, link(address('start', { new: 1 }), 'Write a definition', { class: 'button' }), ' ',
+      may('editor') && h('section', { class: 'sheet own', 'aria-label': 'Your own pipeline' },
+        h('p', {}, link(address('start', { new: 1 }), 'Write a pipeline', { class: 'button' }), ' ',
           h('label', { class: 'button file' }, 'Open a file', h('input', { type: 'file', accept: '.yaml,.yml,.json,text/*', on: { change: openFile } }))),
-        h('p', { class: 'hint' }, 'or paste or drop one anywhere on this page')),
-      !known.isKnown ? h('p', { class: 'quiet' }, 'One moment …')
+        h('p', { class: 'hint' }, 'or paste or drop a pipeline file anywhere on this page')),
+      !known.isKnown ? h('p', { class: 'quiet' }, 'Loading …')
         : known.value.isNew ? [exampleList(known.value), actionList(known.value)] : [actionList(known.value), exampleList(known.value)],
     ],
   }

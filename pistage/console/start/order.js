@@ -26,9 +26,9 @@ export function planOf(frame) {
       if (last) graph.show(last.tasks.map((task) => ({ ...task, state: task.skip_reason ? 'skipped' : 'pending' })), chosen)
       return h('section', { class: ['sheet', 'plan'], 'aria-label': 'Plan' }, h('h2', {}, 'Plan'), plan ? settingsOf(plan) : why,
         last && h('div', { key: 'last', class: [!plan && 'is-old'] },
-          !plan && h('p', { class: 'quiet' }, 'The last plan without errors:'),
+          !plan && h('p', { class: 'quiet' }, 'Last valid plan:'),
           last.tasks.length > 1 && h('div', { key: 'graph', class: 'graph', mount: graph.mount }),
-          h('details', { key: 'order', open: last.tasks.length <= OPEN }, h('summary', {}, 'Tasks in their order'), order(last, chosen))))
+          h('details', { key: 'order', open: last.tasks.length <= OPEN }, h('summary', {}, 'Execution order'), order(last, chosen))))
     },
   }
 }
@@ -36,7 +36,7 @@ export function planOf(frame) {
 function settingsOf(plan) {
   const said = [`${plan.tasks.length} ${plan.tasks.length === 1 ? 'task' : 'tasks'}`, inText`queue ${plan.queue}`]
   if (plan.priority) said.push(`priority ${plan.priority}`)
-  if (plan.concurrency) said.push(`at most ${plan.concurrency.limit} of its group at one time`)
+  if (plan.concurrency) said.push(`concurrency limit ${plan.concurrency.limit}`)
   return h('p', { class: 'quiet' }, said.join(' · '))
 }
 
@@ -49,7 +49,7 @@ function order({ tasks }, chosen) {
   })
   return [
     h('ol', { class: 'order' }, levels.filter((level) => level.length).map((level) => h('li', {},
-      level.length > 1 && h('span', { class: 'quiet' }, 'at the same time'),
+      level.length > 1 && h('span', { class: 'quiet' }, 'in parallel'),
       h('ul', {}, level.map((task) => taskView(task, task.name === chosen)))))),
     tasks.length > SHOWN && h('p', { class: 'quiet' }, `and ${tasks.length - SHOWN} more`),
   ]

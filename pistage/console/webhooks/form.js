@@ -18,10 +18,10 @@ import { FRESH, bodyOf, textsOf } from './settings.js'
  * @typedef {{name: string, secret: string?, warnings: unknown[]}} Saved `secret` is one that was made here.
  */
 
-const RUNS = [['action', 'a registered action'], ['definition', 'a definition of its own']]
+const RUNS = [['action', 'a registered action'], ['definition', 'an inline pipeline']]
 const TRUST = [
-  ['', 'choose …'], ['forks', 'those of forks, and all that are neither a push nor a pull request'], ['all', 'all'],
-  ['some', 'those that meet a condition'], ['none', 'none: strangers cannot cause a delivery'],
+  ['', 'Select …'], ['forks', 'runs from forks, and events other than pushes and pull requests'], ['all', 'all'],
+  ['some', 'runs that match a condition'], ['none', 'none: external contributors cannot trigger this webhook'],
 ]
 
 export const pathOf = (/** @type {string} */ name) => `/webhooks/${encodeURIComponent(name)}`
@@ -46,7 +46,7 @@ export function webhookForm(frame, before, onSaved) {
     const made = (before && !before.webhook.stopped) || secret ? null : randomKey() + randomKey() // here, so that it is not lost with an answer
     const { warnings } = await send('PUT', pathOf(name), { ...body, secret: made ?? (secret || null) })
     onSaved({ name, secret: made, warnings })
-    frame.say(inText`${name} is set`)
+    frame.say(inText`Saved ${name}`)
     return address(['triggers', name])
   }
   const saved = saving(frame, key, { does: 'Save', send: save, back: address(before ? ['triggers', texts.name] : 'triggers') })
@@ -70,7 +70,7 @@ export function webhookForm(frame, before, onSaved) {
 /** The request would replace that one, and its secret. @param {string} name */
 async function refuseIfTaken(name) {
   const known = await get(pathOf(name)).catch((error) => { if (error.code !== 'not_found') throw error })
-  if (known) throw new Problem({ code: 'conflict', detail: `there is already a webhook ${name}`, hint: 'choose another name, or change that one' })
+  if (known) throw new Problem({ code: 'conflict', detail: `webhook ${name} already exists`, hint: 'choose another name, or edit the existing webhook' })
 }
 
 /** @typedef {{target: HTMLInputElement}} Typed */
@@ -95,24 +95,24 @@ function fields(texts, set, { actions, isNew, findings }, ofSecret) {
   const part = (title, ...content) => h('section', { class: 'sheet', 'aria-label': title }, h('h2', {}, title), h('div', {}, content))
   const names = [...new Set([...actions.map(({ name }) => name), texts.action].filter(Boolean))]
   return [
-    part('What it runs',
-      isNew && field('input', 'name', 'Name', 'It becomes part of the address that takes the deliveries.', { required: true }),
-      field('select', 'runs', 'It runs', '', {}, RUNS),
-      texts.runs === 'action' ? field('select', 'action', 'Action', '', { required: true }, [['', 'choose …'], ...names.map((name) => [name, name])])
+    part('Target',
+      isNew && field('input', 'name', 'Name', 'The name becomes part of the webhook’s URL.', { required: true }),
+      field('select', 'runs', 'Type', '', {}, RUNS),
+      texts.runs === 'action' ? field('select', 'action', 'Action', '', { required: true }, [['', 'Select …'], ...names.map((name) => [name, name])])
         : h('div', { class: 'field', key: 'definition' },
-          editor({ id: 'webhook-definition', name: 'definition', label: 'Definition', text: texts.definition, findings, change: (/** @type {string} */ text) => set('definition', text) }),
+          editor({ id: 'webhook-definition', name: 'definition', label: 'Pipeline file', text: texts.definition, findings, change: (/** @type {string} */ text) => set('definition', text) }),
           editorHint('webhook-definition'), findingList(findings, 'webhook-definition')),
-      lines('inputs', 'Inputs from the payload', 'One a line: the name of an input, and its path in the payload.', 'tag = release.tag_name'),
-      lines('with', 'Fixed inputs', 'The same for each run, in YAML.', 'stage: production')),
-    part('Which deliveries make a run',
-      field('input', 'events', 'Events', 'As GitHub names them. None means all.', { placeholder: 'such as push, pull_request' }),
-      lines('when', 'Only when', 'One condition a line. Of several values for one path, each will do.', 'ref = refs/heads/main'),
-      lines('changes', 'Only if a push changes', 'One pattern of files a line.', 'docs/**/*.md'),
-      field('input', 'window_s', 'Recognise repeats for', 'A delivery that comes again in this time makes no second run. 1m to 7d.', { required: true })),
-    part('Trust',
-      field('select', 'trust', 'Which runs are untrusted', 'They get only the secrets that are for untrusted runs.', { required: true }, TRUST),
-      texts.trust === 'some' && lines('untrusted', 'Untrusted when', 'One condition a line. A run whose payload lacks the path is untrusted, too.', 'sender.type = Bot'),
-      field('input', 'secret', 'Secret', isNew ? 'Senders sign with it. Without one, a secret is made and shown once.' : 'Senders sign with it. Without one, it stays as it is, unless the webhook has stopped.',
+      lines('inputs', 'Inputs from the payload', 'One per line: the input name and its path in the payload.', 'tag = release.tag_name'),
+      lines('with', 'Fixed inputs', 'Values for every run, in YAML.', 'stage: production')),
+    part('Filters',
+      field('input', 'events', 'Events', 'GitHub event names. Leave empty to accept all events.', { placeholder: 'such as push, pull_request' }),
+      lines('when', 'Conditions', 'One per line. If a path is listed more than once, any of its values matches.', 'ref = refs/heads/main'),
+      lines('changes', 'Changed paths', 'One glob pattern per line. A push must change a matching file.', 'docs/**/*.md'),
+      field('input', 'window_s', 'Deduplication window', 'A delivery that is repeated within this time does not start a second run. From 1m to 7d.', { required: true })),
+    part('Security',
+      field('select', 'trust', 'Untrusted runs', 'These runs get only secrets that allow untrusted runs.', { required: true }, TRUST),
+      texts.trust === 'some' && lines('untrusted', 'Untrusted when', 'One condition per line. A run is also untrusted if the path is missing from its payload.', 'sender.type = Bot'),
+      field('input', 'secret', 'Secret', isNew ? 'The sender signs requests with this secret. Leave empty to generate a secret, which is shown once.' : 'The sender signs requests with this secret. Leave empty to keep the current secret (a stopped webhook gets a new one).',
         { type: 'password', autocomplete: 'new-password', minlength: 16, ...ofSecret })),
   ]
 }

@@ -48,8 +48,8 @@ export function oneWebhook(name, isChanged, frame) {
   }
   /** @type {{value: {webhook: Webhook, source: Source}?, isGone: boolean, close: () => void}} */
   const known = watched(frame, load, isChanged ? [] : ['webhook', 'run'])
-  const remove = () => confirm(inText`Remove ${name}`, 'Its address takes no more deliveries. Its runs stay.', 'Remove it', async () => {
-    if (await frame.act(inText`${name} is removed`, 'DELETE', pathOf(name))) go(address('triggers'))
+  const remove = () => confirm(inText`Remove ${name}`, 'The URL stops accepting deliveries. Existing runs are kept.', 'Remove webhook', async () => {
+    if (await frame.act(inText`Removed ${name}`, 'DELETE', pathOf(name))) go(address('triggers'))
   })
   return {
     title: name,
@@ -58,20 +58,20 @@ export function oneWebhook(name, isChanged, frame) {
       form?.close()
     },
     view() {
-      if (known.isGone) return [h('h1', {}, name), h('p', {}, 'There is no such webhook. ', link(address('triggers'), 'All triggers'))]
-      if (!known.value) return h('p', { class: 'quiet' }, 'One moment …')
-      if (isChanged) return [h('div', { class: 'title' }, h('h1', {}, 'Change ', h('bdi', {}, name))), (form ??= webhookForm(frame, known.value, handOn)).view()]
+      if (known.isGone) return [h('h1', {}, name), h('p', {}, 'Webhook not found. ', link(address('triggers'), 'All triggers'))]
+      if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
+      if (isChanged) return [h('div', { class: 'title' }, h('h1', {}, 'Edit ', h('bdi', {}, name))), (form ??= webhookForm(frame, known.value, handOn)).view()]
       const { webhook, source } = known.value
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Webhook ', h('bdi', {}, name)), may('editor') && h('div', { class: 'actions' },
-          link(address(['triggers', name], { edit: 1 }), 'Change', { class: 'button' }), h('button', { on: { click: remove } }, 'Remove'))),
+          link(address(['triggers', name], { edit: 1 }), 'Edit', { class: 'button' }), h('button', { on: { click: remove } }, 'Remove'))),
         saved && findingList(saved.warnings, null),
         h('div', { class: 'columns' },
           h('div', {},
-            saved?.secret && h('section', { key: 'secret', class: 'sheet', 'aria-label': 'Its secret' }, h('h2', {}, 'Its secret'),
-              h('p', {}, 'Give it to the sender, with the address below. It is not shown again.'), once(saved.secret, frame)),
+            saved?.secret && h('section', { key: 'secret', class: 'sheet', 'aria-label': 'Webhook secret' }, h('h2', {}, 'Webhook secret'),
+              h('p', {}, 'Configure the sender with this secret and the URL below. The secret is shown only once.'), once(saved.secret, frame)),
             h('section', { key: 'settings', class: 'sheet', 'aria-label': 'Settings' }, h('h2', {}, 'Settings'), settingsOf(webhook, source)),
-            source.definition && h('section', { key: 'text' }, editor({ id: 'webhook-text', label: 'Its definition', text: source.definition }))),
+            source.definition && h('section', { key: 'text' }, editor({ id: 'webhook-text', label: 'Pipeline file', text: source.definition }))),
           h('section', { 'aria-label': 'Deliveries' }, deliveriesOf(webhook))),
       ]
     },
@@ -82,27 +82,27 @@ export function oneWebhook(name, isChanged, frame) {
 export const labels = (texts) => texts.length > 0 && texts.map((text) => h('span', { class: 'label' }, text))
 
 /** @param {Webhook} webhook */
-export const whatRuns = ({ action, definition }) => (action ? link(address(['actions', action]), h('bdi', {}, action)) : h('bdi', {}, definition ?? 'a definition of its own'))
+export const whatRuns = ({ action, definition }) => (action ? link(address(['actions', action]), h('bdi', {}, action)) : h('bdi', {}, definition ?? 'inline pipeline'))
 
 /** @param {Webhook} webhook @param {Source} source */
 const settingsOf = (webhook, source) => facts([
-  ['Address', h('code', {}, location.origin + base + webhook.path)],
-  ['Runs', whatRuns(webhook)],
-  ['From the payload', labels(Object.entries(webhook.inputs).map((pair) => pair.join(' = ')))],
+  ['URL', h('code', {}, location.origin + base + webhook.path)],
+  ['Pipeline', whatRuns(webhook)],
+  ['Payload inputs', labels(Object.entries(webhook.inputs).map((pair) => pair.join(' = ')))],
   ['Fixed inputs', labels(source.with.split('\n').filter(Boolean))],
   ['Events', labels(webhook.events) || 'all'],
-  ['Only when', labels(conditionLines(webhook.when))],
-  ['Only if changed', labels(webhook.changes)],
-  ['Repeats', `are recognised for ${duration(webhook.window_s * 1000)}`],
-  ['Untrusted', typeof webhook.untrusted === 'boolean' ? `${webhook.untrusted ? 'all' : 'none'} of its runs` : labels(conditionLines(webhook.untrusted))],
-  ['Set', [time(webhook.changed_at), ' by ', h('bdi', {}, personOf(webhook.owner)), stopped(webhook)]],
+  ['Conditions', labels(conditionLines(webhook.when))],
+  ['Changed paths', labels(webhook.changes)],
+  ['Deduplication window', duration(webhook.window_s * 1000)],
+  ['Untrusted runs', typeof webhook.untrusted === 'boolean' ? (webhook.untrusted ? 'all' : 'none') : labels(conditionLines(webhook.untrusted))],
+  ['Updated', [time(webhook.changed_at), ' by ', h('bdi', {}, personOf(webhook.owner)), stopped(webhook)]],
 ])
 
 /** @param {Webhook} webhook */
 function deliveriesOf({ deliveries }) {
   if (!deliveries.length) {
-    return empty('No recent delivery made a run', h('p', {}, 'Give the address and the secret to the sender. If a delivery makes no run, the answer to it says why.'))
+    return empty('No recent deliveries started a run', h('p', {}, 'Configure the sender with the URL and the secret. If a delivery starts no run, the HTTP response gives the reason.'))
   }
-  return table(['Delivery', 'Run', 'State'], deliveries.map(({ at, run }) => h('tr', { key: run.id },
+  return table(['Received', 'Run', 'State'], deliveries.map(({ at, run }) => h('tr', { key: run.id },
     h('td', {}, time(at)), h('td', {}, link(address(['runs', run.id]), nameOf(run))), h('td', {}, stateMark(run.state)))))
 }

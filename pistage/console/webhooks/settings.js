@@ -44,7 +44,7 @@ const READERS = {
   when: conditionsIn,
   changes: linesIn,
   untrusted(text) {
-    if (!text.trim()) throw new Problem({ code: 'invalid', detail: 'no condition says which runs are untrusted', hint: 'write one, or choose “none”' })
+    if (!text.trim()) throw new Problem({ code: 'invalid', detail: 'the condition for untrusted runs is missing', hint: 'enter a condition, or select “none”' })
     return conditionsIn(text)
   },
   window_s: secondsIn,
@@ -99,7 +99,7 @@ function linesIn(text) {
 function pairsIn(text) {
   return linesIn(text).map((line) => {
     const at = line.indexOf('=')
-    if (at < 1 || line[at + 1] === '=') throw new Problem({ code: 'invalid', detail: `expected a name, one = and a value, not ${line}` })
+    if (at < 1 || line[at + 1] === '=') throw new Problem({ code: 'invalid', detail: `expected NAME = VALUE, not ${line}` })
     return [line.slice(0, at).trim(), line.slice(at + 1).trim()]
   })
 }

@@ -31,10 +31,10 @@ async def test_a_task_is_approved_with_inputs_and_another_rejected(cluster: Serv
     await dialog.get_by_label("share").fill("101")
     await dialog.get_by_label("Comment").fill("looks <i>good</i>")
     assert await barriers_of(page) == []
-    await dialog.get_by_role("button", name="Approve it").click()
+    await dialog.get_by_role("button", name="Approve task").click()
     await expect(page.get_by_role("alert")).to_contain_text("an integer of at most 100")
     await dialog.get_by_label("share").fill("25")
-    await dialog.get_by_role("button", name="Approve it").click()
+    await dialog.get_by_role("button", name="Approve task").click()
     await expect(page.locator("section.task .log")).to_contain_text("shipped to 25")
     await expect(page.locator("section.task")).to_contain_text("looks <i>good</i>")
     await expect(cards).to_have_count(0)
@@ -43,7 +43,7 @@ async def test_a_task_is_approved_with_inputs_and_another_rejected(cluster: Serv
     await expect(cards).to_have_count(2)
     assert await barriers_of(page) == []
     await cards.filter(has_text="#2").get_by_role("button", name="Reject").click()
-    await dialog.get_by_role("button", name="Reject it").click()
+    await dialog.get_by_role("button", name="Reject task").click()
     await expect(cards).to_have_count(1)
     assert (await cluster.client.fetch_run("Deploy#2"))["tasks"][1]["state"] == "cancelled"
 

@@ -17,15 +17,15 @@ async def test_rows_are_shown_as_text_chosen_and_continued(cluster: Served, page
     await expect(page.get_by_role("row").nth(1)).to_contain_text("cluster token")
     assert await barriers_of(page) == []
     await page.get_by_label("Action").fill("actions.set")
-    await page.get_by_label("When").select_option("7")
-    await page.get_by_role("button", name="Show", exact=True).click()
+    await page.get_by_label("Time range").select_option("7")
+    await page.get_by_role("button", name="Filter", exact=True).click()
     await page.wait_for_url("**/audit?action=actions.set&days=7")
     await page.reload()
-    await page.get_by_role("button", name="Show older rows").click()
+    await page.get_by_role("button", name="Show older events").click()
     await expect(page.get_by_role("row").filter(has_text="<b>")).to_have_count(101)
     await page.get_by_label("User").fill("nobody")
-    await page.get_by_role("button", name="Show", exact=True).click()
-    await expect(page.get_by_text("Nothing of that kind is recorded")).to_be_visible()
+    await page.get_by_role("button", name="Filter", exact=True).click()
+    await expect(page.get_by_text("No matching events")).to_be_visible()
 
 
 async def test_a_long_target_breaks_no_address_or_action(cluster: Served, page: Page) -> None:
@@ -39,5 +39,5 @@ async def test_a_long_target_breaks_no_address_or_action(cluster: Served, page: 
         return text.getClientRects().length
     }"""
     row = page.get_by_role("row").filter(has_text=name)
-    for column in ("from", "project", "action"):
+    for column in ("address", "project", "action"):
         assert await row.locator(f"[data-name={column}]").evaluate(lines) == 1, column

@@ -63,7 +63,7 @@ async def test_logins_pages_and_reports_stay_below_the_path(cluster: Served, bro
 
         await context.clear_cookies()
         await page.goto(f"{url}/search?grep=a")
-        await page.get_by_label("The token of the cluster").fill(cluster.token)
+        await page.get_by_label("Cluster token").fill(cluster.token)
         await page.keyboard.press("Enter")
         await expect(page).to_have_url(f"{url}/search?grep=a")
     assert set(strays) <= {b"/favicon.ico"}

@@ -42,7 +42,7 @@ async def test_a_page_that_got_no_answers_fills_and_follows_once_the_master_is_b
     await cluster.ended("name: Before\nrun: echo\n")
     await page.route("**/api/v1/**", lambda route: route.abort("connectionreset"))
     await page.goto("/runs")
-    await expect(page.get_by_role("alert")).to_contain_text("the master does not answer")
+    await expect(page.get_by_role("alert")).to_contain_text("the master is not responding")
     await page.unroute("**/api/v1/**")
     await expect(page.get_by_role("row").filter(has_text="Before#1")).to_be_visible()
     await expect(page.get_by_role("alert")).to_be_empty()
@@ -69,5 +69,5 @@ async def test_what_a_run_left_is_shown_once_the_master_answers(cluster: Served,
 async def test_a_search_without_an_answer_does_not_say_that_there_is_nothing(page: Page) -> None:
     await page.route("**/api/v1/logs*", lambda route: route.abort("connectionreset"))
     await page.goto("/search?grep=needle")
-    await expect(page.get_by_text("before the search stopped: there may be more")).to_be_visible()
-    await expect(page.get_by_role("alert")).to_contain_text("the master does not answer")
+    await expect(page.get_by_text("The search stopped early, so there may be more matches.")).to_be_visible()
+    await expect(page.get_by_role("alert")).to_contain_text("the master is not responding")

@@ -1,4 +1,4 @@
-"""Agents, masters, queues, triggers, and the search in all output."""
+"""Agents, masters, queues, triggers, and the search in all logs."""
 
 import asyncio
 import re
@@ -26,7 +26,7 @@ async def test_an_agent_shows_its_tasks_is_drained_and_takes_work_again(cluster:
     await cluster.run("name: Old\nrun: sleep 600\n")
     await expect(card.get_by_role("link", name="Old#1 main")).to_be_visible()
     await card.get_by_role("button", name="Drain").click()
-    await expect(card).to_contain_text("takes nothing new")
+    await expect(card).to_contain_text("draining")
     assert (await cluster.client.fetch_agents())["items"][0]["is_draining"]
     (busy,) = (await (await page.request.get("/api/v1/agents?tasks=1")).json())["items"]
     assert [(task["project"], task["run"]["name"], task["name"]) for task in busy["tasks"]] == [
@@ -34,7 +34,7 @@ async def test_an_agent_shows_its_tasks_is_drained_and_takes_work_again(cluster:
     ]
     await cluster.client.cancel_run("Old#1")
     await expect(card.get_by_role("listitem")).to_have_count(0)
-    await card.get_by_role("button", name="Give it work again").click()
+    await card.get_by_role("button", name="Resume").click()
     await expect(card).to_contain_text("ready")
 
 
@@ -78,9 +78,9 @@ async def test_the_masters_are_shown_with_who_leads_and_their_versions(cluster: 
 
 async def test_a_queue_gets_a_limit_and_loses_it(cluster: Served, page: Page) -> None:
     await page.goto("/queues")
-    await page.get_by_role("button", name="Set up a queue").click()
+    await page.get_by_role("button", name="Add a queue").click()
     await page.get_by_label("Name").fill("<i>nights</i>")
-    await page.get_by_label("Runs at one time, at most").fill("3")
+    await page.get_by_label("Concurrency limit (runs)").fill("3")
     await page.get_by_role("button", name="Save").click()
     await expect(page.get_by_role("alert")).to_contain_text("'<i>nights</i>' cannot be the name of a queue")
     await page.get_by_label("Name").fill("nights")
@@ -97,8 +97,8 @@ async def test_an_untrusted_run_stays_so_when_it_is_started_again_with_changes(c
     await cluster.client.put_action("Fork", "name: Fork\nrun: 'true'\n")
     run = await cluster.client.submit_run({"action": "Fork", "untrusted": True})
     await page.goto(f"/start?run={run['id']}")
-    await page.get_by_role("button", name="Change it for this run").click()
-    await expect(page.get_by_role("textbox", name="Definition")).to_be_visible()
+    await page.get_by_role("button", name="Edit for this run").click()
+    await expect(page.get_by_role("textbox", name="Pipeline file")).to_be_visible()
     await page.get_by_role("button", name="Start", exact=True).click()
     await expect(page.get_by_role("heading", name="Fork#2")).to_be_visible()
     assert (await cluster.client.fetch_run("Fork#2"))["is_untrusted"]
@@ -110,8 +110,8 @@ async def test_a_search_finds_lines_of_all_runs_and_leads_to_them(cluster: Serve
     await page.goto("/search")
     await page.get_by_label("Text").fill("number 3 <b>")
     await page.get_by_role("button", name="Search").click()
-    await expect(page.get_by_role("status").filter(has_text="1 line in 2 runs: that is all")).to_be_visible()
-    await expect(page).to_have_title(re.compile("number 3 <b>.* in all output"))
+    await expect(page.get_by_role("status").filter(has_text="1 line in 2 runs. Search complete.")).to_be_visible()
+    await expect(page).to_have_title(re.compile("number 3 <b>.* in all logs"))
     hit = page.get_by_role("link", name=re.compile("number 3 <b>"))
     address = await hit.get_attribute("href")
     assert address is not None
@@ -142,7 +142,7 @@ async def test_an_agent_joins_by_a_line_that_is_shown_once_and_is_revoked(
         await expect(card).to_contain_text("ready")
         await expect(page.get_by_role("button", name="Revoke")).to_have_count(1)  # the other has the cluster's token
         await card.get_by_role("button", name="Revoke").click()
-        await dialog.get_by_role("button", name="Revoke it").click()
+        await dialog.get_by_role("button", name="Revoke agent").click()
         await expect(card).not_to_contain_text("ready")
         await expect(card.get_by_role("button", name="Revoke")).to_have_count(0)
         agent.request_stop()
@@ -150,13 +150,13 @@ async def test_an_agent_joins_by_a_line_that_is_shown_once_and_is_revoked(
 
 async def test_a_line_grants_what_was_typed_and_is_listed_until_it_is_ended(cluster: Served, page: Page) -> None:
     await page.goto("/agents")
-    await page.get_by_role("button", name="Add one with labels").click()
+    await page.get_by_role("button", name="Add with labels").click()
     await page.get_by_label("Name", exact=True).fill("<b>deploy")
-    await page.get_by_label("Labels, one a line").fill("zone = prod\n\nssd")
-    await page.get_by_role("button", name="Make the line").click()
+    await page.get_by_label("Labels (one per line)").fill("zone = prod\n\nssd")
+    await page.get_by_role("button", name="Create join token").click()
     await expect(page.get_by_text("--join")).to_be_visible()
     await page.keyboard.press("Escape")
     row = page.get_by_role("row").filter(has_text="1 of 1")
-    await expect(row).to_contain_text(re.compile("<b>deploy.*ssd.*true.*zone.*prod.*end of the session"))
-    await row.get_by_role("button", name="End").click()
+    await expect(row).to_contain_text(re.compile("<b>deploy.*ssd.*true.*zone.*prod.*creator logs out"))
+    await row.get_by_role("button", name="Revoke join token").click()
     await expect(row).to_have_count(0)

@@ -76,7 +76,7 @@ async def test_a_mistyped_address_leads_on(browser: Browser, cluster: Served) ->
     async with a_page(browser, cluster) as page:
         for path in ("/rnus", "/100%", "/agent/v1/", "/a%zz/b#c%"):
             await page.goto(path)
-            await expect(page.get_by_role("heading", name="There is no such page")).to_be_visible()
+            await expect(page.get_by_role("heading", name="Page not found")).to_be_visible()
             await page.get_by_role("link", name="All runs").click()
             await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
 

@@ -117,7 +117,7 @@ async def test_a_fold_counts_its_tasks_and_opens_with_the_failed_ones_first(page
         "lost",
         "running",
     ]
-    await expect(page.get_by_role("list", name="Tasks of the graph")).to_contain_text(
+    await expect(page.get_by_role("list", name="Tasks in the graph")).to_contain_text(
         "load: 487/500, 3 failed, 10 running; after fetch"
     )
 
@@ -189,12 +189,12 @@ async def test_the_graph_grows_and_shrinks_and_a_click_from_afar_comes_near(page
     await show_run(page, made_run(tangled(200, 10, seed=3)), "graph")
     cells = page.locator(".cell")
     await expect(cells.nth(20)).to_be_attached()
-    await page.get_by_role("button", name="All", exact=True).click()
+    await page.get_by_role("button", name="Fit", exact=True).click()
     await expect(cells).to_have_count(1)  # the rest are patches of colour
     await page.locator(".graph-sheet").click()
     await expect(cells.nth(5)).to_be_attached()
     before = await _width(cells.first)
-    await page.get_by_role("button", name="Larger").click()
+    await page.get_by_role("button", name="Zoom in").click()
     assert await _width(cells.first) > before
 
 

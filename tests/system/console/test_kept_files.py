@@ -41,17 +41,17 @@ async def test_a_run_shows_its_artifacts_and_what_its_tests_said(cluster: Served
     await page.goto(f"/runs/{run['id']}")
     await page.get_by_role("link", name="1 test failed").click()
     tests = page.locator(".about")
-    for text in ("1 failed", "2 passed", "1 skipped", "in 2.6s", "50 % of the lines covered"):
+    for text in ("1 failed", "2 passed", "1 skipped", "in 2.6s", "50% line coverage"):
         await expect(tests).to_contain_text(text)
     await expect(tests.get_by_text("divides <b>").first).to_be_visible()
     await expect(tests.get_by_text("at line 7")).to_be_visible()
     await expect(tests.get_by_text("expected <i>2</i>")).to_be_visible()
-    await tests.get_by_text("1 failed first and passed on a repeat").click()
+    await tests.get_by_text("1 flaky (failed, then passed on retry)").click()
     await expect(tests.get_by_text("fetches").first).to_be_visible()
 
     await page.get_by_role("link", name="Artifacts 2").click()
     site = page.get_by_role("row").filter(has_text="site")
-    await expect(site).to_contain_text("for ever")
+    await expect(site).to_contain_text("never")
     async with page.expect_popup() as opened:
         await site.get_by_role("link", name="Open").click()
     await expect((await opened.value).get_by_role("heading", name="All is well")).to_be_visible()
@@ -61,7 +61,7 @@ async def test_a_run_shows_its_artifacts_and_what_its_tests_said(cluster: Served
         await data.get_by_role("link", name="Download").click()
     assert re.search(r"data\.tar$", (await begun.value).suggested_filename)
     await data.get_by_role("button", name="Remove").click()
-    await page.get_by_role("dialog").get_by_role("button", name="Remove it").click()
+    await page.get_by_role("dialog").get_by_role("button", name="Remove artifact").click()
     await expect(data).to_have_count(0)
     await expect(site).to_be_visible()
 

@@ -208,7 +208,7 @@ async def test_streams_are_shown_apart_and_times_in_the_chosen_zone(cluster: Ser
     await page.get_by_role("button", name="stderr").click()
     await expect(page.locator(".row .text")).to_have_text(["err"])
     await page.evaluate("localStorage.setItem('pistage.zone', 'utc')")
-    await page.get_by_role("button", name="Times").click()
+    await page.get_by_role("button", name="Timestamps").click()
     await page.reload()
     lines = await page.request.get(f"/api/v1/runs/{run['id']}/logs?by=line&stream=stderr", headers={"Accept": "json"})
     at = json.loads(await lines.text())["at"]
@@ -348,7 +348,7 @@ async def test_output_that_cannot_be_read_says_so_until_it_can(cluster: Served, 
     run = await cluster.ended("name: Archived\nrun: echo one\n")
     await page.route("**/logs?by=line&offset=0*", lambda route: route.abort())
     await page.goto(f"/runs/{run['id']}/log")
-    note = page.get_by_text("These lines cannot be read now")
+    note = page.get_by_text("Cannot load these lines")
     await expect(note).to_be_visible()
     await page.unroute("**/logs?by=line&offset=0*")
     await expect(line(page, 1).locator(".text")).to_have_text("one")

@@ -39,7 +39,7 @@ async def test_a_person_shows_the_token_once_and_gets_the_page_that_was_asked_fo
     page = await context.new_page()
     await page.goto("/search?grep=a%26b%23c")
     for token in ("wrong", cluster.token):
-        await page.get_by_label("The token of the cluster").fill(token)
+        await page.get_by_label("Cluster token").fill(token)
         await page.keyboard.press("Enter")
         if token == "wrong":
             await expect(page.get_by_text("this is not the token of the cluster")).to_be_visible()
@@ -49,7 +49,7 @@ async def test_a_person_shows_the_token_once_and_gets_the_page_that_was_asked_fo
     assert await page.evaluate(ask, "/runs") == 201
     await page.get_by_label("Menu", exact=True).click()
     await page.get_by_role("button", name="Log out").click()
-    await expect(page.get_by_label("The token of the cluster")).to_be_visible()
+    await expect(page.get_by_label("Cluster token")).to_be_visible()
     assert await page.evaluate(ask, "/runs") == 401
     await context.close()
 
@@ -65,7 +65,7 @@ async def test_a_page_that_is_left_open_asks_for_the_token_once_its_login_is_ove
     headers = {"Cookie": f"{cookie['name']}={cookie['value']}", "Origin": cluster.url}
     async with aiohttp.request("DELETE", f"{cluster.url}/api/v1/session", headers=headers) as response:
         assert response.status == 204
-    await expect(page.get_by_label("The token of the cluster")).to_be_visible()
+    await expect(page.get_by_label("Cluster token")).to_be_visible()
 
 
 async def test_all_tabs_are_logged_out_and_in_together(cluster: Served, browser: Browser) -> None:
@@ -77,7 +77,7 @@ async def test_all_tabs_are_logged_out_and_in_together(cluster: Served, browser:
         await page.get_by_label("Menu", exact=True).click()
         await page.get_by_role("button", name="Log out").click()
         await expect(other).to_have_url(f"{cluster.url}/login#/agents")
-        await page.get_by_label("The token of the cluster").fill(cluster.token)
+        await page.get_by_label("Cluster token").fill(cluster.token)
         await page.keyboard.press("Enter")
         await expect(page.get_by_role("heading", name="Pipelines")).to_be_visible()
         await other.reload()
@@ -90,7 +90,7 @@ async def test_the_console_works_by_a_name_without_tls(cluster: Served, browser:
     context.set_default_timeout(PATIENCE_MS)
     page = await context.new_page()
     await page.goto("/runs")
-    await page.get_by_label("The token of the cluster").fill(cluster.token)
+    await page.get_by_label("Cluster token").fill(cluster.token)
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
     assert not await page.evaluate("isSecureContext")

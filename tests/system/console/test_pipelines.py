@@ -12,13 +12,13 @@ BUILD = "name: shop/Build\nretry: 0\nuses: {compile: [{name: make, run: 'exit CO
 
 async def test_the_home_page_follows_its_pipelines_and_leads_to_their_tasks(cluster: Served, page: Page) -> None:
     await page.goto("/")
-    await expect(page.get_by_role("heading", name="Nothing has run yet")).to_be_visible()
+    await expect(page.get_by_role("heading", name="No runs yet")).to_be_visible()
     await cluster.ended(BUILD.replace("CODE", "0"))
     await cluster.ended("name: Other\nrun: echo\n")
     failed = await cluster.ended(BUILD.replace("CODE", "3"))
     row = page.get_by_role("row").filter(has_text="shop/Build")
     await expect(row).to_contain_text("50%")
-    await expect(row.get_by_role("img")).to_have_accessible_name("The last 2: 1 failed, 1 succeeded")
+    await expect(row.get_by_role("img")).to_have_accessible_name("Last 2: 1 failed, 1 succeeded")
     await expect(row.get_by_role("link", name="failed")).to_have_attribute("href", f"/runs/{failed['id']}")
 
     await page.get_by_role("searchbox").fill("build")
@@ -27,5 +27,5 @@ async def test_the_home_page_follows_its_pipelines_and_leads_to_their_tasks(clus
     await page.reload()
     await expect(page.get_by_role("row").filter(has_text="compile").first).to_contain_text("50%")
     await expect(page.get_by_role("row").filter(has_text="make")).to_be_visible()
-    await page.get_by_role("link", name="Its runs").click()
+    await page.get_by_role("link", name="View runs").click()
     await expect(page.get_by_role("link", name="shop/Build#2")).to_be_visible()

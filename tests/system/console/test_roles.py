@@ -29,54 +29,54 @@ uses:
 BUTTONS = "main :is(.title, .actions) :is(button, a.button)"
 #: Of each page: who may open it, a text that says that it has come, and its buttons with who is offered them.
 PAGES = {
-    "/pipelines/Failing": ("visitor", "Slowest steps", "Its runs=visitor"),
-    "/": ("visitor", "Last runs", "Start a run=runner"),
+    "/pipelines/Failing": ("visitor", "Slowest steps", "View runs=visitor"),
+    "/": ("visitor", "Recent runs", "Start a run=runner"),
     "/runs": ("visitor", "Failing#1", "Start a run=runner"),
     "/runs/{failed}": (
         "visitor",
         "oops",
-        "Retry what failed=runner, Retry all=runner, Start again with changes=editor, Pin=editor,"
-        " Retry and hold=editor, Retry from here=runner, About=visitor, Full log=visitor",
+        "Retry failed tasks=runner, Retry all=runner, Edit and rerun=editor, Pin=editor,"
+        " Retry and pause on failure=editor, Retry from here=runner, About=visitor, Full log=visitor",
     ),
     "/runs/{failed}?view=artifacts": (
         "visitor",
-        "as long as its output",
-        "Retry what failed=runner, Retry all=runner, Start again with changes=editor, Pin=editor,"
+        "with the logs",
+        "Retry failed tasks=runner, Retry all=runner, Edit and rerun=editor, Pin=editor,"
         " Download=visitor, Remove=editor",
     ),
     "/runs/{failed}?view=details": (
         "visitor",
-        "Output and notices",
-        "Retry what failed=runner, Retry all=runner, Start again with changes=editor, Pin=editor",
+        "Logs and notifications",
+        "Retry failed tasks=runner, Retry all=runner, Edit and rerun=editor, Pin=editor",
     ),
     "/runs/{waiting}": (
         "visitor",
         "Waiting#1",
-        "Cancel=runner, Priority 0=editor, Start again with changes=editor, Pin=editor, Cancel task=runner",
+        "Cancel=runner, Priority 0=editor, Edit and rerun=editor, Pin=editor, Cancel task=runner",
     ),
     "/runs/{failed}/log": ("visitor", "oops", "Steps=visitor"),
-    "/search?grep=oops": ("visitor", "that is all", ""),
+    "/search?grep=oops": ("visitor", "Search complete", ""),
     "/start?action=Build": ("runner", "1 task", "Start=runner"),
     "/start?new=1": ("editor", "Start My pipeline", "Start=editor"),
-    "/schedules/Nightly": ("viewer", "Next times", "Run now=runner, Pause=editor, Change=editor, Delete=editor"),
-    "/actions/Build": ("viewer", "Used by", "Start=runner, Schedule=editor, Change=editor, Delete=editor"),
-    "/actions/Build?edit=1": ("editor", "Change Build", "Register=editor, Drop the changes=editor"),
-    "/repositories": ("viewer", "no repository yet", "Add a forge=operator"),
-    "/triggers": ("viewer", "/hooks/push", "Add a webhook=editor, Add a notice=editor"),
-    "/triggers/push": ("viewer", "none of its runs", "Change=editor, Remove=editor"),
-    "/triggers/push?edit=1": ("editor", "Change push", "Save=editor, Drop the changes=editor"),
+    "/schedules/Nightly": ("viewer", "Upcoming runs", "Run now=runner, Pause=editor, Edit=editor, Delete=editor"),
+    "/actions/Build": ("viewer", "Used by", "Start=runner, Schedule=editor, Edit=editor, Delete=editor"),
+    "/actions/Build?edit=1": ("editor", "Edit Build", "Register=editor, Discard changes=editor"),
+    "/repositories": ("viewer", "No repositories yet", "Add a Git provider=operator"),
+    "/triggers": ("viewer", "/hooks/push", "Add a webhook=editor, Add a notification channel=editor"),
+    "/triggers/push": ("viewer", "Deduplication window", "Edit=editor, Remove=editor"),
+    "/triggers/push?edit=1": ("editor", "Edit push", "Save=editor, Discard changes=editor"),
     "/queues": (
         "viewer",
         "90d",
-        "Set up a queue=operator, Change=operator, Set it for a pipeline=admin, Change=admin",
+        "Add a queue=operator, Edit=operator, Add a retention policy=admin, Edit=admin",
     ),
-    "/secrets": ("viewer", "DEPLOY_KEY", "Set a secret=editor, Change=editor, Remove=editor"),
-    "/members": ("viewer", "Role", "Add a member=admin, Change=admin, Remove=admin"),
+    "/secrets": ("viewer", "DEPLOY_KEY", "Add a secret=editor, Edit=editor, Remove=editor"),
+    "/members": ("viewer", "Role", "Add a member=admin, Edit=admin, Remove=admin"),
     "/audit": ("admin", "ada", ""),
-    "/agents": ("operator", "Runs steps by", "Add an agent=operator, Add one with labels=operator, Drain=operator"),
+    "/agents": ("operator", "Runtimes", "Add an agent=operator, Add with labels=operator, Drain=operator"),
     "/masters": ("operator", "up to date", ""),
     "/users": ("operator", "logs in with a password", "Add a user=operator"),
-    "/projects": ("operator", "Stored", "Add a project=operator"),
+    "/projects": ("operator", "Storage", "Add a project=operator"),
 }
 #: As a link does it, without loading the console again.
 GO = "to => { history.pushState(null, '', to); dispatchEvent(new PopStateEvent('popstate')) }"
@@ -156,7 +156,7 @@ async def test_each_role_is_offered_what_it_may_do_and_is_refused_nothing(browse
         groups = page.get_by_role("navigation", name="Pages").get_by_role("link")
         await expect(groups).to_have_text(["Pipelines", "Runs"])
         tabs = page.get_by_role("navigation", name="Runs").get_by_role("link")
-        await expect(tabs).to_have_text(["All runs", "Search"])
+        await expect(tabs).to_have_text(["All runs", "Search logs"])
         await page.get_by_role("link", name="Log in").click()
         await expect(page).to_have_url("/login#/search?grep=oops")
         await page.get_by_role("link", name="default").click()
@@ -182,8 +182,8 @@ async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role
     await ask(cluster, "PUT", "/actions/Build?project=shop", {"name": "Build", "run": "echo built"})
     async with a_page_of(browser, cluster, "ada") as page:
         await page.goto("/runs")
-        await expect(page.get_by_role("heading", name="You are in no project yet")).to_be_visible()
-        await expect(page.get_by_text("to add you as ada")).to_be_visible()
+        await expect(page.get_by_role("heading", name="You are not a member of any project")).to_be_visible()
+        await expect(page.get_by_text("to add the user ada")).to_be_visible()
         assert await barriers_of(page) == []
 
         await ask(cluster, "PUT", "/members/ada?project=shop", {"role": "runner"})
@@ -213,7 +213,7 @@ async def test_an_operator_invites_a_user_and_makes_them_a_member(cluster: Serve
     await expect(page.locator(".once")).to_contain_text(f"{cluster.url}/login#")
     await page.keyboard.press("Escape")
     row = page.get_by_role("row").filter(has_text="ada")
-    await expect(row).to_contain_text("has no password yet")
+    await expect(row).to_contain_text("no password set")
     assert await barriers_of(page) == []
 
     await page.get_by_role("navigation", name="Settings").get_by_role("link", name="Members").click()
@@ -225,19 +225,19 @@ async def test_an_operator_invites_a_user_and_makes_them_a_member(cluster: Serve
     assert await barriers_of(page) == []
     await page.get_by_role("button", name="Save").click()
     await expect(row).to_contain_text("viewer")
-    await row.get_by_role("button", name="Change").click()
+    await row.get_by_role("button", name="Edit").click()
     await page.get_by_role("radio", name="editor").check()
     await page.get_by_role("button", name="Save").click()
     await expect(row).to_contain_text("editor")
     assert [one["role"] for one in (await ask(cluster, "GET", "/members"))["items"]] == ["editor"]
     await row.get_by_role("button", name="Remove").click()
-    await page.get_by_role("button", name="Remove the member").click()
-    await expect(page.get_by_role("heading", name="It has no members yet")).to_be_visible()
+    await page.get_by_role("button", name="Remove member").click()
+    await expect(page.get_by_role("heading", name="No members yet")).to_be_visible()
 
     await page.get_by_role("link", name="Users").click()
     await page.get_by_role("button", name="Remove: ada").click()
-    await page.get_by_role("button", name="Remove the user").click()
-    await expect(page.get_by_role("heading", name="There are no users yet")).to_be_visible()
+    await page.get_by_role("button", name="Remove user").click()
+    await expect(page.get_by_role("heading", name="No users yet")).to_be_visible()
 
 
 async def test_a_removal_lists_what_stops_and_hands_it_over(cluster: Served, page: Page) -> None:
@@ -251,8 +251,8 @@ async def test_a_removal_lists_what_stops_and_hands_it_over(cluster: Served, pag
     await page.get_by_role("button", name="Remove: ada").click()
     await expect(page.get_by_role("dialog").get_by_role("listitem")).to_contain_text("of-ada")
     assert await barriers_of(page) == []
-    await page.get_by_label("Hand it over to").fill("bob")
-    await page.get_by_role("button", name="Remove the user").click()
+    await page.get_by_label("Transfer ownership to").fill("bob")
+    await page.get_by_role("button", name="Remove user").click()
     await expect(page.locator(".once")).to_have_count(1)
 
     await page.goto("/triggers")
@@ -264,10 +264,10 @@ async def test_a_token_is_shown_once_works_and_is_revoked(browser: Browser, clus
     async with a_page_of(browser, cluster, "ada") as page:
         await ask(cluster, "PUT", "/members/ada", {"role": "editor"})
         await page.goto("/runs")
-        await page.get_by_label("Menu of ada").click()
+        await page.get_by_label("User menu for ada").click()
         await page.get_by_role("link", name="My tokens").click()
         await page.get_by_role("button", name="Create a token").click()
-        await page.get_by_label("What it is for").fill("<b>laptop")
+        await page.get_by_label("Name").fill("<b>laptop")
         await expect(page.get_by_label("Role").get_by_role("option")).to_have_text(["editor", "runner", "viewer"])
         await page.get_by_label("Role").select_option("runner")
         await page.get_by_role("button", name="Create", exact=True).click()
@@ -277,12 +277,12 @@ async def test_a_token_is_shown_once_works_and_is_revoked(browser: Browser, clus
         await page.keyboard.press("Escape")
         await expect(page.get_by_role("dialog")).to_have_count(0)
         row = page.get_by_role("row").filter(has_text="<b>laptop")
-        await expect(row).to_contain_text("at most runner")
+        await expect(row).to_contain_text("maximum role: runner")
         assert token not in await page.content()
         assert await barriers_of(page) == []
         await row.get_by_role("button", name="Revoke").click()
-        await page.get_by_role("button", name="Revoke it").click()
-        await expect(page.get_by_role("heading", name="You have no token")).to_be_visible()
+        await page.get_by_role("button", name="Revoke token").click()
+        await expect(page.get_by_role("heading", name="No tokens")).to_be_visible()
         assert (await page.request.get("/api/v1/runs", headers={"Authorization": f"Bearer {token}"})).status == 401
 
 
@@ -290,7 +290,7 @@ async def test_an_admin_accepts_what_an_editor_has_registered(browser: Browser, 
     async with a_page_of(browser, cluster, "eve") as of_editor:
         await ask(cluster, "PUT", "/members/eve", {"role": "editor"})
         await of_editor.goto("/actions?new=1")
-        await of_editor.get_by_role("textbox", name="Text of the action").fill("name: Lint\nrun: lint\n")
+        await of_editor.get_by_role("textbox", name="Action source").fill("name: Lint\nrun: lint\n")
         await of_editor.get_by_role("button", name="Register").click()
         await expect(of_editor.get_by_text("until an admin accepts it")).to_be_visible()
         await expect(of_editor.get_by_role("button", name="Accept")).to_have_count(0)
@@ -299,5 +299,5 @@ async def test_an_admin_accepts_what_an_editor_has_registered(browser: Browser, 
             page.get_by_role("row").filter(has_text="not accepted").get_by_role("link", name="Lint", exact=True).click()
         )
         await page.get_by_role("button", name="Accept").click()
-        await page.get_by_role("dialog").get_by_role("button", name="Accept it").click()
+        await page.get_by_role("dialog").get_by_role("button", name="Accept version").click()
         await expect(of_editor.get_by_text("until an admin accepts it")).to_have_count(0)

@@ -36,7 +36,7 @@ def side(page: Page) -> Locator:
 
 
 async def open_view(page: Page, name: str) -> None:
-    tab = page.get_by_role("navigation", name="Views of the run").get_by_role("link", name=name)
+    tab = page.get_by_role("navigation", name="Run views").get_by_role("link", name=name)
     await tab.click()
     await expect(tab).to_have_attribute("aria-current", "page")
 
@@ -59,7 +59,7 @@ async def test_one_click_leads_from_the_list_to_the_failing_line_without_scrolli
     assert await page.evaluate("[scrollY, document.documentElement.scrollHeight]") == [0, 800]
     box = await page.locator(".log").bounding_box()
     assert box and box["width"] > 900 and box["height"] > 200
-    await page.get_by_role("button", name="All 10 lines").click()
+    await page.get_by_role("button", name="Show all 10 lines").click()
     await expect(page.get_by_role("region", name="Command")).to_contain_text("echo 'boom: <i>3</i>'")
 
 
@@ -82,7 +82,7 @@ async def test_the_log_of_a_run_is_searched_and_linked_in_place_and_opens_in_ful
     icon = page.locator("link[rel=icon]")
     failed = await icon.get_attribute("href")
     await task.get_by_role("link", name="Full log").click()
-    await expect(page).to_have_title("Release#1 failed, output · Pistage")
+    await expect(page).to_have_title("Release#1 failed, logs · Pistage")
     await expect(icon).to_have_attribute("href", failed or "")
     await expect(page).to_have_url(f"/runs/{run['id']}/log?task=unit&step=1&attempt=1#end")
     await expect(page.get_by_role("region", name="Command")).to_contain_text("test -e /nowhere")
@@ -92,7 +92,7 @@ async def test_the_log_of_a_run_is_searched_and_linked_in_place_and_opens_in_ful
 async def test_only_what_failed_is_retried_and_the_page_goes_to_the_new_run(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE)
     await page.goto(f"/runs/{run['id']}")
-    await page.get_by_role("button", name="Retry what failed").click()
+    await page.get_by_role("button", name="Retry failed tasks").click()
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
     await expect(page.get_by_role("link", name=re.compile("retry of #1"))).to_be_visible()
     again = await cluster.client.fetch_run("Release#2")
@@ -106,7 +106,7 @@ async def test_a_run_is_found_and_retried_by_keys_alone(cluster: Served, page: P
     await page.keyboard.press("f")
     await expect(page.get_by_role("region", name="unit", exact=True)).to_be_visible()
     await page.keyboard.press("r")
-    await expect(page.get_by_role("button", name="What failed", exact=True)).to_be_focused()
+    await expect(page.get_by_role("button", name="Failed tasks", exact=True)).to_be_focused()
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
 
@@ -116,23 +116,23 @@ async def test_a_step_is_held_from_the_start_form_or_by_a_retry_and_goes_on_wher
 ) -> None:
     steps = [{"run": "echo made >file"}, {"name": "check", "run": f"cat file; test -e {tmp_path}/mended"}]
     await cluster.client.put_action("Ada's", json.dumps({"name": "Ada's", "retry": 0, "uses": {"unit": steps}}))
-    heading, hold = page.get_by_role("heading", level=1), page.get_by_role("region", name="Hold")
+    heading, hold = page.get_by_role("heading", level=1), page.get_by_role("region", name="Paused on failure")
     await page.goto("/start?action=Ada's")
-    await page.get_by_text("More", exact=True).click()
-    await page.get_by_label("Hold a step that fails").select_option("for 2h")
+    await page.get_by_text("More options", exact=True).click()
+    await page.get_by_label("Pause on failure").select_option("for 2h")
     await page.get_by_role("button", name="Start", exact=True).click()
-    await expect(hold).to_contain_text(re.compile(r"“check” has failed.*stays for another (2h|1h \d+m)"))
+    await expect(hold).to_contain_text(re.compile(r"“check” failed.*is kept for another (2h|1h \d+m)"))
     assert shlex.split(await hold.locator("code").inner_text()) == ["pistage", "debug", "Ada's#1/unit"]
-    await expect(heading).to_contain_text("held")
+    await expect(heading).to_contain_text("paused")
     assert await barriers_of(page, "main") == []
-    await hold.get_by_role("button", name="Let it fail").click()
-    await page.get_by_role("button", name="Let it fail now").click()
-    await page.get_by_role("button", name="Retry and hold").click()
+    await hold.get_by_role("button", name="Fail task").click()
+    await page.get_by_role("button", name="Fail now").click()
+    await page.get_by_role("button", name="Retry and pause on failure").click()
     await expect(hold).to_contain_text("#2/unit")
     (tmp_path / "mended").touch()
     await hold.get_by_role("button", name="Resume").click()
     await expect(heading).to_contain_text("succeeded")
-    await expect(page.locator(".why")).to_contain_text("Was held at “check”: resumed by a user.")
+    await expect(page.locator(".why")).to_contain_text("Paused on failure at “check”: resumed by a user.")
 
 
 async def test_states_change_without_a_reload(cluster: Served, page: Page) -> None:
@@ -157,14 +157,14 @@ async def test_a_waiting_task_says_why_it_waits(cluster: Served, page: Page) -> 
     await page.goto(f"/runs/{run['id']}")
     task = page.get_by_role("region", name="main", exact=True)
     await expect(task).to_contain_text("label gpu=true is missing")
-    await expect(task).to_contain_text("No agent that exists can ever take it")
+    await expect(task).to_contain_text("No registered agent meets")
     await page.get_by_role("button", name="Priority 0").click()
     await page.get_by_role("spinbutton").fill("7")
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("button", name="Priority 7")).to_be_visible()
     await page.get_by_role("button", name="Cancel task").click()
-    await page.get_by_role("button", name="Cancel the task").click()
-    await expect(task).to_contain_text("It was cancelled by a user")
+    await page.get_by_role("button", name="Cancel this task").click()
+    await expect(task).to_contain_text("The task was cancelled by a user")
 
 
 async def test_parameters_are_those_that_were_given_and_the_plan_has_the_others(cluster: Served, page: Page) -> None:
@@ -186,12 +186,12 @@ async def test_a_clean_up_that_takes_too_long_is_ended(cluster: Served, page: Pa
     run = await cluster.run(f"name: Tidy\nretry: 0\nuses:\n  all: {steps}\n")
     await page.goto(f"/runs/{run['id']}")
     task = page.get_by_role("region", name="all", exact=True)
-    await expect(task).to_contain_text("Runs on")
+    await expect(task).to_contain_text("Running on")
     await page.get_by_role("button", name="Cancel", exact=True).click()
-    await page.get_by_role("button", name="Cancel the run").click()
+    await page.get_by_role("button", name="Cancel run").click()
     await expect(task.locator(".log")).to_contain_text("tidying")
-    await task.get_by_role("button", name="End clean-up now").click()
-    await page.get_by_role("button", name="End it now").click()
+    await task.get_by_role("button", name="Stop cleanup").click()
+    await page.get_by_role("button", name="Stop now").click()
     await expect(page.get_by_role("heading", level=1)).to_contain_text("cancelled")
 
 
@@ -201,7 +201,7 @@ async def test_a_pin_keeps_the_output_until_it_is_taken_away(cluster: Served, pa
     pin = page.get_by_role("button", name="Pin")
     await pin.click()
     await expect(pin).to_have_attribute("aria-pressed", "true")
-    await expect(page.get_by_text("it is kept until the run is unpinned")).to_be_visible()
+    await expect(page.get_by_text("are kept until the run is unpinned")).to_be_visible()
     assert (await cluster.client.fetch_run(run["id"]))["is_pinned"]
     await pin.click()
     await expect(pin).to_have_attribute("aria-pressed", "false")
@@ -234,7 +234,7 @@ async def test_the_graph_stands_on_top_only_where_it_is_read_at_a_glance(page: P
 
 async def test_a_run_that_does_not_exist_is_missed_once(cluster: Served, page: Page) -> None:
     await page.goto("/runs/nonsense")
-    await expect(page.get_by_text("There is no such run.")).to_be_visible()
+    await expect(page.get_by_text("Run not found.")).to_be_visible()
     await expect(page.get_by_role("alert")).to_be_empty()
 
 
@@ -243,7 +243,7 @@ async def test_a_failed_matrix_opens_at_the_leg_that_failed(page: Page) -> None:
     matrix = made_task("test", ["list"], "failed", attempts=[])
     await show_run(page, made_run([made_task("list"), matrix, made_task("report", ["test"]), *legs], "failed"))
     await expect(page.get_by_role("heading", name="test:2")).to_be_visible()
-    await expect(page.get_by_role("list", name="Tasks of the graph").get_by_role("listitem")).to_have_text(
+    await expect(page.get_by_role("list", name="Tasks in the graph").get_by_role("listitem")).to_have_text(
         ["list: succeeded", "test: 3/4, 1 failed; after list", "report: succeeded; after test"]
     )
     names = side(page).locator(".entry > a > bdi")
@@ -271,7 +271,7 @@ async def test_a_test_that_failed_in_two_legs_and_two_attempts_stands_once(page:
     tasks = [made_task("test", state="failed", attempts=[]), *map(_twice_failed, legs)]
     await show_run(page, made_run(tasks, "failed"), reports=reports)
     await open_view(page, "Tests 1 failed")
-    failed = page.get_by_role("region", name="Tests that failed")
+    failed = page.get_by_role("region", name="Failed tests")
     await expect(failed.locator("summary .label")).to_have_text(list(legs))
     await expect(page.locator("main pre:visible")).to_have_text(["in tax"])
     await expect(page.get_by_text("shaky", exact=True)).to_be_hidden()
@@ -295,7 +295,7 @@ async def test_a_run_says_by_badges_whom_it_trusts_and_a_step_what_it_used(page:
     await expect(page.locator(".usage p")).to_have_text(
         [
             "Image alpine:3",
-            "Processor time 1m 15s, with 2 CPUs reserved",
+            "CPU time 1m 15s, with 2 CPUs reserved",
             "Peak memory 40 MiB of 4.0 GiB reserved",
             "It used far less than it reserves.",
         ]
@@ -307,7 +307,7 @@ async def test_nothing_is_wider_than_a_small_screen(page: Page) -> None:
     tasks = [made_task(name, state="failed", reason="y" * 5000), made_task("unit", [name], "skipped")]
     await page.set_viewport_size({"width": 360, "height": 740})
     await show_run(page, made_run(tasks, "failed", name=name, reason="z" * 5000), reports=[_report(name, 1, name)])
-    for view in ("Graph", "Timeline", "Tests", "Details", "Output"):
+    for view in ("Graph", "Timeline", "Tests", "Details", "Logs"):
         await open_view(page, view)
         assert await page.evaluate("document.documentElement.scrollWidth") <= 360, view
 
@@ -317,7 +317,7 @@ async def test_no_view_of_a_run_has_what_keeps_somebody_out(page: Page) -> None:
     states = ["running", "queued", "pending", "cancelled", "skipped", "lost"]
     run = made_run([made_task("fetch"), *legs, *(made_task(f"{state} one", ["load:1"], state) for state in states)])
     await show_run(page, run)
-    for view in ("Graph", "Timeline", "Details", "Output"):
+    for view in ("Graph", "Timeline", "Details", "Logs"):
         await open_view(page, view)
         assert await barriers_of(page) == []
 
@@ -360,15 +360,15 @@ async def test_an_attempt_that_waits_for_a_place_says_for_what(page: Page) -> No
       const running = { agent_name: 'cluster', attempt: 1, is_accepted: true, since: new Date().toISOString() }
       return explain({ state: 'running', running, reason: 'no node can take its pod', attempts: [] })
     }""")
-    assert line.startswith("Has been waiting on ")
+    assert line.startswith("Waiting on ")
     assert line.endswith(". No node can take its pod.")
 
 
 async def test_a_task_is_said_to_have_printed_nothing_only_if_no_step_did(cluster: Served, page: Page) -> None:
     for first, last, shown in (
         ("echo built", "true", "built"),
-        ("echo built", "false", "“last” printed nothing."),
-        ("true", "true", "It printed nothing."),
+        ("echo built", "false", "“last” has no logs."),
+        ("true", "true", "This task has no logs."),
     ):
         run = await cluster.ended(
             f"name: A\nretry: 0\nuses: {{a: [{{run: '{first}'}}, {{name: last, run: '{last}'}}]}}"

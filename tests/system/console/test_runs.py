@@ -25,7 +25,7 @@ async def test_the_list_shows_states_as_text_and_keys_walk_through_it(cluster: S
     await expect(page).to_have_url(f"{cluster.url}/runs/{run['id']}")
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Bold")
     await page.keyboard.press("/")
-    await expect(page.get_by_label("Search this output")).to_be_focused()
+    await expect(page.get_by_label("Search this log")).to_be_focused()
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ async def test_what_is_typed_into_a_filter_is_kept_whenever_the_page_is_drawn(cl
     await expect(page.get_by_role("row")).to_have_count(2)
     await page.evaluate("globalThis.reloads = { guard: () => new Promise(() => {}) }")  # modules load for ever
     await page.get_by_label("Name").press_sequentially("nothing")
-    await expect(page.get_by_text("No run is like that")).to_be_visible()
+    await expect(page.get_by_text("No matching runs")).to_be_visible()
     await expect(page.get_by_label("Name")).to_have_value("nothing")
 
 
@@ -63,14 +63,14 @@ async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(clu
     await page.reload()
     await expect(page.get_by_role("row")).to_have_count(4)
     await page.get_by_role("button", name="failed").click()
-    await expect(page.get_by_text("No run is like that")).to_be_visible()
+    await expect(page.get_by_text("No matching runs")).to_be_visible()
 
     await page.get_by_label("Project").select_option("shop")
     await page.wait_for_url("**project=shop")
     await expect(page.get_by_label("Project")).to_have_value("shop")
     await page.keyboard.type("gr")
     await expect(page).to_have_url("/runs?project=shop")
-    await expect(page.get_by_text("Nothing has run yet")).to_be_visible()
+    await expect(page.get_by_text("No runs yet")).to_be_visible()
     sent = {"definition": "name: Sell\nrun: echo\n"}
     assert (await page.request.post("/api/v1/runs?project=shop", data=sent, headers={"Origin": cluster.url})).ok
     await expect(page.get_by_role("row").filter(has_text="Sell#1")).to_contain_text("succeeded")
@@ -78,7 +78,7 @@ async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(clu
 
 async def test_a_list_that_is_left_open_does_not_grow(cluster: Served, page: Page) -> None:
     await page.goto("/runs")
-    await expect(page.get_by_text("Nothing has run yet")).to_be_visible()
+    await expect(page.get_by_text("No runs yet")).to_be_visible()
     await cluster.client.submit_runs({"definition": "name: Many\nagent: no=such\nrun: echo\n", "runs": [{}] * 60})
     await expect(page.get_by_role("row").filter(has_text="Many#60")).to_be_visible()
     await expect(page.get_by_role("row")).to_have_count(51)  # with the heads
@@ -91,7 +91,7 @@ async def test_chosen_runs_are_retried_together(cluster: Served, page: Page) -> 
         await cluster.ended("name: Again\nretry: 0\nrun: exit 1\n")
     await page.goto("/runs")
     for number in (1, 2):
-        await page.get_by_label(f"Choose Again#{number}").check()
+        await page.get_by_label(f"Select Again#{number}").check()
     await page.get_by_role("button", name="Retry").click()
     await expect(page.get_by_role("row").filter(has_text="retry of #")).to_have_count(2)
 

@@ -13,12 +13,12 @@ KEY = "-----BEGIN <b>KEY</b>-----\nbm90IGEga2V5\n-----END KEY-----\n"
 
 async def test_a_secret_is_set_changed_and_removed_and_its_value_is_nowhere(cluster: Served, page: Page) -> None:
     await page.goto("/secrets")
-    await page.get_by_role("button", name="Set a secret").click()
+    await page.get_by_role("button", name="Add a secret").click()
     await page.get_by_label("Name").fill("DEPLOY KEY")
     value = page.get_by_label("Value")
     await value.fill(KEY)
     await expect(value).to_have_css("-webkit-text-security", "disc")
-    await page.get_by_label("Only for steps of these actions").fill("Release <b>\n")
+    await page.get_by_label("Restrict to actions").fill("Release <b>\n")
     assert await barriers_of(page) == []
     await page.get_by_role("button", name="Save").click()
     await expect(page.get_by_role("alert")).to_contain_text("'DEPLOY KEY' cannot be the name of a secret")
@@ -27,10 +27,10 @@ async def test_a_secret_is_set_changed_and_removed_and_its_value_is_nowhere(clus
     row = page.get_by_role("row").filter(has_text="DEPLOY_KEY")
     await expect(row).to_contain_text("steps of Release <b>")
 
-    await row.get_by_role("button", name="Change").click()
+    await row.get_by_role("button", name="Edit").click()
     await expect(value).to_be_empty()
-    await page.get_by_label("Only on agents with these labels").fill("zone=prod")
-    await page.get_by_label("Only after an approval by").fill("group:ops")
+    await page.get_by_label("Restrict to agents with labels").fill("zone=prod")
+    await page.get_by_label("Require approval by").fill("group:ops")
     await page.get_by_role("button", name="Save").click()
     await expect(row).to_contain_text("on agents with zone=prod, if approved by one of group:ops")
     (secret,) = (await cluster.client.fetch_secrets())["items"]
@@ -38,5 +38,5 @@ async def test_a_secret_is_set_changed_and_removed_and_its_value_is_nowhere(clus
     assert "bm90" not in await page.content() + await page.evaluate("JSON.stringify([sessionStorage, localStorage])")
 
     await row.get_by_role("button", name="Remove").click()
-    await page.get_by_role("dialog").get_by_role("button", name="Remove it").click()
-    await expect(page.get_by_role("heading", name="No secret is set")).to_be_visible()
+    await page.get_by_role("dialog").get_by_role("button", name="Remove secret").click()
+    await expect(page.get_by_role("heading", name="No secrets")).to_be_visible()

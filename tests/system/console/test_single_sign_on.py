@@ -51,7 +51,7 @@ async def test_a_person_logs_in_at_gitea_gets_the_role_of_their_team_and_starts_
             assert (session["owner"], session["is_operator"]) == ("ada", False)
             assert [(one["name"], one["role"]) for one in session["projects"]] == [("default", "editor")]
 
-            await page.get_by_role("link", name="Start a first run").click()
+            await page.get_by_role("link", name="Start your first run").click()
             await page.get_by_role("button", name="Start Demo").click()
             await page.wait_for_url("**/runs/*")
             assert (await api.run(page.url.rpartition("/")[2]))["owner"] == "ada"

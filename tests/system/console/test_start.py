@@ -24,7 +24,7 @@ run: echo {{ .env | q }} {{ .replicas }} {{ .dry }} {{ .hosts | length }}
 
 async def test_a_person_who_never_used_it_starts_the_demo_in_two_clicks(cluster: Served, page: Page) -> None:
     await page.goto("/runs")
-    await page.get_by_role("link", name="Start a first run").click()
+    await page.get_by_role("link", name="Start your first run").click()
     await page.get_by_role("button", name="Start Demo").click()
     await page.wait_for_url("**/runs/*")
     (run,) = (await cluster.client.fetch_runs())["items"]
@@ -62,7 +62,7 @@ async def test_the_form_follows_the_inputs_and_sends_only_what_was_changed(clust
 
 async def test_the_editor_shows_each_mistake_at_its_line_and_the_plan_beside_it(cluster: Served, page: Page) -> None:
     await page.goto("/start?new=1")
-    text = page.get_by_role("textbox", name="Definition")
+    text = page.get_by_role("textbox", name="Pipeline file")
     await text.fill("name: Mine\nuses:\n  first: [{runn: date}]\n  second: {needs: [first], steps: [{run: date}]}\n")
     await expect(page.locator(".editor .note")).to_contain_text("'runn' means nothing")
     await page.get_by_role("button", name="line 3").first.click()
@@ -71,10 +71,10 @@ async def test_the_editor_shows_each_mistake_at_its_line_and_the_plan_beside_it(
     plan = page.get_by_role("region", name="Plan")
     await expect(plan.locator("ol > li")).to_contain_text(["first", "second"])
     await text.fill("name: Mine\nuses:\n  first: [{runn: date}]\n")
-    await expect(plan).to_contain_text("The last plan without errors:")
+    await expect(plan).to_contain_text("Last valid plan:")
     await page.reload()
     await expect(text).to_have_value(re.compile("name: Mine"))
-    await page.get_by_role("button", name="Drop the changes").click()
+    await page.get_by_role("button", name="Discard changes").click()
     await expect(text).to_have_value(re.compile("name: My pipeline"))
     await text.fill("name: Mine\nrun: date\n")
     await expect(page.get_by_role("heading", name="Start Mine")).to_be_visible()
@@ -86,7 +86,7 @@ async def test_the_editor_shows_each_mistake_at_its_line_and_the_plan_beside_it(
 
 async def test_tab_indents_while_one_writes_and_never_keeps_one_in(cluster: Served, page: Page) -> None:
     await page.goto("/start?new=1")
-    text = page.get_by_role("textbox", name="Definition")
+    text = page.get_by_role("textbox", name="Pipeline file")
     await text.fill("")
     await text.press_sequentially("uses:")
     await text.press("Enter")
@@ -107,8 +107,8 @@ async def test_tab_indents_while_one_writes_and_never_keeps_one_in(cluster: Serv
 
 async def test_a_definition_with_a_schedule_is_set_up_and_says_so(cluster: Served, page: Page) -> None:
     await page.goto("/start?new=1")
-    await page.get_by_role("textbox", name="Definition").fill("name: Nightly\nrun: date\nschedule: 0 2 * * *\n")
-    await page.get_by_role("button", name="Set or change its schedule").click()
+    await page.get_by_role("textbox", name="Pipeline file").fill("name: Nightly\nrun: date\nschedule: 0 2 * * *\n")
+    await page.get_by_role("button", name="Save schedule").click()
     await page.get_by_role("link", name="Nightly").click()
     await page.wait_for_url("**/schedules/Nightly")
     assert (await cluster.client.fetch_runs())["items"] == []
@@ -119,9 +119,9 @@ async def test_starting_a_scheduled_run_again_leaves_its_schedule_alone(cluster:
     await cluster.client.submit({"definition": text})
     first = await cluster.client.submit_run({"definition": text, "with": {"day": "monday"}})
     await page.goto(f"/start?run={first['id']}")
-    await page.get_by_role("button", name="Set or change its schedule").click()
+    await page.get_by_role("button", name="Save schedule").click()
     await expect(page.get_by_role("dialog")).to_contain_text('(not set) -> "monday"')
-    await page.get_by_role("button", name="Keep as it is").click()
+    await page.get_by_role("button", name="Go back").click()
     await page.locator("main button.main").click()
     await page.wait_for_url("**/runs/*")
     assert [run["number"] for run in (await cluster.client.fetch_runs())["items"]] == [2, 1]
@@ -130,7 +130,7 @@ async def test_starting_a_scheduled_run_again_leaves_its_schedule_alone(cluster:
 
 async def test_a_pasted_definition_opens_in_the_editor(cluster: Served, page: Page) -> None:
     await page.goto("/start")
-    await expect(page.get_by_role("link", name="Write a definition")).to_be_visible()
+    await expect(page.get_by_role("link", name="Write a pipeline")).to_be_visible()
     await page.evaluate(
         """() => {
           const data = new DataTransfer()
@@ -138,7 +138,7 @@ async def test_a_pasted_definition_opens_in_the_editor(cluster: Served, page: Pa
           document.body.dispatchEvent(new ClipboardEvent('paste', { clipboardData: data, bubbles: true }))
         }"""
     )
-    await expect(page.get_by_role("textbox", name="Definition")).to_have_value("name: Pasted\nrun: date\n")
+    await expect(page.get_by_role("textbox", name="Pipeline file")).to_have_value("name: Pasted\nrun: date\n")
     await expect(page.get_by_role("heading", name="Start Pasted")).to_be_visible()
 
 
@@ -174,7 +174,7 @@ async def test_a_start_whose_answer_was_lost_makes_no_second_run(cluster: Served
     await expect(page.get_by_role("region", name="Plan")).to_contain_text("2 tasks")
     await page.route("**/api/v1/runs?*", lose)
     await page.get_by_role("button", name="Start", exact=True).click()
-    await expect(page.get_by_text("the master does not answer").first).to_be_visible()
+    await expect(page.get_by_text("the master is not responding").first).to_be_visible()
     await page.unroute("**/api/v1/runs?*")
     await page.get_by_role("button", name="Start", exact=True).click()
     await page.wait_for_url("**/runs/*")
@@ -202,4 +202,4 @@ async def test_a_secret_input_is_typed_unseen_and_kept_by_no_page(cluster: Serve
 
     run = await cluster.run("name: Stored\nrun: x $PISTAGE_PARAM_KEY\n", key={"from_secret": "deploy-key"})
     await page.goto(f"/start?run={run['id']}")
-    await expect(page.get_by_label("key", exact=True)).to_have_attribute("placeholder", "the secret deploy-key")
+    await expect(page.get_by_label("key", exact=True)).to_have_attribute("placeholder", "from secret deploy-key")

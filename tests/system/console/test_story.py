@@ -44,13 +44,13 @@ async def test_a_newcomer_starts_the_demo_finds_a_failure_and_retries_only_that(
     await expect(page.get_by_role("button", name="Start Demo")).to_be_in_viewport()
     await page.get_by_role("button", name="Start Demo").click()
 
-    graph = page.get_by_role("list", name="Tasks of the graph")
+    graph = page.get_by_role("list", name="Tasks in the graph")
     await expect(graph).to_contain_text("prepare: queued")
     await cluster.client.resume_agent(agent["id"])
     await expect(graph).to_contain_text("report: succeeded")
 
-    await page.get_by_role("link", name="Start again with changes").click()
-    editor = page.get_by_role("textbox", name="Definition")
+    await page.get_by_role("link", name="Edit and rerun").click()
+    editor = page.get_by_role("textbox", name="Pipeline file")
     quick = re.sub(r" *sleep .*\n", "", await editor.input_value())
     broken = quick.replace(
         'echo "a line of warning, on stderr" >&2', FAILS_ONCE.replace("MARK", str(tmp_path / "mark"))
@@ -62,7 +62,7 @@ async def test_a_newcomer_starts_the_demo_finds_a_failure_and_retries_only_that(
     await expect(graph).to_contain_text("test: failed")
     await expect(page.locator(".log .row").filter(has_text="assert 1 == 2")).to_be_in_viewport()
 
-    await page.get_by_role("button", name="Retry what failed").click()
+    await page.get_by_role("button", name="Retry failed tasks").click()
     await expect(page.get_by_role("heading", name="Demo#4")).to_contain_text("succeeded")
     retried = await cluster.client.fetch_run("Demo#4")
     assert [task["name"] for task in retried["tasks"] if task["kept_from"]] == ["prepare", "build"]
@@ -88,7 +88,7 @@ async def test_keys_alone_start_a_run_find_its_failure_and_retry_it(
     await page.keyboard.press("f")
     await expect(page.get_by_label("test", exact=True).locator(".log")).to_contain_text("assert 1 == 2")
     await page.keyboard.press("r")
-    await expect(page.get_by_role("button", name="What failed", exact=True)).to_be_focused()
+    await expect(page.get_by_role("button", name="Failed tasks", exact=True)).to_be_focused()
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("heading", name="Shaky#2")).to_contain_text("succeeded")
 
@@ -148,8 +148,8 @@ async def shows_each_master(page: Page, living: list[str], *, dead: str) -> None
     await page.goto("/masters")
     for url in living:
         await expect(page.get_by_role("region", name=url)).to_contain_text(re.compile(r"up to date\s*Disk\s*\d.* free"))
-    await expect(page.get_by_role("region", name=dead)).to_contain_text("does not answer")
-    await expect(page.get_by_text("If a master fails, nothing can be changed")).to_be_visible()
+    await expect(page.get_by_role("region", name=dead)).to_contain_text("unreachable")
+    await expect(page.get_by_text("If a master fails, the cluster accepts no changes")).to_be_visible()
 
 
 async def says_since_when_there_is_no_leader(page: Page) -> None:

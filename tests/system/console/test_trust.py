@@ -23,13 +23,13 @@ async def test_a_secret_is_bound_to_a_branch_and_a_fork_is_approved(browser: Bro
     ):
         await a_repository(api)
         await page.goto("/secrets")
-        await page.get_by_role("button", name="Set a secret").click()
+        await page.get_by_role("button", name="Add a secret").click()
         await page.get_by_label("Name").fill("key")
         await page.get_by_label("Value").fill("the deploy key")
-        await page.get_by_label("Only for runs of these repositories").fill(NAME)
-        await page.get_by_label("only for these branches").fill("main\n<b>/*")
+        await page.get_by_label("Restrict to repositories").fill(NAME)
+        await page.get_by_label("Restrict to branches").fill("main\n<b>/*")
         await page.get_by_role("button", name="Save").click()
-        await expect(page.get_by_role("table")).to_contain_text(f"every run of {NAME} on branch main, <b>/*")
+        await expect(page.get_by_role("table")).to_contain_text(f"all runs in {NAME} on branch main, <b>/*")
 
         run_id = await a_run_of(api, a_pull_request(is_fork=True), HELLO_YAML)
         await page.goto(f"/runs/{run_id}")
@@ -38,6 +38,6 @@ async def test_a_secret_is_bound_to_a_branch_and_a_fork_is_approved(browser: Bro
         await expect(card.locator("dl > div").first).to_have_text("Opened bybob")
         await expect(page.get_by_role("heading", level=2, name="approval")).to_be_visible()
         await card.get_by_role("button", name="Approve").click()
-        await page.get_by_role("dialog").get_by_role("button", name="Approve it").click()
+        await page.get_by_role("dialog").get_by_role("button", name="Approve task").click()
         await expect(card).to_have_count(0)
         assert [task["state"] for task in (await api.run(run_id))["tasks"]] == ["succeeded", "queued"]

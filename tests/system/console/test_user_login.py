@@ -25,15 +25,15 @@ async def a_new_browser(browser: Browser, cluster: Served) -> AsyncIterator[Page
 
 
 async def log_in(page: Page, password: str) -> None:
-    await page.get_by_label("Name").fill("ada")
+    await page.get_by_label("Username").fill("ada")
     await page.get_by_label("Password").fill(password)
     await page.keyboard.press("Enter")
 
 
 async def set_password(page: Page, password: str, again: str) -> None:
-    await page.get_by_label("New password").fill(password)
-    await page.get_by_label("Once more").fill(again)
-    await page.get_by_role("button", name="Set the password").click()
+    await page.get_by_label("New password", exact=True).fill(password)
+    await page.get_by_label("Confirm new password").fill(again)
+    await page.get_by_role("button", name="Save password").click()
 
 
 async def test_an_invitation_leads_to_a_password_and_a_first_run(cluster: Served, browser: Browser) -> None:
@@ -44,7 +44,7 @@ async def test_an_invitation_leads_to_a_password_and_a_first_run(cluster: Served
         await page.goto((await cluster.client.invite_user("ada"))["url"])
         await expect(page.get_by_role("heading", name="Choose your password")).to_be_visible()
         await set_password(page, "the first password", "the frist password")
-        await expect(page.get_by_text("the two new passwords differ")).to_be_visible()
+        await expect(page.get_by_text("The new passwords do not match")).to_be_visible()
         await set_password(page, "the first password", "the first password")
         await expect(page.get_by_role("heading", name="Pipelines")).to_be_visible()
         await page.goto("/start?action=Greet")
@@ -78,8 +78,8 @@ async def test_pistage_login_gets_its_token_when_a_person_confirms_the_code(
         async with a_new_browser(browser, cluster) as page:
             await page.goto(found[2])
             await page.get_by_role("button", name="Use the cluster").click()
-            await expect(page.get_by_label("The token of the cluster")).to_be_visible()
-            await page.get_by_role("button", name="I am a user").click()
+            await expect(page.get_by_label("Cluster token")).to_be_visible()
+            await page.get_by_role("button", name="Log in as a user").click()
             await log_in(page, "not her password")
             await expect(page.get_by_text("the name or the password is wrong")).to_be_visible()
             await log_in(page, PASSWORD)
@@ -87,7 +87,7 @@ async def test_pistage_login_gets_its_token_when_a_person_confirms_the_code(
             await expect(page.get_by_text("from 127.0.0.1, the address of this browser")).to_be_visible()
             assert command.returncode is None
             await page.get_by_role("button", name="Confirm").click()
-            await expect(page.get_by_text("The terminal is logged in as ada")).to_be_visible()
+            await expect(page.get_by_text("The command line is logged in as ada")).to_be_visible()
         assert f"logged in to {cluster.url} as ada" in (await command.stderr.read()).decode()
         assert await command.wait() == 0
     finally:

@@ -52,17 +52,17 @@ async def test_the_form_has_each_key_of_the_request_and_the_page_shows_it(browse
         await page.goto("/triggers")
         await page.get_by_role("link", name="Add a webhook").click()
         await page.get_by_label("Name", exact=True).fill("forge")
-        await page.get_by_label("Which runs are untrusted").select_option("some")
+        await page.get_by_label("Untrusted runs").select_option("some")
         await expect(page.get_by_label("Untrusted when")).to_be_visible()
         names = await names_of_fields(page)
-        await page.get_by_label("It runs", exact=True).select_option("definition")
-        await page.get_by_role("textbox", name="Definition").fill(DEFINITION)
+        await page.get_by_label("Type", exact=True).select_option("definition")
+        await page.get_by_role("textbox", name="Pipeline file").fill(DEFINITION)
         names |= await names_of_fields(page)
         keys = {field.alias or name for name, field in WebhookBody.model_fields.items()}
         assert names - {"name", "runs", "trust"} == keys == {*TYPED, "action", "definition", "secret"}
 
         save = page.get_by_role("button", name="Save")
-        for text, said in (("", "no condition says which runs"), ("sender.type Bot", "one = and a value")):
+        for text, said in (("", "the condition for untrusted runs is missing"), ("sender.type Bot", "NAME = VALUE")):
             await page.get_by_label("Untrusted when").fill(text)  # neither may mean that all runs are trusted
             await save.click()
             await expect(page.get_by_role("main").get_by_role("alert")).to_contain_text(said)
@@ -75,7 +75,7 @@ async def test_the_form_has_each_key_of_the_request_and_the_page_shows_it(browse
         for name, (_, stored, shown) in TYPED.items():
             assert webhook[name] == stored
             await expect(page.get_by_role("region", name="Settings")).to_contain_text(shown)
-        await expect(page.get_by_role("textbox", name="Its definition")).to_have_value(DEFINITION)
+        await expect(page.get_by_role("textbox", name="Pipeline file")).to_have_value(DEFINITION)
         assert await deliver(api, secret) == 201
         await expect(page.get_by_role("region", name="Deliveries").get_by_role("link")).to_have_text(["Build#1"])
         assert await barriers_of(page) == []
@@ -93,9 +93,9 @@ async def test_a_change_keeps_what_was_not_touched(browser: Browser, tmp_path: P
         await page.goto("/triggers?new=1")
         await page.get_by_label("Name", exact=True).fill("forge")
         await page.get_by_label("Action", exact=True).select_option(index=1)
-        await page.get_by_label("Which runs are untrusted").select_option("none")
+        await page.get_by_label("Untrusted runs").select_option("none")
         await page.get_by_role("button", name="Save").click()
-        await expect(page.get_by_role("main")).to_contain_text("there is already a webhook forge")
+        await expect(page.get_by_role("main")).to_contain_text("webhook forge already exists")
 
         await page.goto("/triggers/forge?edit=1")
         await page.get_by_label("Secret").fill("b" * 16)
@@ -107,5 +107,5 @@ async def test_a_change_keeps_what_was_not_touched(browser: Browser, tmp_path: P
         assert [await deliver(api, letter * 16) for letter in "ab"] == [403, 201]
 
         await page.get_by_role("button", name="Remove").click()
-        await page.get_by_role("button", name="Remove it").click()
-        await expect(page.get_by_role("region", name="Webhooks")).to_contain_text("There is none yet")
+        await page.get_by_role("button", name="Remove webhook").click()
+        await expect(page.get_by_role("region", name="Webhooks")).to_contain_text("None is configured")

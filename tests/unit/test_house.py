@@ -234,7 +234,7 @@ def test_a_folder_of_a_room_imports_only_what_stands_below_it() -> None:
 
 
 def test_the_room_table_is_the_one_that_is_kept() -> None:
-    documented = {room: allowed for room, _, allowed in TABLES["room"]}
+    documented = {room: allowed for room, _, allowed in TABLES["package"]}
     for room, allowed in MAY_IMPORT.items():
         if room.startswith("__"):  # the package itself and its door
             continue
@@ -244,7 +244,7 @@ def test_the_room_table_is_the_one_that_is_kept() -> None:
         elif said == "all but raft":
             assert allowed >= set(MAY_IMPORT) - {"raft", "value", "validation", "cli", "__main__", "__init__"}
         else:
-            assert set(said.split(", ")) - {"nothing of ours"} == allowed, room
+            assert set(said.split(", ")) - {"nothing"} == allowed, room
 
 
 def test_the_folders_of_the_master_stand_in_the_order_of_their_imports() -> None:
@@ -267,7 +267,7 @@ def test_nothing_imports_a_test_module_or_a_conftest() -> None:
 
 def test_a_folder_of_definitions_imports_only_those_before_it() -> None:
     root, prefix = PACKAGE / "core/definition", "pistage.core.definition."
-    folders = [Path(folder).name for folder, _ in TABLES["folder of definitions"]]
+    folders = [Path(folder).name for folder, _ in TABLES["definition folder"]]
     assert {file.relative_to(root).parts[0] for file in root.rglob("*.py")} == {"__init__.py", *folders}
     assert_none(
         f"{name_of(file)}:{line} imports {name}"

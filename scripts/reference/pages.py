@@ -14,7 +14,8 @@ from typing import Any, Final
 
 import click
 
-from pistage.cli.root import CONNECTION_OPTIONS, EXIT_CODES, VERBS, CommandGroup, cli, declared
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.root import CONNECTION_OPTIONS, EXIT_CODES, VERBS, cli, declared
 from pistage.config.client import ClientConfig
 from pistage.config.services import AgentConfig, MasterConfig, as_written
 from pistage.errors import TABLE

@@ -121,7 +121,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         **dict.fromkeys(_CLI_SHARED - {"arguments", "screen", "process", "local"}, _CLI_SHARED),
         "completion": _CLI_SHARED,
         "verbs": _CLI_SHARED | {"completion"},
-        "root": {"screen"},
+        "root": {"arguments", "screen"},
     },
 }
 #: In a pure room nothing brings in time, chance, the machine or another thread of control.

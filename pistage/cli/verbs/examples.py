@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 
 from pistage.cli import completion
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.local.tree_paths import DIRECTORY, top_above
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
 from pistage.predefined import example, examples

@@ -10,8 +10,8 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import ask, connected
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig

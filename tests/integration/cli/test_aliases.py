@@ -3,7 +3,8 @@
 import click
 import pytest
 
-from pistage.cli.root import VERBS, CommandGroup, cli, declared, execute
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.root import VERBS, cli, declared, execute
 
 
 def command_of(line: str) -> click.Command | None:

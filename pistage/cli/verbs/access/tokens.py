@@ -10,7 +10,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
-from pistage.cli.root import CommandGroup
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.cli.verbs.access.requests import ROLE_CHOICE, ask
 from pistage.client import Client, all_items

@@ -9,7 +9,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import moments, options
-from pistage.cli.root import CommandGroup
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.verbs.access.departures import for_each_leaver
 from pistage.cli.verbs.access.requests import ask

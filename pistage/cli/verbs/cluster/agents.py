@@ -12,8 +12,8 @@ import click
 
 from pistage.cli import completion, group_status
 from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import ask, connected
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig

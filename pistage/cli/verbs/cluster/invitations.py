@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import click
 
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import connected
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.cli.verbs.cluster.agents import projects_of
 from pistage.client import Client

@@ -14,9 +14,9 @@ import click
 
 from pistage.cli import group_status
 from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import ask, connected
 from pistage.cli.process import signals
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig

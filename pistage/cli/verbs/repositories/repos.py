@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pistage.cli.root import CommandGroup
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.verbs.repositories.setup import add_repository, remove_repository
 from pistage.cli.verbs.repositories.states import list_repositories, show_repository
 

@@ -8,9 +8,9 @@ import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.arguments.parsed import Parsed
 from pistage.cli.connection import ask, connected
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig

@@ -9,9 +9,9 @@ from typing import Any
 import click
 
 from pistage.cli import completion
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.arguments.moments import second_of
 from pistage.cli.connection import connected
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client, all_items
 from pistage.core.repositories.ref_rules import refs_text

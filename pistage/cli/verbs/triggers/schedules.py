@@ -13,9 +13,9 @@ import click
 
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.arguments.moments import second_of
 from pistage.cli.connection import ask, connected
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.trigger_changes import print_changes
 from pistage.client import Client, all_items

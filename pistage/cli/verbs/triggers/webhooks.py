@@ -13,8 +13,8 @@ import click
 
 from pistage.cli import completion, documents
 from pistage.cli.arguments import options
+from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import ask, connected
-from pistage.cli.root import CommandGroup
 from pistage.cli.screen import findings, stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig

@@ -593,7 +593,7 @@ _OF_JSON: Final = (
         "Credentials to pull the image: username, password and serveraddress.",
         map_of(absent_or(word())),
         Where.JSON_STEP,
-        more="They override those of [`pistage registry login`](../guides/secrets.md#registry-login-for-private-images).",
+        more="They override [`pistage registry login`](../guides/secrets.md#registry-login-for-private-images).",
         spellings=("auth_config",),
     ),
 )

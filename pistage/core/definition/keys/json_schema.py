@@ -54,7 +54,7 @@ def definition_schema() -> Schema:
     has_tasks = [{"required": [key]} for key in TASKS_KEYS]
     with_tasks: Schema = {"if": {"anyOf": has_tasks}, "then": refer("definition"), "else": refer("alone")}
     with_tasks["allOf"] = [one_present("name", "on")]  # the file of a repository has a name of its own
-    definition = mapping(DEFINITION) | {"oneOf": has_tasks}
+    definition: Schema = mapping(DEFINITION) | {"oneOf": has_tasks}
     for key in TASKS_KEYS:
         described = definition["properties"][key]["description"]
         definition["properties"][key] = map_of(refer("steps-or-task"), least=1) | {"description": described}

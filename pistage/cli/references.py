@@ -17,12 +17,14 @@ T = TypeVar("T")
 
 _NAMED_MAX = 20
 _NUMBER = re.compile(r"#\d+(/|$)")
+_LAST_NUMBER = re.compile(r"#\d+$")
 
 
 async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_reading: bool = False) -> T:
     """Call with a run as the user named it, else with the id of the only run that the name can mean.
 
-    `CI#4` can mean `shop/prices/CI#4`. A pipeline's name means its newest run, but only if the command `is_reading`.
+    `CI#4` can mean `shop/prices/CI#4`. Unless the command `is_reading`, a person at a terminal must confirm that.
+    A pipeline's name means its newest run, but only if the command `is_reading`.
     """
     try:
         return await call(reference)
@@ -52,13 +54,20 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
 
 
 def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) -> str:
-    """The id of the run that the masters suggest for a reference; raises `error` unless there is exactly one."""
+    """The id of the run that the masters suggest for a reference; raises `error` unless there is exactly one.
+
+    A command that changes the run asks first, because the only match need not be the run that the user means: that
+    run may have been removed, or may be a run of the working tree on the local cluster.
+    """
     candidates = cast("list[dict[str, str]]", error.details.get("candidates") or [])
-    is_numbered = bool(_NUMBER.search(reference))
-    if len(candidates) != 1 or not (is_numbered or is_reading):
+    if len(candidates) != 1:
         raise error
-    if not is_numbered:
-        stdio.say(terminal.one_line(f"note: using the newest run, {candidates[0]['title']}"))
+    title = terminal.one_line(candidates[0]["title"])
+    is_numbered = bool(_LAST_NUMBER.search(reference))
+    if is_reading:
+        stdio.say(f"note: using {title}" if is_numbered else f"note: using the newest run, {title}")
+    elif not (is_numbered and terminal.is_interactive() and terminal.confirms(f"Do you mean {title}?")):
+        raise error
     return candidates[0]["id"]
 
 

@@ -1,9 +1,11 @@
 """Short names of runs: the end of a name if it is unique, and a pipeline's newest run for commands that only read."""
 
+import io
 import json
 
 import pytest
 
+from pistage.cli.screen import terminal
 from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
 
 
@@ -41,9 +43,37 @@ def test_a_command_that_changes_a_run_does_not_take_the_newest(call: Verb, line:
     assert said.code == 5 and "the newest run is Orders#2" in said.err
 
 
-def test_only_removal_needs_the_full_name(call: Verb) -> None:
-    assert "shop/prices/CI#2 is" in call("cancel CI#2").err
-    assert "did you mean shop/prices/CI#2?" in call("rm CI#2").err
+@pytest.mark.parametrize("line", ["cancel {}", "retry {}", "approve {}", "resume {}", "unpin {}", "rm {}"])
+def test_a_script_needs_the_full_name_to_change_a_run(call: Verb, line: str) -> None:
+    said = call(line.format("CI#2"))
+    assert said.code == 5 and "did you mean shop/prices/CI#2?" in said.err
+
+
+@pytest.mark.parametrize(("answer", "code", "state"), [("y\n", 0, "cancelled"), ("\n", 5, "queued")])
+def test_a_person_confirms_a_short_name_to_change_a_run(
+    call: Verb, monkeypatch: pytest.MonkeyPatch, answer: str, code: int, state: str
+) -> None:
+    monkeypatch.setattr(terminal, "is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    said = call("cancel CI#2")
+    assert said.code == code and said.err.startswith("Do you mean shop/prices/CI#2? [y/N] ")
+    assert json.loads(call("show shop/prices/CI#2 --json").out)["state"] == state
+
+
+def test_a_number_inside_a_pipeline_name_is_no_run_number(
+    served: Served,  # noqa: F811
+    verb: Verb,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    served.do(served.api.submit("name: Bug#1/Check\nimage: busybox\nrun: echo\n"))
+    monkeypatch.setattr(terminal, "is_interactive", lambda: True)
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+    said = verb("cancel Bug#1/Check")
+    assert said.code == 5 and "the newest run is Bug#1/Check#1" in said.err
+
+
+def test_a_reader_is_told_the_full_name(call: Verb) -> None:
+    assert call("logs CI#2").err == "note: using shop/prices/CI#2\n"
 
 
 def test_an_ambiguous_name_lists_the_candidates(call: Verb) -> None:

@@ -36,7 +36,7 @@ class FollowOptions:
         """The same for a format of `-o`. With JSON or YAML the run is printed, and no logs are."""
         if fmt == "table":
             return self
-        return replace(self, is_quiet=not self.is_detached, report=functools.partial(stdio.print_value, fmt=fmt))
+        return replace(self, report=functools.partial(stdio.print_value, fmt=fmt))
 
 
 def add_follow_options(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -34,7 +34,7 @@ async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptio
         return 0
     stdio.say(f"run {title} {run['id']}")
     ended = await follow_to_end(connection, run, follow)
-    if follow.is_quiet:
+    if follow.is_quiet or follow.report is not None:
         _report(ended, follow, text=f"{title} {ended['state']}")
     return run_follower.print_result(ended, server_hint=follow.server_hint)
 
@@ -53,9 +53,13 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
         with Workers(connection.client) as workers:
             if (orphaned := connection.orphaned) is not None:
                 workers.start(lambda client, _: _end_orphaned(client, orphaned, title))
-            if follow.is_quiet:
+            if follow.is_quiet or follow.report is not None:
                 return await run_follower.wait_until_over(
-                    workers, run, is_alone=connection.is_embedded, server_hint=follow.server_hint
+                    workers,
+                    run,
+                    is_alone=connection.is_embedded,
+                    waits_for_agents=not follow.is_quiet,
+                    server_hint=follow.server_hint,
                 )
             return await run_follower.show_until_over(
                 workers,

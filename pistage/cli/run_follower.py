@@ -12,7 +12,7 @@ from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
 from pistage.cli.screen.holds import command_lines
 from pistage.cli.screen.log_lines import sentence
-from pistage.cli.screen.plain import PlainScreen
+from pistage.cli.screen.plain import PlainScreen, say_waiting
 from pistage.cli.screen.progress import RunProgress
 from pistage.client import Chunk, Event, Gap, Selection
 from pistage.errors import Code, PistageError
@@ -116,19 +116,31 @@ async def _print_last_words(client: Client, run: Run) -> None:
 
 
 async def wait_until_over(
-    workers: Workers, run: Run, *, is_alone: bool = False, timeout_s: float | None = None, server_hint: str = ""
+    workers: Workers,
+    run: Run,
+    *,
+    is_alone: bool = False,
+    waits_for_agents: bool = False,
+    timeout_s: float | None = None,
+    server_hint: str = "",
 ) -> Run:
     """Wait until the run is over, and tell only of what waits for a person; returns the ended run.
 
     TimeoutError after `timeout_s`.
     PistageError `unplaceable` as soon as a task waits that no existing agent can ever take. With `is_alone` the only
     agent is that of this process, which gets a moment longer to register.
+    With `waits_for_agents` it says why a task waits instead, and gives up only when `show_until_over` would.
     """
     events = workers.start(lambda client, tell: _tell_events(client, run["id"], tell))
-    workers.start(lambda client, tell: _watch_for_unplaceable(client, run, is_alone=is_alone))
+    if waits_for_agents:
+        workers.start(lambda client, tell: _poll_waiting(client, run["id"], tell, is_alone=is_alone))
+    else:
+        workers.start(lambda client, tell: _watch_for_unplaceable(client, run, is_alone=is_alone))
     for told in workers.told_until(events, timeout_s=timeout_s):
         if isinstance(told, Event):
             _say_request(run, told, server_hint)
+        elif isinstance(told, WaitingReason):
+            say_waiting(told.task, told.reason)
     if not events.is_over:
         raise TimeoutError
     return await workers.client.fetch_run(run["id"])

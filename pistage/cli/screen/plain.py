@@ -70,7 +70,7 @@ class PlainScreen:
 
     def on_waiting(self, task: str, reason: str) -> None:
         """Print why a task waits."""
-        stdio.say(f"task {shortened(task)}: {waits(reason)}", fg="yellow")
+        say_waiting(task, reason)
 
     def on_end(self, run: Run) -> None:
         """Print unfinished last lines, then how the run ended."""
@@ -142,3 +142,8 @@ class PlainScreen:
     def _untold(self, reason: str) -> str:
         """The reason of a task; "" if it is only that of a step, which stands above."""
         return "" if self._told and reason.endswith(self._told) else reason
+
+
+def say_waiting(task: str, reason: str) -> None:
+    """Say on stderr why a task waits."""
+    stdio.say(f"task {shortened(task)}: {waits(reason)}", fg="yellow")

@@ -5,8 +5,9 @@ import json
 import click
 import pytest
 
+from pistage.cli import run_follower
 from pistage.cli.root import VERBS, declared
-from tests.support.cli.served_master import Verb, served, verb  # noqa: F401 - fixtures
+from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
 
 _GUIDES = "writes files, and says on stderr what to do next"
 #: Commands without `-o json`, and why.
@@ -76,3 +77,16 @@ def test_commands_that_change_something_print_json_alone(verb: Verb, flag: str, 
         said = verb(f"{line} {flag}")
         assert said.code == (3 if line.startswith("watch") else 0), (line, said.err)
         assert key in json.loads(said.out), line
+
+
+def test_json_waits_for_an_agent_as_the_logs_do(served: Served, verb: Verb, monkeypatch, tmp_path) -> None:  # noqa: F811
+    (tmp_path / "one.yaml").write_text("name: One\nimage: alpine\nrun: 'true'\n")
+    monkeypatch.chdir(tmp_path)
+    assert verb("run one.yaml --wait --json").code == 6
+
+    def cancel(task: str, reason: str) -> None:
+        served.do(served.api.call("POST", "/api/v1/runs/One%232/cancel"))
+
+    monkeypatch.setattr(run_follower, "say_waiting", cancel)
+    said = verb("run one.yaml --json")
+    assert (said.code, json.loads(said.out)["state"]) == (3, "cancelled")

@@ -13,6 +13,9 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
 
+plugins:
+  - search: {separator: '[\s\-,:;()]+'} # so that "SSO" finds "(SSO)"
+
 markdown_extensions:
   - tables
   - pymdownx.highlight

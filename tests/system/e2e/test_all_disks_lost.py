@@ -62,6 +62,7 @@ class Site(Processes):
         assert found is not None, command
         places = {
             "/etc/pistage/master.yaml": self.etc / f"{master}.yaml",
+            "/etc/pistage/client.yaml": self.etc / "client.yaml",
             "/srv": self.directory,
             "/var/tmp": self.directory,
             "8479": self.trial_port,

@@ -322,11 +322,15 @@ async def test_following_the_manual_prints_what_it_shows(page: str, section: str
 
 
 @pytest.mark.parametrize(
-    ("page", "section", "fixed"),
-    [("README", "Debug a failed step", b"fixed"), ("guides/debugging", "Pause, fix and resume", b"hello again")],
+    ("page", "section", "expected"),
+    [
+        ("README", "Debug a failed step", b"| ready.txt"),
+        ("guides/debugging", "Pause, fix and resume", b"hello again"),
+        ("guides/approvals", "", b"deployed for OPS-12"),
+    ],
 )
-async def test_the_step_that_a_page_debugs_fails_and_is_fixed(
-    page: str, section: str, fixed: bytes, tmp_path: Path
+async def test_a_run_that_waits_for_the_reader_succeeds_after_the_commands_of_the_page(
+    page: str, section: str, expected: bytes, tmp_path: Path
 ) -> None:
     await require_sandbox()
     reader = Reader(tmp_path)
@@ -339,7 +343,7 @@ async def test_the_step_that_a_page_debugs_fails_and_is_fixed(
     try:
         assert run.stderr is not None
         async for line in run.stderr:
-            if b"pistage resume" in line:
+            if re.search(rb"pistage (resume|approve)", line):
                 break
         await asyncio.to_thread(reader.follow, commands)
         printed, said = await run.communicate()
@@ -347,7 +351,7 @@ async def test_the_step_that_a_page_debugs_fails_and_is_fixed(
         if run.returncode is None:
             run.kill()
             await run.wait()
-    assert (run.returncode, fixed in printed) == (0, True), said
+    assert (run.returncode, expected in printed) == (0, True), said
 
 
 async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Path) -> None:

@@ -56,7 +56,8 @@ def explain_unknown_key(
     advice = _OWN.get(level.what, {}).get(_plain(key))
     if advice is None and level.has_work:
         advice = _ADVICE.get(_plain(key))
-    if advice is not None:
+    # Where `tasks` is a key and `dep` is not, `task` is more likely a typo than another tool's word for `dep`.
+    if advice is not None and (advice.called in level.keys or f"{key}s" not in level.keys):
         if advice.called == "dep" and (hint := hint_for_action(value)):
             return UnknownKey("unknown-key", f"'{shortened(value)}' is an action of GitHub", hint, called="dep")
         if advice.called == "when" and (hint := hint_for_condition(value)):

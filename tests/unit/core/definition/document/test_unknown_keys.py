@@ -48,6 +48,7 @@ def said(text: str) -> str:
         (f"{LEAF}concurrency: {{group: a, over_flow: refuse}}\n", "overflow"),
         (f"{LEAF}inputs: {{a: {{requierd: true}}}}\n", "required"),
         (in_task("dependancies"), "dependencies"),
+        ("name: a\nimage: i\ntask: {main: {run: x}}\n", "tasks"),
     ],
 )
 def test_a_misspelt_key_is_refused_with_a_suggestion(text: str, known: str) -> None:

@@ -120,7 +120,7 @@ def test_a_plan_has_paths_in_their_shortest_form(text: str, clean: str) -> None:
         ("/workspace/dist", "is absolute"),
         ("~/x", "in a home directory"),
         ("../a", "contains '..'"),
-        ("a/..", "holds"),
+        ("a/..", "contains '..'"),
         ("!a", "begins with '!'"),
         ("a\nb", "control character"),
         ("a" * 5_000, "too long"),
@@ -152,7 +152,7 @@ def test_a_cache_is_never_a_whole_machine(text: str) -> None:
         ({"artifacts": {"a": {"paths": "x", "when": "allways"}}}, "did you mean 'always'?"),
         ({"artifacts": {"a": {"paths": "x", "missing": True}}}, "must be fail or ignore"),
         ({"artifacts": {"a": {"path": "x"}}}, "did you mean 'paths'?"),
-        ({"files": {"in": "build"}}, "names no artifact of a group"),
+        ({"files": {"in": "build"}}, "names no artifact of a task"),
         ({"files": {"in": "other.dist"}}, "this task does not need 'other' | it needs build"),
         ({"files": {"in": "build.dits"}}, "declares no artifact 'dits' | its artifacts are dist, test report"),
         ({"files": {"in/": "build.dist", "./in": "build.test report"}}, "two artifacts go to the directory './in'"),
@@ -161,7 +161,7 @@ def test_a_cache_is_never_a_whole_machine(text: str) -> None:
         ({"reports": "junit.xml"}, "reports must be a mapping with 'junit' or 'coverage'"),
         ({"reports": {"junits": "x"}}, "did you mean 'junit'?"),
         ({"cache": {"paths": "x", "key": "a"}}, "belongs to a step"),
-        ({"artifacts": {"a": {"paths": "x", "keep": "{{ .needs.build.outputs.version }}"}}}, "too late for this place"),
+        ({"artifacts": {"a": {"paths": "x", "keep": "{{ .needs.build.outputs.version }}"}}}, "too late for this key"),
     ],
 )
 def test_what_cannot_be_kept_is_refused(keys: dict[str, object], expected: str) -> None:

@@ -324,7 +324,7 @@ async def test_following_the_manual_prints_what_it_shows(page: str, section: str
 @pytest.mark.parametrize(
     ("page", "section", "expected"),
     [
-        ("README", "Debug a failed step", b"| ready.txt"),
+        ("README", "Debug a failed step", b"ready.txt\n"),
         ("guides/debugging", "Pause, fix and resume", b"hello again"),
         ("guides/approvals", "", b"deployed for OPS-12"),
     ],

@@ -28,6 +28,7 @@ PASSING = {
     "info",
     "summary",
     "description",
+    "patternErrorMessage",
 }
 #: The same of a notice, a repository and a project, each known by a key that it has. Caches expire, so `used` passes.
 PASSING_BESIDE = {

@@ -28,6 +28,7 @@ PASSING = {
     "info",
     "summary",
     "description",
+    "errorMessage",
     "patternErrorMessage",
 }
 #: The same of a notice, a repository and a project, each known by a key that it has. Caches expire, so `used` passes.
@@ -99,10 +100,20 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
             return [] if old == new else [f"{where}: was {old!r}, is {new!r}"]
 
 
+def with_task_inline(text: str) -> str:
+    """The API's document with the schema of a task in place of the reference to it, which means the same."""
+    document = json.loads(text)
+    schemas = document["components"]["schemas"]
+    uses = schemas["JsonDefinition.definition"]["properties"]["uses"]
+    uses["additionalProperties"] = schemas[uses["additionalProperties"]["$ref"].rpartition("/")[2]]
+    return json.dumps(document)
+
+
 def test_every_answer_is_as_it_was(cluster: Cluster) -> None:
     before = json.loads((cluster.directory / "answers.json").read_text())
     today = answers(cluster)
     assert len(before) > 40
+    today["/openapi.json"] = with_task_inline(today["/openapi.json"])
     wrong = []
     for path, old in before.items():
         if path.endswith("/logs"):

@@ -136,15 +136,20 @@ async def test_a_required_check_lets_no_broken_commit_be_merged(tmp_path: Path) 
         rule = {"rule_name": "main", "enable_status_check": True, "status_check_contexts": ["Pistage/ci"]}
         await gitea.call("POST", "/repos/shop/prices/branch_protections", rule)
 
-        async def is_merged() -> bool:
-            merge = "/repos/shop/prices/pulls/1/merge"
-            await until(lambda: gitea.call("GET", "/repos/shop/prices/pulls/1"), _PATIENCE_S, is_there=is_ready)
+        async def try_to_merge() -> str:
+            """Gitea's refusal, or "" if it has merged."""
             try:
-                await gitea.call("POST", merge, {"Do": "merge"})
+                await gitea.call("POST", "/repos/shop/prices/pulls/1/merge", {"Do": "merge"})
             except AssertionError as refusal:
-                assert "status checks" in str(refusal)
-                return False
-            return True
+                return str(refusal)
+            return ""
+
+        async def is_merged() -> bool:
+            await until(lambda: gitea.call("GET", "/repos/shop/prices/pulls/1"), _PATIENCE_S, is_there=is_ready)
+            # Gitea looks for conflicts again after a push, and decides nothing meanwhile.
+            refusal = await until(try_to_merge, _PATIENCE_S, is_there=lambda text: "try again later" not in text)
+            assert not refusal or "status checks" in refusal
+            return not refusal
 
         def is_ready(pull: dict[str, Any]) -> bool:
             return bool(pull["mergeable"]) and pull["head"]["sha"] == tree.git("rev-parse", "HEAD")

@@ -84,8 +84,11 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> PistageError:
     """The error for an unknown task or step; lists the known ones."""
     some = [terminal.one_line(one) for one in known]
     more = ", …" if len(some) > _NAMED_MAX else ""
+    whole = "task" if kind == "step" else "run"
     return PistageError(
-        Code.NOT_FOUND, f"no {kind} {name!r} in this run", hint=f"the run has {', '.join(some[:_NAMED_MAX])}{more}"
+        Code.NOT_FOUND,
+        f"no {kind} {name!r} in this {whole}",
+        hint=f"the {whole} has {', '.join(some[:_NAMED_MAX])}{more}",
     )
 
 

@@ -145,7 +145,7 @@ def test_bytes_that_are_lost_are_said_only_where_all_were_asked_for(
     pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", b"h\nl")]
-    lost = "3 of 6 bytes are lost with the masters that had them"
+    lost = "3 of 6 bytes were lost with the masters that stored them"
     for argv, is_said in (
         (["demo#1", "--stream", "stdout"], True),
         (["demo#1/a/one", "--stream", "stdout", "-f"], True),
@@ -170,7 +170,7 @@ def test_bytes_that_are_lost_are_said_only_where_all_were_asked_for(
         (["demo#1", "--since", "1h", "--until", "2h"], "is not after --since"),
         (["demo#1", "-E"], "--regex and --ignore-case need --grep"),
         (["demo#1", "-i"], "--regex and --ignore-case need --grep"),
-        (["demo#1", "-f", "--order", "time"], "--follow shows output as it arrives"),
+        (["demo#1", "-f", "--order", "time"], "--follow shows logs as they arrive"),
         (["demo#1", "--raw", "--ansi"], "use one of them"),
         (["demo#1", "-o", "json", "--raw"], "-o json always has times and unchanged text"),
         (["demo#1", "--grep", "x", "--name", "demo"], "--name needs a search without RUN"),
@@ -210,9 +210,9 @@ def test_a_task_or_step_that_is_not_there_is_5_and_lists_those_that_are(
     pistage: Pistage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("logs", "demo#1/c") == 5
-    assert "it has a, b" in capsys.readouterr().err
+    assert "the run has a, b" in capsys.readouterr().err
     assert pistage("logs", "demo#1/a/nope") == 5
-    assert "it has 1 (one)" in capsys.readouterr().err
+    assert "no step 'nope' in this task\nhint: the task has 1 (one)" in capsys.readouterr().err
 
 
 def test_a_task_with_a_matrix_stands_for_its_legs(

@@ -121,7 +121,7 @@ def test_status_shows_who_answers_and_how_many_may_fail(
     assert pistage("cluster", "status") == 0
     out, err = capsys.readouterr()
     rows = [line.split() for line in out.splitlines()]
-    assert rows[0][:5] == ["MASTER", "URL", "ROLE", "VOTES", "VERSION"]
+    assert rows[0][:5] == ["MASTER", "URL", "ROLE", "VOTER", "VERSION"]
     assert rows[1][:7] == ["n1", master.url, "leader", "yes", "0.1.0", "50", "0"]
     assert rows[2][:7] == ["n2", "-", "learner", "no", "-", "20", "30"]
     assert rows[3][:7] == ["n3", DEAD, "follower", "yes", "0.1.0", "40", "10"]
@@ -161,7 +161,7 @@ def test_status_and_doctor_say_what_it_means_to_have_no_tls(
     for words in (("cluster", "status"), ("doctor",)):
         pistage(*words)
         told = "".join(capsys.readouterr())
-        assert ("cross the network in clear" in told and "set `tls`" in told) is is_open, told
+        assert ("cross the network unencrypted" in told and "set `tls`" in told) is is_open, told
 
 
 @pytest.mark.parametrize(
@@ -196,7 +196,7 @@ def test_leadership_and_membership_are_changed_by_name(
     asked = [body for method, _, body in master.requests if method == "POST"]
     assert asked == [{"master": ""}, {"master": "n3"}, {"master": "n3"}]
     err = capsys.readouterr().err
-    assert f"master n3 at {DEAD} leads" in err
+    assert f"master n3 at {DEAD} is the leader" in err
     assert f"master n3 at {DEAD} is removed; voters left: 1" in err
 
 
@@ -333,13 +333,13 @@ def test_recovery_is_explained_and_refused_unless_it_is_meant(data: Path, capsys
     before = names(data)
     assert offline("recover", data) == 2
     told = said(capsys)
-    assert "of 2 that vote" in told
-    assert "Changes that the others committed without it are lost" in told
+    assert "one of 2 voters" in told
+    assert "Changes committed without it are lost" in told
     assert "--force-new" in told
     assert not list(data.glob("before-*"))
     assert set(before) <= set(names(data))
     assert offline("recover", data, "--force-new") == 0
-    assert "a group of its own" in said(capsys)
+    assert "the only master of its cluster" in said(capsys)
     log = RaftLog(data / "raft.db")
     assert log.identity.group_id != "g"
     assert log.base.config.voters == (log.identity.node_id,)
@@ -349,7 +349,7 @@ def test_recovery_is_explained_and_refused_unless_it_is_meant(data: Path, capsys
 def test_a_master_that_knows_no_other_is_recovered(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole(data, "g", "n1")
     assert offline("recover", data, "--force-new", "--advertise", DEAD, peers="") == 0
-    assert "a group of its own" in said(capsys)
+    assert "the only master of its cluster" in said(capsys)
 
 
 def test_recover_refuses_an_empty_directory_a_live_group_and_a_shorter_log(
@@ -360,7 +360,7 @@ def test_recover_refuses_an_empty_directory_a_live_group_and_a_shorter_log(
     assert not data.exists()
     whole(data, "g", "n1")
     assert offline("recover", data, "--force-new", peers=master.url) == 2
-    assert "the group is alive" in said(capsys)
+    assert "the cluster is running" in said(capsys)
     master.changed = {"leader": None}
     assert offline("recover", data, "--force-new", peers=master.url) == 2
     assert "has a longer log: it ends at 50, this one's at 0" in said(capsys)

@@ -26,7 +26,7 @@ def test_show_tells_tasks_and_steps(pistage: Pistage, capsys: pytest.CaptureFixt
     out = capsys.readouterr().out
     assert "demo#1  succeeded after 2.00s" in out
     assert "one [alpine]" in out
-    assert "6 B of output\n" in out
+    assert "6 B of logs\n" in out
     assert pistage("show", "demo#1", "-o", "json") == 0
     assert json.loads(capsys.readouterr().out)["tasks"][0]["name"] == "a"
 
@@ -36,7 +36,7 @@ def test_show_tells_how_much_of_the_output_is_not_kept(
 ) -> None:
     master.missing = 2
     assert pistage("show", "demo#1") == 0
-    assert "6 B of output, 2 B of that not kept" in capsys.readouterr().out
+    assert "6 B of logs, 2 B of that not kept" in capsys.readouterr().out
 
 
 def test_show_counts_the_tests_of_all_tasks(
@@ -78,7 +78,7 @@ def test_show_tells_how_to_stop_retries_that_nobody_asked_for(
     for tasks, count in (([again], 1), ([again | {"attempts": attempts[:1]}], 0)):
         monkeypatch.setattr(FakeMaster, "run", lambda self, tasks=tasks: whole(self) | {"tasks": tasks})
         assert pistage("show", "demo#1") == 0
-        assert capsys.readouterr().out.count("`retry: 0` in the definition stops that") == count
+        assert capsys.readouterr().out.count("set `retry: 0` to turn this off") == count
 
 
 def test_show_tells_why_a_task_waits_and_cancel_that_it_is_under_way(

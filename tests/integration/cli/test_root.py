@@ -89,7 +89,7 @@ def test_the_code_of_a_verb_is_the_end_of_its_run(
 def test_a_wait_that_times_out_is_8(pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
     master.state, master.is_held = "running", True
     assert pistage("wait", "demo#1", "--timeout", "0.1") == 8
-    assert "is not over" in capsys.readouterr().err
+    assert "has not finished" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -149,7 +149,7 @@ REFUSED = [
     (("large.py",), 2, "more than 1,048,576 bytes"),
     (("hello.py", os.fsdecode(b"\xff")), 2, "argument 1 is not UTF-8"),
     (("-e", "X", "hello.py"), 2, "--env: expected NAME=VALUE"),
-    (("--detach", "--wait", "hello.py"), 2, "exclude each other"),
+    (("--detach", "--wait", "hello.py"), 2, "cannot be used together"),
     ((), 2, "FILE"),
 ]
 

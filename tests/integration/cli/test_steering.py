@@ -100,7 +100,7 @@ def test_why_tells_holds_place_and_every_agent(pistage: Pistage, capsys: pytest.
         "queue position 14 of 90, behind tasks of ann",
         "box-1: 3.2 of 4.0 GiB free",
         "box-2, box-4: label gpu=true is missing",
-        "box-3: suitable, waits for its turn",
+        "box-3: suitable, the task is waiting for its turn",
     ]
     assert pistage("why", "demo#1/a", "-o", "json") == 0
     assert json.loads(capsys.readouterr().out)["tasks"][0]["waiting"]["turn"]["place"] == 14
@@ -134,7 +134,7 @@ def test_why_tells_what_each_state_needs(
     assert "d  skipped: needs 'c', which ended cancelled" in out
     assert "box-2: label gpu=true is missing\n    no existing agent can ever take it" in out
     assert "f  queued: the reason is not known yet" in out
-    assert out.count("`retry: 0` in the definition stops that") == 1
+    assert out.count("set `retry: 0` to turn this off") == 1
 
 
 def test_why_of_a_run_that_succeeded_is_one_line(
@@ -144,7 +144,7 @@ def test_why_of_a_run_that_succeeded_is_one_line(
     assert pistage("why", "demo#1") == 0
     assert capsys.readouterr().out == "demo#1  succeeded\n"
     assert pistage("why", "demo#1/x") == 5
-    assert "it has a" in capsys.readouterr().err
+    assert "the run has a" in capsys.readouterr().err
 
 
 def test_retry_names_the_legs_that_run_again_and_not_their_matrix(
@@ -259,7 +259,7 @@ def test_a_lost_agent_says_why_and_is_removed(pistage: Pistage, capsys: pytest.C
         assert cell in row
     assert pistage("agent", "rm", "box", "--force") == 0
     err = capsys.readouterr().err
-    assert "box: removed, 1 task given up" in err and "it registers again" in err
+    assert "box: removed, 1 task abandoned" in err and "it registers again" in err
 
 
 def test_waiting_for_a_task_that_no_agent_can_take_exits_with_6(

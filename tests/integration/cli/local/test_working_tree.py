@@ -92,7 +92,7 @@ def test_it_takes_the_files_that_a_push_or_a_pull_request_would_start(tree: Work
     assert execute(["plan", "-o", "name"]) == 0
     printed = capsys.readouterr()
     assert printed.out.split() == ["all", "new", "pull"]
-    assert "left out .pistage/main.yaml: 'other' does not fit on.push" in printed.err
+    assert "skipped .pistage/main.yaml: 'other' does not fit on.push" in printed.err
     assert [execute(["plan", f".pistage/{name}.yaml", "-o", "name"]) for name in ("tag", "ignored")] == [0, 0]
 
 
@@ -124,9 +124,9 @@ def test_what_cannot_be_run_is_refused_with_a_way_out(
         assert execute(["run", *words]) != 0
         return capsys.readouterr().err
 
-    assert "pistage init writes a first one" in refusal()
+    assert "create one with pistage init" in refusal()
     write("tag", "tag")
-    assert "runs whatever its 'on' says" in refusal()
+    assert "name a FILE to run it regardless of its 'on'" in refusal()
     write("a", "push")
     write("b", "push")
     assert "name one of .pistage/a.yaml, .pistage/b.yaml" in refusal("--with", "x=1")
@@ -137,7 +137,7 @@ def test_what_cannot_be_run_is_refused_with_a_way_out(
         write(f"more{number}", "push")
     assert f"at most {limits.COMMIT_FILES_MAX} are read" in refusal()
     monkeypatch.chdir(tree.directory.parent)
-    assert "this is no working tree of Git" in refusal()
+    assert "this is not a Git working tree" in refusal()
 
 
 def test_lint_follows_a_dep_to_another_file(tree: WorkingTree, capsys: Captured) -> None:

@@ -236,8 +236,8 @@ def test_findings_are_printed_once_with_their_number_at_the_end(here: Path, caps
     assert last == "error: wrong.yaml was refused: 1 error"
 
 
-def test_a_refused_text_from_stdin_is_called_a_definition() -> None:
-    assert findings.verdict([{"severity": "error"}], "-") == "the definition from stdin was refused: 1 error"
+def test_a_refused_text_from_stdin_is_called_a_pipeline() -> None:
+    assert findings.verdict([{"severity": "error"}], "-") == "the pipeline from stdin was refused: 1 error"
 
 
 def test_lint_for_scripts_still_says_what_is_wrong(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -252,7 +252,7 @@ def test_lint_for_scripts_still_says_what_is_wrong(here: Path, capsys: pytest.Ca
     [
         ("p.yaml", "a: [\n", "p.yaml:2:1: not valid YAML: "),
         ("p.json", '{"a": }', "p.json:1:7: not valid JSON: "),
-        ("p.json", "", "p.json: it is empty"),
+        ("p.json", "", "p.json: the file is empty"),
         ("p.yaml", "a: 1\na: 2\n", "p.yaml:2:1: the key 'a' "),
         ("p.yaml", "- a\n", "p.yaml: expected a mapping of names to values"),
     ],
@@ -304,7 +304,7 @@ def test_lint_checks_without_a_cluster_that_is_silent_and_says_so(
     (here / "uses.yaml").write_text("name: Uses\nuses: {main: [{dep: One}, {dep: Two}]}\n")
     assert pistage("lint", "uses.yaml") == 0
     printed = capsys.readouterr()
-    assert printed.err.count("actions of the cluster are unknown here: no valid token") == 1
+    assert printed.err.count("cannot fetch the cluster's actions: no valid token") == 1
     assert "the action 'Two' was not found" in printed.out
 
 

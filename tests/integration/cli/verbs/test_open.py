@@ -63,9 +63,9 @@ def test_a_browser_is_started_where_there_is_a_display_or_on_request(
     monkeypatch.setenv("DISPLAY", ":0")
     assert pistage("open", "--no-browser") == 0
     assert len(opened) == 1
-    assert "no browser" not in capsys.readouterr().err
+    assert "could not start a browser" not in capsys.readouterr().err
     assert pistage("open") == 0
-    assert "no browser could be started" in capsys.readouterr().err
+    assert "could not start a browser" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

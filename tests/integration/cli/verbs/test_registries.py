@@ -104,7 +104,7 @@ def test_a_person_is_asked_for_user_and_password(
     [
         (("https://ghcr.io", "-u", "ada"), PASSWORD, "write ghcr.io"),
         (("ghcr.io/team", "-u", "ada"), PASSWORD, "write ghcr.io"),
-        (("ghcr.io",), PASSWORD, "name it with -u"),
+        (("ghcr.io",), PASSWORD, "pass it with -u"),
         (("ghcr.io", "-u", "ada:hunter2"), PASSWORD, "apart from it"),
         (("ghcr.io", "-u", "ada"), "\n", "the password is empty"),
         (("ghcr.io", "-u", "ada", "hunter2"), PASSWORD, "argument"),
@@ -128,4 +128,4 @@ def test_a_wrong_login_is_refused_before_anything_is_sent(
 def test_logins_are_forgotten(pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("registry", "logout", "hub.docker.com", "localhost:5000") == 0
     assert [path for _, path, _ in master.requests] == ["/registries/docker.io", "/registries/localhost:5000"]
-    assert "docker.io: its login is forgotten" in capsys.readouterr().err
+    assert "docker.io: credentials removed" in capsys.readouterr().err

@@ -51,11 +51,11 @@ def test_secrets_are_listed_with_who_may_use_them(
 ) -> None:
     assert pistage("secret", "ls") == 0
     head, db, token = capsys.readouterr().out.splitlines()
-    assert head.split() == ["SECRET", "VERSION", "SET", "BY", "FOR", "FROM"]
+    assert head.split() == ["SECRET", "VERSION", "UPDATED", "OWNER", "SCOPE", "SOURCE"]
     assert "every run, untrusted ones too" in db
     assert db.endswith("vault:team/app#password")
     assert "action Release on zone=prod" in token
-    assert token.endswith("the state")
+    assert token.endswith("built-in")
 
 
 def test_a_value_or_its_place_is_sent(pistage: Pistage, master: KeepingMaster, tmp_path: Path) -> None:

@@ -227,7 +227,7 @@ async def test_received_output_that_cannot_be_read_again_is_reported_lost() -> N
     world.agent.log.note_absence(world.at_ns, heard)
     world.engine.write(STDOUT, world.at_ns + SECOND, b"more\n")
     assert await world.agent.tell()
-    with pytest.raises(ExecutionError, match="the engine lost 200000 bytes"):
+    with pytest.raises(ExecutionError, match="the container engine lost 200000 bytes"):
         await world.agent.again().tell()
 
 

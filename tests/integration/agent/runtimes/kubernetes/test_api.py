@@ -155,7 +155,7 @@ async def test_a_watch_that_has_expired_lists_again_and_sees_what_has_gone_meanw
         gone = watch.follow("a")
         async with running(watch.serve()):
             await until(lambda: set(watch.pods) == {"c"})
-    assert (gone.state.end, watch.trouble) == ("its pod was removed", "")
+    assert (gone.state.end, watch.trouble) == ("its pod is gone", "")
 
 
 def test_the_kubeconfig_comes_before_the_agents_own_pod_and_the_first_file_counts(tmp_path: Path) -> None:

@@ -104,12 +104,12 @@ def test_a_template_adds_what_the_labels_of_a_task_ask_for(operator: Any, is_ask
     [
         ({"spec": {}}, "unknown key spec"),
         ({"pod": [1]}, "pod is no mapping"),
-        ({"pod": {"spec": {"nodeSelector": "x"}}}, "pod.spec.nodeSelector is no mapping"),
+        ({"pod": {"spec": {"nodeSelector": "x"}}}, "pod.spec.nodeSelector is not a mapping"),
         ({"pod": {"metadata": {"name": "x"}}}, "unknown key pod.metadata.name"),
         ({"pod": {"spec": {"automountServiceAccountToken": True}}}, "is set by the agent"),
         ({"pod": {"spec": {"containers": [{"name": "proxy"}]}}}, "may have only `step`"),
         ({"labels": {"a": {"spec": {"containers": [{"name": "step", "command": []}]}}}}, "command is set by the agent"),
-        ({"labels": {"pool=a": {}, "pool=b": {}}}, "the label pool stands twice"),
+        ({"labels": {"pool=a": {}, "pool=b": {}}}, "the label pool appears twice"),
     ],
 )
 def test_a_wrong_template_is_refused_with_its_place(document: dict[str, Any], said: str) -> None:

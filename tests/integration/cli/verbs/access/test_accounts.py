@@ -223,7 +223,7 @@ def test_older_masters_tell_who_one_is_and_are_named_as_the_reason_for_the_rest(
     assert pistage("whoami") == 0
     assert capsys.readouterr().out.split() == ["cluster", "roles", "operator", "project", "default"]
     assert pistage("user", "add", "ada") == 5
-    assert "these masters know no users" in capsys.readouterr().err
+    assert "these masters do not support user accounts" in capsys.readouterr().err
 
 
 def test_an_argument_that_is_not_utf_8_names_nothing(verb: Verb) -> None:
@@ -246,7 +246,7 @@ def test_a_removal_lists_what_stops_and_a_transfer_prints_new_secrets(served: Se
         served.do(deliveries.put(served.do(a_user(served.api, name, default="editor")), f"of-{name}"))
     served.do(a_user(served.api, "bob", default="editor"))
     assert "the webhook of-ada in default will stop" in verb(f"{noun} rm ada --dry-run").err
-    assert "only the removal checks that eva" in verb(f"{noun} rm ada --dry-run --transfer-to eva").err
+    assert "a dry run does not check that eva" in verb(f"{noun} rm ada --dry-run --transfer-to eva").err
     assert "stopped" not in verb("webhook ls").out
     moved = verb(f"{noun} rm ada --transfer-to bob")
     assert (moved.code, moved.out.split()[:3], len(moved.out.split())) == (0, ["webhook", "default", "of-ada"], 4)

@@ -155,9 +155,9 @@ def test_a_login_waits_for_the_browser_that_it_starts(
 def test_what_cannot_log_in_says_why(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     for words, code, said in (
         (["--server", ""], 2, "pistage login --server URL"),
-        (["ada"], 2, "expected the link of an invitation"),
-        (["http://127.0.0.1/login#CODE", "--user", "ada"], 2, "leave out --user"),
-        ([], 5, "knows no users"),  # the fake master is of an earlier release
+        (["ada"], 2, "expected an invitation link"),
+        (["http://127.0.0.1/login#CODE", "--user", "ada"], 2, "--user cannot be used with an invitation link"),
+        ([], 5, "does not support user accounts"),  # the fake master is of an earlier release
     ):
         assert pistage("login", *words) == code
         assert said in capsys.readouterr().err

@@ -69,7 +69,7 @@ def test_debug_asks_for_its_shell_once_the_agent_is_there(
     [
         (
             BACK | {"attempts": [LOST | {"retried_at": AT.format(2)}, {"number": 2}]},
-            "the task is tried again from its first step; see pistage why 'demo#1'",
+            "the task is retried from its first step; see pistage why 'demo#1'",
         ),
         (
             {"state": "lost", "running": None, "attempts": [LOST | {"retried_at": None}]},
@@ -91,7 +91,7 @@ def test_debug_waits_for_a_limited_time(
 ) -> None:
     monkeypatch.setattr(debug, "_AGENT_WAIT_S", 0.0)
     assert pistage("debug", "demo#1/a") == 7
-    assert capsys.readouterr().err.startswith(f"{WAITS}error: the agent box is not connected\nhint: start it")
+    assert capsys.readouterr().err.startswith(f"{WAITS}error: the agent box is not connected\nhint: start the agent")
 
 
 @pytest.mark.parametrize("verb", ["resume", "why"])
@@ -114,5 +114,5 @@ def test_followed_output_stays_exact_beside_the_notes_of_what_waits_for_a_person
     assert pistage("logs", "-f", "demo#1") == 0
     out, err = capfdbinary.readouterr()
     assert out == b"hello\n"
-    assert err.startswith(b"task b: waits\n  to go on: pistage approve b\ntask a: held: exit code 1\n")
+    assert err.startswith(b"task b: waits\n  to continue: pistage approve b\ntask a: held: exit code 1\n")
     assert b"pistage resume 'demo#1/a'" in err

@@ -60,9 +60,9 @@ def test_retention_is_listed_and_says_how_much_there_is(
     master.said.append(one | {"output_bytes": 12})
     assert pistage("retention", "ls") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "PIPELINE  AGE  SIZE      RUNS  HISTORY  SET  KEPT",
-        "*         90d  -         -     -        -    3 runs, 4.0 MiB",
-        "Build     90m  10.0 GiB  7     365d     yes  1 run, 12 B",
+        "PIPELINE  AGE  SIZE      RUNS  HISTORY  CONFIGURED  KEPT",
+        "*         90d  -         -     -        -           3 runs, 4.0 MiB",
+        "Build     90m  10.0 GiB  7     365d     yes         1 run, 12 B",
     ]
     assert pistage("retention", "ls", "-o", "name") == 0
     assert capsys.readouterr().out == "*\nBuild\n"
@@ -73,14 +73,14 @@ def test_retention_options_that_are_not_given_stay_unchanged(
 ) -> None:
     assert pistage("retention", "set", "a/b", "--runs", "100") == 0
     assert master.requests[-1] == ("PUT", "/retention/a/b", asked(90 * DAY_S, None, 100))
-    assert "a/b: output is kept for 90d, of the newest 100 runs" in capsys.readouterr().err
+    assert "a/b: logs are kept for 90d, of the newest 100 runs" in capsys.readouterr().err
     master.said.append(master.said[0] | {"name": "q", "bytes_max": 5, "runs_max": 9})
     assert pistage("retention", "set", "q", "--age", "none", "--size", "10Gi") == 0
     assert master.requests[-1] == ("PUT", "/retention/q", asked(None, 10 << 30, 9))
-    assert "q: output is kept at most 10.0 GiB, of the newest 9 runs" in capsys.readouterr().err
+    assert "q: logs are kept at most 10.0 GiB, of the newest 9 runs" in capsys.readouterr().err
     assert pistage("retention", "set", "*", "--age", "none") == 0
     assert master.requests[-1] == ("PUT", "/retention/*", asked(None, None, None))
-    assert "*: all output is kept" in capsys.readouterr().err
+    assert "*: all logs are kept" in capsys.readouterr().err
     assert pistage("retention", "rm", "*") == 0
     assert master.requests[-1] == ("DELETE", "/retention/*", "")
     assert "*: kept for 90 days" in capsys.readouterr().err
@@ -106,9 +106,9 @@ def test_a_run_is_pinned_and_unpinned_and_show_tells(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("pin", "demo#1") == 0
-    assert "demo#1: its output is kept, regardless of retention" in capsys.readouterr().err
+    assert "demo#1: its logs are kept, regardless of retention" in capsys.readouterr().err
     assert pistage("unpin", "demo#1") == 0
-    assert "demo#1: its output is subject to retention again" in capsys.readouterr().err
+    assert "demo#1: its logs are subject to retention again" in capsys.readouterr().err
     for about, told in (
         ({"output_bytes": 2048}, "2.0 KiB"),
         ({"output_bytes": 2048, "is_pinned": True}, "2.0 KiB, pinned: kept regardless of retention"),
@@ -120,10 +120,10 @@ def test_a_run_is_pinned_and_unpinned_and_show_tells(
     ):
         master.about = about
         assert pistage("show", "demo#1") == 0
-        assert f"\n  output   {told}\n" in capsys.readouterr().out
+        assert f"\n  logs     {told}\n" in capsys.readouterr().out
     master.about = {"output_bytes": None}
     assert pistage("show", "demo#1") == 0
-    assert "  output   " not in capsys.readouterr().out
+    assert "  logs     " not in capsys.readouterr().out
 
 
 def test_bounds_of_the_runs_themselves_are_sent_only_where_they_are_given(
@@ -132,7 +132,7 @@ def test_bounds_of_the_runs_themselves_are_sent_only_where_they_are_given(
     assert pistage("retention", "set", "*", "--history", "365d", "--history-runs", "none") == 0
     history = {"history_age_s": 365 * DAY_S, "history_runs_max": None}
     assert master.requests[-1] == ("PUT", "/retention/*", asked(90 * DAY_S, None, None) | history)
-    assert "*: output is kept for 90d; the runs themselves for 365d" in capsys.readouterr().err
+    assert "*: logs are kept for 90d; the runs themselves for 365d" in capsys.readouterr().err
 
 
 def test_runs_are_removed_and_one_that_is_not_there_keeps_no_other(

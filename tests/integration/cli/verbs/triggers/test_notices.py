@@ -58,10 +58,10 @@ def new_master() -> TellingMaster:
 def test_receivers_are_listed(pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("notice", "ls") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "RECEIVER  URL                          ON           PIPELINES           SIGNED  BY       UNTRUSTED",
-        "chat      https://hooks.example.org/…  succeeded    a, b                -       cluster  -",
-        "ops       https://hooks.example.org/…  failed,lost  all                 yes     cluster  -",
-        "rare      https://hooks.example.org/…  failed,lost  those that name it  yes     cluster  -",
+        "CHANNEL  URL                          ON           PIPELINES         SIGNED  OWNER    UNTRUSTED",
+        "chat     https://hooks.example.org/…  succeeded    a, b              -       cluster  -",
+        "ops      https://hooks.example.org/…  failed,lost  all               yes     cluster  -",
+        "rare     https://hooks.example.org/…  failed,lost  only with notify  yes     cluster  -",
     ]
     assert pistage("notice", "ls", "-o", "name") == 0
     assert capsys.readouterr().out == "chat\nops\nrare\n"
@@ -96,7 +96,7 @@ def test_a_receiver_is_added_with_all_that_was_given_and_nothing_else(
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        (("--when-named", "--pipeline", "a"), "exclude each other"),
+        (("--when-named", "--pipeline", "a"), "cannot be used together"),
         (("--on", "never"), "never"),
         (("--header", "no colon"), "expected NAME:VALUE"),
         (("--secret-file", "/nowhere"), "cannot read /nowhere"),
@@ -138,7 +138,7 @@ def test_show_tells_what_became_of_notices(
     ]
     assert pistage("show", "demo#1") == 0
     assert capsys.readouterr().out.splitlines()[-3:] == [
-        "  notice   ops  delivered after 1 try",
-        "  notice   https://a.example/…  waiting after 3 tries: no way",
-        "  notice   nobody  given up: there is no receiver 'nobody'",
+        "  notify   ops  delivered after 1 try",
+        "  notify   https://a.example/…  waiting after 3 tries: no way",
+        "  notify   nobody  given up: there is no receiver 'nobody'",
     ]

@@ -101,7 +101,7 @@ def test_cron_add_sends_all_options_of_a_schedule(
     told = capsys.readouterr()
     assert told.out == "night\n"
     assert "schedule night: 30 2 * * * in Europe/Berlin, next 2026-11-23 01:30:00Z" in told.err
-    assert "to run it now: pistage cron run night" in told.err  # with what it is given
+    assert "to run it now: pistage schedule run night" in told.err  # with what it is given
 
 
 @pytest.mark.parametrize("start", ["", "#!/usr/bin/env bash\n"])
@@ -148,7 +148,7 @@ def test_next_times_of_a_schedule_are_shown_in_its_zone_and_in_utc(
         "Tue 2026-11-24 02:30:00 +0100  2026-11-24 01:30:00 UTC",
     ]
     assert pistage("cron", "next", "late") == 0
-    assert "late does not fire: somebody paused it" in capsys.readouterr().err
+    assert "late will not run: somebody paused it" in capsys.readouterr().err
 
 
 def test_the_next_times_of_an_expression_need_no_server(
@@ -167,7 +167,7 @@ def test_the_next_times_of_an_expression_need_no_server(
 def test_an_expression_without_a_time_to_come_is_told_of(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("cron", "next", "0 0 0 1 1 ? 2020") == 0
     told = capsys.readouterr()
-    assert (told.out, "it has no future time" in told.err) == ("", True)
+    assert (told.out, "no future date matches" in told.err) == ("", True)
 
 
 @pytest.mark.parametrize("asked", [["61 * * * *"], ["* * *"], ["@dayly"], ["* * * * *", "--timezone", "Mars"]])
@@ -218,5 +218,5 @@ def test_a_schedule_is_refused_if_its_cluster_ends_with_the_command(
     capsys.readouterr()
     assert execute([str(file) if word == "FILE" else word for word in verb]) == 2
     told = capsys.readouterr()
-    assert (told.out, "the cluster of this command ends with it" in told.err) == ("", True)
+    assert (told.out, "the embedded cluster stops when this command exits" in told.err) == ("", True)
     assert "pistage dev" in told.err

@@ -18,7 +18,7 @@ const TYPED = { required: true, spellcheck: 'false', autocapitalize: 'off' }
 export const askForge = (frame, done) => ask('Add a Git provider', () => [
   h('label', {}, 'Name', h('input', { ...TYPED, name: 'forge', value: 'git' })),
   h('label', {}, 'Type', h('select', { name: 'kind' }, KINDS.map(([value, word]) => h('option', { value }, word)))),
-  h('label', {}, 'URL', h('input', { ...TYPED, name: 'url', type: 'url', placeholder: 'such as https://git.example.com' })),
+  h('label', {}, 'URL', h('input', { ...TYPED, name: 'url', type: 'url', placeholder: 'with https:// and without a path' })),
   h('label', {}, 'Access token', h('input', { ...TYPED, name: 'token', type: 'password', autocomplete: 'new-password' })),
   h('p', { class: 'hint' }, 'Use the token of an account with admin access to the repositories. The token is never shown again.'),
 ], 'Add', async ({ forge, ...body }) => {

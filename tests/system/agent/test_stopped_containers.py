@@ -144,4 +144,4 @@ async def test_a_container_that_stops_between_two_steps_loses_the_attempt_and_do
     await scene.stop(first)
     await scene.engine.unpack(second, archive_of("go", b""))
     end = await scene.master.finished(assign)
-    assert end.result.state is State.LOST and "its container was removed" in end.result.reason
+    assert end.result.state is State.LOST and "its container is gone" in end.result.reason

@@ -78,7 +78,7 @@ async def test_a_mistyped_address_leads_on(browser: Browser, cluster: Served) ->
             await page.goto(path)
             await expect(page.get_by_role("heading", name="Page not found")).to_be_visible()
             await page.get_by_role("link", name="All runs").click()
-            await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
+            await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
 
 
 async def test_every_tab_is_seen_on_a_small_laptop(page: Page) -> None:

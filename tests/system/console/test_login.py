@@ -92,7 +92,7 @@ async def test_the_console_works_by_a_name_without_tls(cluster: Served, browser:
     await page.goto("/runs")
     await page.get_by_label("Cluster token").fill(cluster.token)
     await page.keyboard.press("Enter")
-    await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
+    await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
     assert not await page.evaluate("isSecureContext")
     await cluster.run("name: Later\nrun: echo\n")
     await expect(page.get_by_role("row").filter(has_text="Later#1")).to_be_visible()  # it came by itself

@@ -117,13 +117,15 @@ async def walk(page: Page, rank: str, runs: dict[str, str]) -> None:
     """Open every page that a rank may open, and see that it has the buttons of that rank and no others."""
     allowed = RANKS[: RANKS.index(rank) + 1]
     await page.goto("/runs")
-    await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
+    await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
     for path, (need, sign, buttons) in PAGES.items():
         if need not in allowed and rank == "visitor":
             continue  # a visitor is sent to the login
         await page.evaluate(GO, path.format(**runs))
         if need not in allowed:
-            await expect(page.get_by_role("heading", level=1)).to_contain_text(need)
+            await expect(page.get_by_role("heading", level=1)).to_contain_text(
+                need.replace("operator", "cluster administrator")
+            )
             continue
         await expect(page.get_by_role("main")).to_contain_text(sign)
         offered = [text for text, least in re.findall(r"(\w[^,=]*)=(\w+)", buttons) if least in allowed]
@@ -188,7 +190,7 @@ async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role
 
         await ask(cluster, "PUT", "/members/ada?project=shop", {"role": "runner"})
         await expect(page).to_have_url("/runs?project=shop")  # by itself
-        await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
+        await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
         await page.goto("/start")
         await expect(page).to_have_url("/start?project=shop")
         await expect(page.get_by_label("Project").get_by_role("option")).to_have_text(["shop"])
@@ -292,7 +294,7 @@ async def test_an_admin_accepts_what_an_editor_has_registered(browser: Browser, 
         await of_editor.goto("/actions?new=1")
         await of_editor.get_by_role("textbox", name="Action source").fill("name: Lint\nrun: lint\n")
         await of_editor.get_by_role("button", name="Register").click()
-        await expect(of_editor.get_by_text("until an admin accepts it")).to_be_visible()
+        await expect(of_editor.get_by_text("until an admin accepts this version")).to_be_visible()
         await expect(of_editor.get_by_role("button", name="Accept")).to_have_count(0)
         await page.goto("/actions")
         await (
@@ -300,4 +302,4 @@ async def test_an_admin_accepts_what_an_editor_has_registered(browser: Browser, 
         )
         await page.get_by_role("button", name="Accept").click()
         await page.get_by_role("dialog").get_by_role("button", name="Accept version").click()
-        await expect(of_editor.get_by_text("until an admin accepts it")).to_have_count(0)
+        await expect(of_editor.get_by_text("until an admin accepts this version")).to_have_count(0)

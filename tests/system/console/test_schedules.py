@@ -22,7 +22,7 @@ async def test_a_schedule_is_made_changed_and_deleted(cluster: Served, page: Pag
     await page.get_by_label("Cron expression").fill("often")
     await expect(page.get_by_text("often").first).to_be_visible()
     await page.get_by_label("Cron expression").fill("30 23 * * *")
-    await page.get_by_label("Time zone").fill("Asia/Tokyo")
+    await page.get_by_role("main").get_by_label("Time zone").fill("Asia/Tokyo")
     await expect(page.get_by_role("region", name="Upcoming runs").get_by_role("row")).to_have_count(11)
     await page.get_by_role("button", name="Save").click()
     await page.wait_for_url("**/schedules/nights")

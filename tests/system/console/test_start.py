@@ -145,7 +145,7 @@ async def test_a_pasted_definition_opens_in_the_editor(cluster: Served, page: Pa
 async def test_an_action_is_started_with_the_keyboard_alone(cluster: Served, page: Page) -> None:
     await cluster.client.put_action("Deploy", DEPLOY)
     await page.goto("/runs")
-    await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
+    await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
     await page.keyboard.press("g")
     await page.keyboard.press("s")
     await expect(page.get_by_label("Find an action")).to_be_visible()

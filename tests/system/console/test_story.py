@@ -74,7 +74,7 @@ async def test_keys_alone_start_a_run_find_its_failure_and_retry_it(
 ) -> None:
     await cluster.client.put_action("Shaky", SHAKY.replace("MARK", str(tmp_path / "mark")))
     await page.goto("/runs")
-    await expect(page.get_by_role("heading", name="Runs")).to_be_visible()
+    await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
     await page.keyboard.press("Control+k")
     await page.keyboard.type("shaky start")
     await expect(page.get_by_role("option", name="Shaky")).to_be_visible()
@@ -154,7 +154,7 @@ async def shows_each_master(page: Page, living: list[str], *, dead: str) -> None
 
 async def says_since_when_there_is_no_leader(page: Page) -> None:
     """A page that asks for nothing says so by itself, and one that is opened later names the same time."""
-    said = "The masters have no leader"
+    said = "The cluster has no leader. This page shows"
     await expect(page.get_by_text(said)).to_be_visible()
     later = await page.context.new_page()
     await later.clock.set_fixed_time("2040-01-01T00:00:00Z")

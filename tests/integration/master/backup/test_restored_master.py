@@ -157,7 +157,7 @@ async def test_a_trial_can_be_read_and_does_nothing_else(tmp_path: Path) -> None
             ("POST", "/api/v1/cluster/confirm"),
         ):
             status, said = await api.call(method, path, data=HELLO_YAML)
-            assert (status, "trial restore" in said["detail"]) == (409, True)
+            assert (status, "test restore" in said["detail"]) == (409, True)
         with pytest.raises(aiohttp.WSServerHandshakeError, match="503"):
             await api.session.ws_connect(f"{api.url}/agent/v1/session")
         assert (await api.call("POST", "/api/v1/session/links", json={}))[0] in {200, 201}

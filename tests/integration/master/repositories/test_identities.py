@@ -58,7 +58,7 @@ async def test_another_repository_at_the_path_gets_nothing_until_it_is_added_and
         assert (await ci.api.call("PUT", route_of(PATH), json=AT_FORGE))[0] == 409
 
         _, added = await ci.api.call("PUT", route_of(PATH), json=AT_FORGE | {"move": True})
-        assert "another repository" in added["warnings"][-1]
+        assert "a different repository" in added["warnings"][-1]
         async with ci.api.master.context.replica.reader.single() as snapshot:
             ci.id = await snapshot.value("SELECT id FROM repository")
         assert await suspended(ci) == ["it was removed and added again"]

@@ -83,7 +83,7 @@ async def test_only_runs_of_the_branch_get_its_secret(api: Api, agent: FakeAgent
         (a_push(repository="shop/other"), "shop/other"),
     ):
         refusal = await given_to(api, agent, git, claiming)
-        assert f"for runs of {NAME} on branch main or tag v* alone, and this run is of {why}" in refusal
+        assert f"only for runs of {NAME} on branch main or tag v*, and this run is of {why}" in refusal
     _, audit = await api.call("GET", "/api/v1/audit?action=secrets.give")
     assert {row["details"]["ref"] for row in audit["items"]} >= {"refs/heads/main", "refs/tags/v1"}
 

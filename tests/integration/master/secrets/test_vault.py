@@ -170,7 +170,7 @@ async def test_renewing_waits_a_third_of_the_period_and_says_what_prevents_it(
     settings["vault_token_file"].write_text(token)
     assert await reader._renew() == (300, "")
     vault.revoke(token)
-    assert "it has ended" in (await reader._renew())[1]
+    assert "it has expired" in (await reader._renew())[1]
 
 
 @pytest.mark.parametrize("vault", ["stand-in"], indirect=True)

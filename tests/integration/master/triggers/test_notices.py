@@ -125,7 +125,7 @@ notify:
         (warning,) = submitted["warnings"]
         assert (warning["code"], warning["message"]) == (
             "no-receiver",
-            "there is no receiver 'nobody'",
+            "there is no notification channel 'nobody'",
         )
         unattended = f"{HELLO_YAML}\nnotify: nobody\n"
         for method, path, body in (

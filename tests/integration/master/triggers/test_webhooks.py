@@ -127,7 +127,7 @@ async def test_a_push_makes_a_run_only_if_it_changes_what_the_webhook_asks_for(t
         for file in ("web/a", "docs/b/c.md"):
             assert (await send(api, PUSH | {"commits": [{"added": ["api/a"]}, {"removed": [file]}]}))[0] == 201
         status, refused = await api.call("PUT", "/api/v1/webhooks/x", json={"definition": BUILD, "changes": ["../a"]})
-        assert (status, "holds '..'" in refused["detail"]) == (422, True)
+        assert (status, "contains '..'" in refused["detail"]) == (422, True)
 
 
 async def test_a_repeated_delivery_is_answered_with_its_run(tmp_path: Path) -> None:

@@ -88,7 +88,7 @@ async def test_a_cookie_opens_no_route_of_masters_or_agents_and_makes_no_links(t
         for method, path in (("GET", "/agent/v1/session"), ("GET", "/raft/v1/hello"), ("POST", "/raft/v1/logins")):
             assert (await browser.call(method, path))[0] == 401, path
         status, refused = await browser.call("POST", f"{SESSION}/links")
-        assert (status, "with the token" in refused["detail"]) == (403, True)
+        assert (status, "requires a token, not a browser session" in refused["detail"]) == (403, True)
 
 
 async def test_a_wrong_token_beside_the_cookie_is_refused(tmp_path: Path) -> None:

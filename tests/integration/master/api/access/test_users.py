@@ -181,7 +181,7 @@ async def test_what_a_group_gives_is_shown_as_such_and_cannot_be_taken_here(api:
     for path in (f"{MEMBERS}/sam", f"{USERS}/sam/operator"):
         status, problem = await api.call("DELETE", path)
         assert status == 409
-        assert "by a group of single sign-on" in problem["detail"]
+        assert "through an SSO group" in problem["detail"]
     for by_hand, holds in {"viewer": ("runner", True), "editor": ("editor", False)}.items():
         _, member = await api.call("PUT", f"{MEMBERS}/sam", json={"role": by_hand})
         assert (member["role"], member["is_by_group"]) == holds

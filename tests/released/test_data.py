@@ -28,9 +28,9 @@ PASSING = {
     "info",
     "summary",
     "description",
-    "errorMessage",
-    "patternErrorMessage",
 }
+#: Messages that editors show for a wrong definition. Their words may change, but they must still be there.
+REWORDED = re.compile(r"\.(errorMessage|patternErrorMessage)$")
 #: The same of a notice, a repository and a project, each known by a key that it has. Caches expire, so `used` passes.
 PASSING_BESIDE = {
     "tries": {"state", "tries", "status", "reason", "due_at", "ended_at"},
@@ -97,7 +97,8 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
         case list(), list() if len(old) == len(new):
             return [line for n in range(len(old)) for line in missing(old[n], new[n], f"{where}[{n}]")]
         case _:
-            return [] if old == new else [f"{where}: was {old!r}, is {new!r}"]
+            is_reworded = REWORDED.search(where) and isinstance(new, str) and new not in {"", "nothing"}
+            return [] if old == new or is_reworded else [f"{where}: was {old!r}, is {new!r}"]
 
 
 def with_task_inline(text: str) -> str:

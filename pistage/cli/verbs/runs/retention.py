@@ -214,11 +214,11 @@ def _history_of(one: Retention) -> str:
 
 def _describe(said: Retention) -> str:
     told = [] if said["age_s"] is None else [f"for {_age_of(said['age_s'])}"]
-    told += [] if said["bytes_max"] is None else [f"at most {stdio.size(said['bytes_max'])}"]
-    told += [] if said["runs_max"] is None else [f"of the newest {_runs(said['runs_max'])}"]
+    told += [] if said["bytes_max"] is None else [f"up to {stdio.size(said['bytes_max'])}"]
+    told += [] if said["runs_max"] is None else [f"for the newest {_runs(said['runs_max'])}"]
     output_told = f"logs are kept {', '.join(told)}" if told else "all logs are kept"
     history = _history_of(said)
-    return output_told if history == "-" else f"{output_told}; the runs themselves for {history}"
+    return output_told if history == "-" else f"{output_told}; runs are kept for {history}"
 
 
 def _age_of(seconds: float | None) -> str:

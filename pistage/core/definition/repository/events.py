@@ -73,7 +73,7 @@ class Events(Frozen):
             if git.event not in self.filters:
                 return f"'on' has no '{git.event}'"
             if not self.filters[git.event].takes(name := _name_of(git)):
-                return f"'{shortened(name)}' does not fit on.{git.event}: {self.filters[git.event]}"
+                return f"'{shortened(name)}' does not match on.{git.event}: {self.filters[git.event]}"
         return ChangedFiles(commit).reason_to_skip(self.paths)
 
 

@@ -92,7 +92,7 @@ def test_it_takes_the_files_that_a_push_or_a_pull_request_would_start(tree: Work
     assert execute(["plan", "-o", "name"]) == 0
     printed = capsys.readouterr()
     assert printed.out.split() == ["all", "new", "pull"]
-    assert "skipped .pistage/main.yaml: 'other' does not fit on.push" in printed.err
+    assert "skipped .pistage/main.yaml: 'other' does not match on.push" in printed.err
     assert [execute(["plan", f".pistage/{name}.yaml", "-o", "name"]) for name in ("tag", "ignored")] == [0, 0]
 
 

@@ -51,7 +51,7 @@ async def test_a_file_makes_a_run_a_reason_or_a_failed_run(tmp_path: Path) -> No
 
         run = await planned(EXAMPLE)
         assert (run.plan.name, run.plan.refusal, run.source) == ("shop/prices/CI", "", EXAMPLE)
-        assert await planned(EXAMPLE, branch="topic") == "'topic' does not fit on.push: main, release/*"
+        assert await planned(EXAMPLE, branch="topic") == "'topic' does not match on.push: main, release/*"
         for text, line in ((EXAMPLE.replace("needs:", "neds:"), 6), ("on: push\nrun: [", 2), (b"a: \xff\xfe\xfd", 1)):
             plan = (await planned(text)).plan
             assert plan.refusal.startswith(f".pistage/ci.yaml:{line}: ") and plan.git == run.plan.git

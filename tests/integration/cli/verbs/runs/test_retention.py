@@ -73,11 +73,11 @@ def test_retention_options_that_are_not_given_stay_unchanged(
 ) -> None:
     assert pistage("retention", "set", "a/b", "--runs", "100") == 0
     assert master.requests[-1] == ("PUT", "/retention/a/b", asked(90 * DAY_S, None, 100))
-    assert "a/b: logs are kept for 90d, of the newest 100 runs" in capsys.readouterr().err
+    assert "a/b: logs are kept for 90d, for the newest 100 runs" in capsys.readouterr().err
     master.said.append(master.said[0] | {"name": "q", "bytes_max": 5, "runs_max": 9})
     assert pistage("retention", "set", "q", "--age", "none", "--size", "10Gi") == 0
     assert master.requests[-1] == ("PUT", "/retention/q", asked(None, 10 << 30, 9))
-    assert "q: logs are kept at most 10.0 GiB, of the newest 9 runs" in capsys.readouterr().err
+    assert "q: logs are kept up to 10.0 GiB, for the newest 9 runs" in capsys.readouterr().err
     assert pistage("retention", "set", "*", "--age", "none") == 0
     assert master.requests[-1] == ("PUT", "/retention/*", asked(None, None, None))
     assert "*: all logs are kept" in capsys.readouterr().err
@@ -132,7 +132,7 @@ def test_bounds_of_the_runs_themselves_are_sent_only_where_they_are_given(
     assert pistage("retention", "set", "*", "--history", "365d", "--history-runs", "none") == 0
     history = {"history_age_s": 365 * DAY_S, "history_runs_max": None}
     assert master.requests[-1] == ("PUT", "/retention/*", asked(90 * DAY_S, None, None) | history)
-    assert "*: logs are kept for 90d; the runs themselves for 365d" in capsys.readouterr().err
+    assert "*: logs are kept for 90d; runs are kept for 365d" in capsys.readouterr().err
 
 
 def test_runs_are_removed_and_one_that_is_not_there_keeps_no_other(

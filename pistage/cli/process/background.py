@@ -25,10 +25,10 @@ def beside(service: AbstractAsyncContextManager[T], *, when_failed: Callable[[Ba
     try:
         yield running.made.result()
     except BaseException:
-        cause = running.failure
+        # A failing service closes its sockets before its error arrives here, so wait for its end.
         running.leave(is_failed=True)
-        if cause is not None:
-            raise cause from None
+        if running.failure is not None and not running.has_outlasted_block:
+            raise running.failure from None
         raise
     running.leave(is_failed=False)
     if running.failure is not None:
@@ -45,6 +45,7 @@ class _ServiceThread(Generic[T]):
     def __init__(self, service: AbstractAsyncContextManager[T], when_failed: Callable[[BaseException], object]) -> None:
         self.made: Future[T] = Future()
         self.failure: BaseException | None = None
+        self.has_outlasted_block = False
         self.thread = threading.Thread(target=self._run, name="service", daemon=True)
         self._service, self._when_failed = service, when_failed
         self._left = asyncio.Event()
@@ -76,5 +77,6 @@ class _ServiceThread(Generic[T]):
         async with signals.one_error(), self._service as made:
             self.made.set_result(made)
             await self._left.wait()
+            self.has_outlasted_block = True
             if self._is_block_failed:
                 raise _BlockFailedError

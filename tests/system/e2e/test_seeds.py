@@ -176,12 +176,13 @@ async def test_an_alias_is_resolved_from_another_task_of_the_run(seeded: Seeded)
 async def test_ping_starts_while_sleep_still_runs_in_the_same_container(seeded: Seeded) -> None:
     sleep = (
         "name: Sleep\nimage: alpine\nasync: true\nwith: {duration: 16}\n"
-        "run: sleep {{ .duration }}; until [ -e pinged ]; do sleep 0.1; done\n"
+        "run: sleep {{ .duration }}; until [ -e over ]; do sleep 0.1; done\n"
     )
+    # A third step lets Sleep end, so the end of the second is recorded first however fast either process exits.
     ping = (
         "name: Ping\nuses:\n"
-        "  one: [{dep: Sleep, with: {duration: 0.1}}, {run: echo ping one >pinged}]\n"
-        "  two: [{dep: Sleep, with: {duration: 0.1}}, {run: echo ping two >pinged}]\n"
+        "  one: [{dep: Sleep, with: {duration: 0.1}}, {run: echo ping one}, {run: touch over}]\n"
+        "  two: [{dep: Sleep, with: {duration: 0.1}}, {run: echo ping two}, {run: touch over}]\n"
     )
     _, api, watch = seeded
     assert (await api.call("PUT", "/api/v1/actions/Sleep", data=sleep))[0] == 201
@@ -189,7 +190,7 @@ async def test_ping_starts_while_sleep_still_runs_in_the_same_container(seeded: 
     assert done["state"] == "succeeded"
     await until(lambda: len(watch.containers_of(done["id"])) == 2)
     for task in done["tasks"]:
-        slept, pinged = task["attempts"][0]["steps"]
+        slept, pinged, _ = task["attempts"][0]["steps"]
         assert slept["container"] == pinged["container"]
         assert pinged["finished_at"] < slept["finished_at"]
 

@@ -12,6 +12,8 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
 _IMAGES = ("busybox", "java-pipeline:1.0.1", "nonroot:1")
+#: Debian with real toolchains, for nightly tests. Ask for all of them: then the runtime `oci` needs one archive.
+REAL = tuple(f"pistage-real-{name}:1" for name in ("debian", "python", "node", "go", "gcc", "postgres"))
 
 
 async def _missing(more: tuple[str, ...]) -> str | None:
@@ -20,7 +22,7 @@ async def _missing(more: tuple[str, ...]) -> str | None:
         await engine.connect()
         for image in _IMAGES + more:
             if await engine.image(image) is None:
-                return f"the engine has no image {image}: scripts/engine images"
+                return f"the engine has no image {image}: scripts/engine {'real-images' if image in REAL else 'images'}"
     except (EngineGoneError, EngineError) as error:
         return f"no engine answers ({error}): eval $(scripts/engine start)"
     finally:

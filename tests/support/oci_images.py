@@ -21,7 +21,7 @@ from aiohttp.test_utils import RawTestServer
 
 from pistage.agent.runtimes.common.registry.documents import digest_of
 from tests.support.agent.runtimes.registries import BASIC
-from tests.support.engine import require_engine
+from tests.support.engine import REAL, require_engine
 from tests.support.image_archives import CONFIG, LAYER, MANIFEST
 
 _SMALL = ("busybox", "alpine", "alpine:3", "noshell:1", "java-pipeline:1.0.1", "nonroot:1")
@@ -41,18 +41,24 @@ def engine_images(*more: str) -> dict[str, Any]:
     home.mkdir(exist_ok=True)
     assert home.lstat().st_uid == os.geteuid(), f"{home} belongs to another user"
     described = subprocess.run(["docker", "image", "inspect", *_SMALL, *more], capture_output=True, check=True).stdout
-    archives = []
+    images = json.loads(described)
+    real = [image for image in images if image["RepoTags"][0] in REAL]  # they share their large layer
     with (home / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for image in json.loads(described):
-            names = sorted(image["RepoTags"])
-            archive = home / f"{hashlib.sha256(repr((image['Id'], names)).encode()).hexdigest()[:16]}.tar"
-            if not archive.exists():
-                with (home / "draft").open("wb") as draft:
-                    subprocess.run(["docker", "save", *names], stdout=draft, check=True)
-                (home / "draft").rename(archive)
-            archives.append(str(archive))
+        archives = [_saved([image], home) for image in images if image not in real]
+        archives += [_saved(real, home)] if real else []
     return {"images_dir": str(home / "store"), "image_archives": list(dict.fromkeys(archives))}
+
+
+def _saved(images: Sequence[Mapping[str, Any]], home: Path) -> str:
+    names = sorted(name for image in images for name in image["RepoTags"])
+    identity = repr((*(image["Id"] for image in images), names))
+    archive = home / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}.tar"
+    if not archive.exists():
+        with (home / "draft").open("wb") as draft:
+            subprocess.run(["docker", "save", *names], stdout=draft, check=True)
+        (home / "draft").rename(archive)
+    return str(archive)
 
 
 def entry(name: str, content: bytes = b"", kind: bytes = tarfile.REGTYPE, **header: Any) -> Entry:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, TypedDict
 
+from pistage.api_types.common import RunCaption
 from pistage.api_types.shells import Debugged
 
 
@@ -27,7 +28,7 @@ class Approval(TypedDict, total=False):
     first_approver: str | None  # where that makes it take two
 
 
-class WaitingApproval(Approval, total=False):
+class WaitingApproval(Approval, RunCaption, total=False):
     """An approval that waits, with its run, and whether the caller may decide on it."""
 
     run_id: str

@@ -50,3 +50,12 @@ class Page(TypedDict, total=False):
     items: list[Any]
     next: str | None
     applied_index: int
+
+
+class RunCaption(TypedDict, total=False):
+    """What tells a run from others of its pipeline."""
+
+    title: str  # "" without the key `title`
+    parameters: dict[str, str]  # the first 10 that it was given, each cut to 100 characters; never a secret one
+    parameters_left_out: int
+    scheduled_at: str | None  # the time of a schedule that it is for, with the offset of the schedule's zone

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NotRequired, TypedDict
 
 from pistage.api_types.approvals import Approval
-from pistage.api_types.common import Finding
+from pistage.api_types.common import Finding, RunCaption
 from pistage.api_types.explanations import AttemptHead, ExplainedTask
 from pistage.api_types.holds import Hold
 from pistage.api_types.shells import Debugged
@@ -174,7 +174,7 @@ class Task(TypedDict, total=False):
     tests: TestCounts | None  # what the reports of its last attempt say
 
 
-class RunHead(TypedDict, total=False):
+class RunHead(RunCaption, total=False):
     """A run without its tasks, as in lists."""
 
     id: str

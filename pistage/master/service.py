@@ -450,6 +450,7 @@ def _planner(
         takes_working_trees=takes_working_trees,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
         knows_fingerprints=lambda: replica.command_version >= versions.RESULTS_SINCE,
+        knows_captions=lambda: replica.command_version >= versions.CAPTIONS_SINCE,
     )
 
 

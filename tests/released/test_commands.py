@@ -15,6 +15,7 @@ VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3,
 ADDED: dict[int, set[str]] = {}
 ADDED[5] = {
     "plan.fingerprints",
+    *("plan.caption", "plans.caption"),
     "put_action.allows_untrusted",
     "put_queue.allows_untrusted",
     "receiver.allows_untrusted",

@@ -1,4 +1,4 @@
-"""Points in time on the command line: RFC 3339, a Unix time, or how long ago."""
+"""Points in time on the command line: RFC 3339, a date, a Unix time, or how long ago."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ import click
 
 from pistage.cli.arguments.parsed import Parsed
 
-_EXPECTED = "expected a time such as 2026-01-31T09:30:00Z, or how long ago: 90s, 10m, 2h, 1d, or a Unix time in seconds"
+_EXPECTED = (
+    "expected a time such as 2026-01-31T09:30:00Z, or how long ago: 90s, 10m, 2h, 1d, or a Unix time in seconds, "
+    "or a date"
+)
 _UNIX_TIME_MIN = 1_000_000_000  # a time in 2001; nobody means 31 years ago by it
 
 
@@ -29,7 +32,8 @@ def moment_option(flag: str, name: str, text: str) -> Callable[[Callable[..., An
 def moment_of(text: str, *, now: datetime) -> str:
     """Parse a point in time into RFC 3339 in UTC; ValueError says what was expected.
 
-    Fractions of a millisecond are rounded up, because output is stamped in whole milliseconds.
+    A date stands for its start in the zone of this machine. Fractions of a millisecond are rounded up, because
+    output is stamped in whole milliseconds.
     """
     from pistage.core.values.durations import seconds_of
 
@@ -37,6 +41,7 @@ def moment_of(text: str, *, now: datetime) -> str:
         seconds = seconds_of(text)
         if seconds is None:
             moment = datetime.fromisoformat(text)
+            moment = moment.astimezone() if len(text) == len("2026-01-31") else moment
         elif seconds >= _UNIX_TIME_MIN and text[-1].isdigit():
             moment = datetime.fromtimestamp(seconds, UTC)
         else:

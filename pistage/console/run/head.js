@@ -6,6 +6,7 @@ import { untrusted } from '../pieces.js'
 import { address, link } from '../router.js'
 import { isOver, stateMark } from '../states.js'
 import { taken, time } from '../time.js'
+import { inputOf } from './caption.js'
 import { failures } from './choice.js'
 import { commitOf } from './commit.js'
 import { debuggedBadge } from './holds.js'
@@ -14,7 +15,7 @@ import { startedBy } from './starter.js'
 import { sentence } from './words.js'
 
 /**
- * @typedef {import('./types.js').Run & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
+ * @typedef {import('./types.js').Run & import('./caption.js').Caption & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
  *   is_untrusted: boolean, retry_of: string?, held?: string[], debugged?: import('./types.js').Debugged?}} Run
  * @typedef {{name: string, word: string, mark?: unknown}} View
  */
@@ -28,18 +29,20 @@ export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
 /** @param {Run} run @param {boolean} isGone @param {unknown} buttons */
 export function headOf(run, isGone, buttons) {
   const by = h('bdi', {}, startedBy(/** @type {any} */ (run)))
+  const [subject, input] = [run.title || run.git?.subject, inputOf(run)]
   const isSaidByTask = run.reason.startsWith('task ') && failures(run.tasks).length > 0
   return h('header', { key: 'head', class: 'run-head' },
     h('div', { class: 'title' },
       h('h1', {}, nameOf(run), ' ', markOf(run)),
       badgesOf(run),
-      h('p', { class: 'run-subject', title: run.git?.subject }, run.git && h('bdi', {}, run.git.subject)),
+      h('p', { class: 'run-subject', title: subject }, subject && h('bdi', {}, subject)),
       buttons),
     h('div', { class: 'run-facts' },
       run.git && commitOf(run.git),
       h('p', {}, 'Started by ', run.retry_of ? link(address(['runs', run.retry_of]), by) : by, ' at ', time(run.created_at),
         run.started_at && `, ${isOver(run.state) ? 'took' : 'running for'} ${taken(run.started_at, run.finished_at)}`,
-        run.queue !== 'default' && [', in queue ', h('bdi', {}, run.queue)])),
+        run.queue !== 'default' && [', in queue ', h('bdi', {}, run.queue)]),
+      input && h('p', { class: 'run-input' }, h('bdi', {}, input))),
     isGone && h('p', { class: 'callout' }, 'This run has been removed.'),
     run.reason && !isSaidByTask && h('p', { class: ['callout', run.state === 'failed' && 'is-failure'], tabindex: 0 }, h('bdi', {}, sentence(run.reason))))
 }

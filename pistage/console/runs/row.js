@@ -5,6 +5,7 @@ import { h } from '../dom.js'
 import { apart } from '../marks.js'
 import { badge, line, untrusted } from '../pieces.js'
 import { address, link } from '../router.js'
+import { captionOf } from '../run/caption.js'
 import { commitLink, headLinks } from '../run/git.js'
 import { nameOf, textOf } from '../run/name.js'
 import { startedBy } from '../run/starter.js'
@@ -19,12 +20,13 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
   const held = run.held?.length > 0 && `paused on failure: ${run.held.map(apart).join(', ')}`
   const why = run.reason || held || (tasks.length ? `awaiting approval${ofTasks}` : waiting)
   const starter = startedBy(run)
+  const subject = captionOf(run) || git?.subject
   return h('tr', { key: run.id, on: { click: openRun } },
     h('td', { class: 'choose' }, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Select ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
     h('td', { class: 'how' }, stateMark(held ? 'held' : run.state), !isOver(run.state) && progress(run.task_counts ?? {})),
     h('td', { class: 'name' },
       h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), nameOf(run), { title: textOf(run) }),
-        git && h('bdi', { class: 'subject', title: git.subject }, git.subject), untrusted(run),
+        subject && h('bdi', { class: 'subject', title: subject }, subject), untrusted(run),
         run.debugged && badge('debugged', 'waiting', 'A debug shell was opened in this run')),
       why && line(why)),
     hasCommits && h('td', { class: 'of' }, git && [h('div', { class: 'face' }, headLinks(git)), h('div', { class: 'face' }, commitLink(git), h('bdi', {}, git.author))]),

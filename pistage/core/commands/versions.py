@@ -42,6 +42,8 @@ PERSONS_SINCE: Final = 5
 DEPARTURES_SINCE: Final = 5
 #: From this version on, rows of the audit trail have settings before and after, and each agent that joins has one.
 DECISIONS_SINCE: Final = 5
+#: From this version on, plans have captions.
+CAPTIONS_SINCE: Final = 5
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -230,6 +230,8 @@ CREATE TABLE run (
   created_at INTEGER NOT NULL,
   started_at INTEGER,
   finished_at INTEGER,
+  timezone TEXT, -- of the schedule of its `nominal`
+  caption TEXT, -- JSON of the Caption in its plan, for lists
   plan TEXT NOT NULL, -- JSON of the Plan without its tasks, which stand in task.spec
   source TEXT NOT NULL -- the document as it was submitted
 );

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 from pistage.core import limits
 from pistage.core.notices import Notify
 from pistage.core.plans.approvals import Approval
+from pistage.core.plans.captions import Caption
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
@@ -21,7 +22,7 @@ from pistage.core.plans.languages import Installer
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
 from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
-from pistage.value import Frozen, Hidden, Tagged, field
+from pistage.value import Frozen, Hidden, Tagged, field, replace
 
 
 class When(StrEnum):
@@ -432,6 +433,7 @@ class Plan(Frozen):
     refusal: Annotated[str, Since(2)] = ""
     git: Annotated[GitFacts | None, Since(4)] = None  # if it was made from a commit
     fingerprints: Annotated[tuple[Fingerprint, ...], Since(5)] = ()  # if its file has `paths`
+    caption: Annotated[Caption | None, Since(5)] = None
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
@@ -449,7 +451,8 @@ class Plan(Frozen):
 
     def refused(self, refusal: str) -> Plan:
         """The plan of a run that fails for this reason, in place of this one."""
-        return Plan(name=self.name, dialect=self.dialect, tasks=(), notify=self.notify, refusal=refusal, git=self.git)
+        bare = Plan(name=self.name, dialect=self.dialect, tasks=(), notify=self.notify, refusal=refusal, git=self.git)
+        return replace(bare, caption=self.caption)
 
     def task_of(self, name: str) -> Task:
         """The task called `name`; KeyError if there is none."""

@@ -42,6 +42,7 @@ def _steps(steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 _REASON: Final = {"reason": ""}
+_CAPTION: Final = {"title": "", "parameters": {}, "parameters_left_out": 0}
 _TIMES: Final = "created_at started_at finished_at"
 _STEP: Final = _only(
     f"""id state failure exit_code {_TIMES} stdout_bytes stderr_bytes stdout_missing stderr_missing stdout_sha256
@@ -69,8 +70,9 @@ _TASK: Final = _only(
 )
 RUN: Final = _only(
     f"""id number name project owner is_untrusted debugged state is_cancelling awaits_approval held priority queue
-    retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index""",
-    _REASON | {"concurrency": None, "notes": [], "output_dropped_reason": "", "notices": []},
+    retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index
+    scheduled_at""",
+    _REASON | _CAPTION | {"concurrency": None, "notes": [], "output_dropped_reason": "", "notices": []},
     started_by=_only("kind name nominal run"),
     git=_only(
         "repository event ref branch tag commit subject message author sender file url commit_url",

@@ -200,9 +200,10 @@ class Planner:
         given: SecretKeeper | None = None,  # keeps the secret values of runs
         knows_approvals: Callable[[], bool] = lambda: True,  # False while a master would ignore them
         knows_fingerprints: Callable[[], bool] = lambda: True,  # the same
+        knows_captions: Callable[[], bool] = lambda: True,  # the same
         takes_working_trees: bool = False,  # its cluster is that of one person's machine
     ) -> None:
-        self._takes_working_trees = takes_working_trees
+        self._takes_working_trees, self._knows_captions = takes_working_trees, knows_captions
         self._given, self._knows_approvals, self._knows_fingerprints = given, knows_approvals, knows_fingerprints
         self._languages, self._default_image, self._may_share = languages, default_image, may_share
         self._state_path = state_path  # changes when a snapshot is installed
@@ -228,6 +229,7 @@ class Planner:
             commit=submission.commit,
             foreign=submission.parameters if submission.is_of_runner else submission.from_payload,
             has_fingerprints=self._knows_fingerprints(),
+            has_caption=self._knows_captions(),
             parse=self._tree_of,
             actions=actions,
             parameters=submission.parameters,
@@ -309,6 +311,7 @@ class Planner:
                 is_stored=batch.action is not None,
                 parse=self._tree_of,
                 may_share=self._may_share(),
+                has_caption=self._knows_captions(),
                 names_secrets=not is_of_runner,
                 foreign={name for run in batch.runs for name in run.parameters} if is_of_runner else (),
                 knows_approvals=self._knows_approvals(),

@@ -49,3 +49,47 @@ def test_runs_with_long_names_fit_the_terminal(
     assert terminal.width(row) <= 80 and "n…#1" in row
     assert pistage("ps", "-o", "wide") == 0
     assert f"{name}#1" in capsys.readouterr().out
+
+
+def test_ps_and_show_tell_runs_apart(
+    pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    given = {
+        "parameters": {"shop": "a b\x1b[2J"},
+        "parameters_left_out": 2,
+        "scheduled_at": "2026-03-01T00:30:00+01:00",
+    }
+    run = master.run() | given
+    monkeypatch.setattr(master, "run", lambda: run)
+    assert pistage("ps", "--since", "2026-01-31T10:00:00+01:00") == 0
+    assert "2026-03-01T00:30:00+01:00 shop='a b' and 2 more" in capsys.readouterr().out
+    assert master.queries[-1]["since"] == "2026-01-31T09:00:00.000Z"
+    run["title"] = "Sales " + "x" * 190
+    assert pistage("show", "demo#1") == 0
+    shown = [f"  title    {run['title']}", "  for      2026-03-01T00:30:00+01:00", "  with     shop='a b' and 2 more"]
+    assert capsys.readouterr().out.splitlines()[1:4] == shown
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("NO_COLOR", "1")
+    assert pistage("ps") == 0
+    row = capsys.readouterr().out.splitlines()[1]
+    assert terminal.width(row) <= 80 and "Sales xxx" in row
+
+
+def test_the_owner_of_a_push_is_who_pushed(
+    pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    git = {
+        "sender": "bob",
+        "pull_request": None,
+        "tag": "",
+        "branch": "main",
+        "commit": "",
+        "subject": "",
+        "author": "",
+    }
+    for kind, owner in (("repository", "@bob"), ("retry", "me")):
+        run = FakeMaster.run(master) | {"git": git, "started_by": {"kind": kind}}
+        monkeypatch.setattr(master, "run", lambda run=run: run)
+        assert pistage("ps") == 0
+        assert owner in capsys.readouterr().out.split()

@@ -28,6 +28,18 @@ async def test_the_list_shows_states_as_text_and_keys_walk_through_it(cluster: S
     await expect(page.get_by_label("Search this log")).to_be_focused()
 
 
+async def test_the_list_and_the_page_of_a_run_show_its_caption_as_text(cluster: Served, page: Page) -> None:
+    text = "name: Sales\nwith: {day: today}\nagent: no=such\nrun: echo\n"
+    await cluster.run(text, day="<b>monday</b>")
+    run = await cluster.run(text + "title: 'Sales of {{ .day }}'", day="<b>friday</b>")
+    await page.goto("/runs")
+    await expect(page.get_by_role("row").filter(has_text="Sales#1")).to_contain_text("day=<b>monday</b>")
+    await expect(page.get_by_role("row").filter(has_text="Sales#2")).to_contain_text("Sales of <b>friday</b>")
+    await page.goto(f"/runs/{run['id']}")
+    await expect(page.locator(".run-subject")).to_have_text("Sales of <b>friday</b>")
+    await expect(page.locator(".run-facts")).to_contain_text("day=<b>friday</b>")
+
+
 @pytest.fixture
 def two_projects(monkeypatch: pytest.MonkeyPatch) -> None:
     class WithShop(MasterConfig):

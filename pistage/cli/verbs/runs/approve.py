@@ -13,7 +13,7 @@ from pistage.cli import completion, documents, references
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connect
 from pistage.cli.process import signals
-from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen import captions, stdio, terminal
 from pistage.client import all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -55,13 +55,19 @@ def _print_waiting(items: list[Any], fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "TASK": lambda one: f"{one['name']}#{one['number']}/{one['task']}",
         "REQUESTED": stdio.age_of("asked_at"),
-        "OWNER": lambda one: str(one["owner"]),
+        "OWNER": _owner_of,
         "APPROVERS": _approvers_of,
         "CAN APPROVE": lambda one: "yes" if one["may_approve"] else "no",
         "INPUTS": lambda one: ", ".join((one["schema"] or {}).get("properties", ())) or "-",
+        **({"TITLE": lambda one: captions.caption_of(one) or "-"} if any(map(captions.caption_of, items)) else {}),
         "MESSAGE": _message_of,
     }
     stdio.print_items(items, columns, fmt=fmt)
+
+
+def _owner_of(waiting: Any) -> str:
+    login = waiting.get("pushed_by") or waiting.get("opened_by")
+    return f"@{login}" if login else str(waiting["owner"])
 
 
 def _approvers_of(waiting: Any) -> str:

@@ -13,7 +13,7 @@ import click
 from pistage.cli import completion, references
 from pistage.cli.arguments import moments, options
 from pistage.cli.connection import ask, connected
-from pistage.cli.screen import commits, holds, stdio, terminal
+from pistage.cli.screen import captions, commits, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
 from pistage.client import Client
@@ -28,6 +28,7 @@ _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
 _NAME_WIDTH_MIN = 12
 _REF_WIDTH_MAX = 20
+_CAPTION_WIDTH_MIN = 25  # a scheduled time
 _BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 
 
@@ -52,6 +53,7 @@ _BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 @click.option(
     "--event", type=click.Choice(["push", "tag", "pull_request", "schedule", "local"]), help="Only runs of this event."
 )
+@moments.moment_option("--since", "since", "Only runs created since this time: a date, an age such as 7d, or RFC 3339.")
 @click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="Maximum runs to list.")
 @click.option("--cursor", metavar="CURSOR", help="Continue where the last page ended.")
 @stdio.format_option("table", "wide", "json", "yaml", "name")
@@ -61,6 +63,7 @@ def ps_verb(
     state: str | None,
     name: str | None,
     queue: str | None,
+    since: str | None = None,
     limit: int,
     cursor: str | None,
     fmt: str,
@@ -69,7 +72,9 @@ def ps_verb(
 ) -> None:
     page = ask(
         config,
-        lambda client: client.fetch_runs(state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git),
+        lambda client: client.fetch_runs(
+            state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git, since=since
+        ),
     )
     columns = _columns_of(page["items"], is_wide=fmt == "wide" or not sys.stdout.isatty())
     stdio.print_items(page["items"], columns, fmt="table" if fmt == "wide" else fmt)
@@ -145,8 +150,13 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
         text = terminal.one_line(commits.ref_of(run.get("git")))
         return text if is_wide else terminal.fitted(text, _REF_WIDTH_MAX)
 
-    has_commits = any(run.get("git") for run in runs)
+    def caption(run: Any) -> str:
+        text = terminal.one_line(captions.caption_of(run)) or "-"
+        return text if is_wide else terminal.fitted(text, max(_CAPTION_WIDTH_MIN, terminal.columns() // 4))
+
+    has_commits, has_captions = any(run.get("git") for run in runs), any(map(captions.caption_of, runs))
     beside = _BESIDE_RUN + (max(terminal.width(ref(run)) for run in runs) + 2 if has_commits else 0)
+    beside += max(terminal.width(caption(run)) for run in runs) + 2 if has_captions else 0
     columns: dict[str, stdio.Cell] = {
         "RUN": lambda run: _title_within(run, math.inf if is_wide else terminal.columns() - beside),
         "STATE": stdio.state_of,
@@ -156,14 +166,22 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
     if is_wide:
         columns |= {
             "QUEUE": _place_of,
-            "OWNER": lambda run: str(run.get("owner") or "-"),
+            "OWNER": _owner_of,
             "ID": lambda run: str(run["id"]),
         }
+    columns |= {"TITLE": caption} if has_captions else {}
     if not has_commits:
         return columns | {"REASON": _reason_of}
     if is_wide:
         return columns | {"REF": ref, "COMMIT": lambda run: commits.commit_of(run.get("git")), "REASON": _reason_of}
     return columns | {"REF": ref, "COMMIT: REASON": _commit_and_reason_of}
+
+
+def _owner_of(run: Any) -> str:
+    """Who added a repository owns its runs, but has not started them."""
+    git = run.get("git") if (run.get("started_by") or {}).get("kind") == "repository" else None
+    login = git and (git["sender"] or (git["pull_request"] or {}).get("author"))
+    return f"@{login}" if login else str(run.get("owner") or "-")
 
 
 def _reason_of(run: Any) -> str:
@@ -190,6 +208,7 @@ def _described(run: Run) -> Iterator[str]:
     yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
     if run.get("is_cancelling"):
         yield terminal.styled(f"  cancel   being cancelled{cleaning(run)}", fg="yellow")
+    yield from captions.caption_lines(run)
     yield from commits.git_lines(run.get("git"))
     yield f"  id       {run['id']}"
     yield f"  owner    {terminal.one_line(run.get('owner') or '-')}"

@@ -457,6 +457,15 @@ _OF_REPOSITORIES: Final = (
 #: In an action that is used by a `dep` they have no effect.
 _OF_RUNS: Final = (
     KeySpec(
+        "title",
+        "The title of each run, such as `Deploy {{ .version }}`.",
+        word(),
+        Where.DEFINITION,
+        more="See [run titles](../guides/parameters.md#tell-runs-apart).",
+        home=WHOLE_DEFINITION,
+        is_minor=True,
+    ),
+    KeySpec(
         "priority",
         "The priority, from 0 to 1000. Runs with a higher priority start first.",
         count(limits.PRIORITY_MAX),

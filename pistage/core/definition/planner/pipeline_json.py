@@ -30,6 +30,7 @@ from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
+from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
 from pistage.core.definition.readers.environment import environment_field, is_variable
 from pistage.core.definition.readers.images import check_image
@@ -97,6 +98,7 @@ def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer:
         volumes=declared_volumes(report, root.get("volumes")),
         schedules={} if schedule is None else {pipeline_name or "": schedule},
         start_node=_start_node(root, report),
+        caption=caption_field(report, None, given, renderer),
         concurrency=concurrency_field(report, root.get("concurrency"), pipeline_name or ""),
     )
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pistage.core.definition.planner.graph import Needs
 from pistage.core.definition.readers.schedules import Schedules
 from pistage.core.definition.repository.filters import NameFilter
+from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Concurrency, Network, Task, Volume
 from pistage.core.values.nodes import ScalarNode
 from pistage.value import Frozen, field
@@ -20,6 +21,7 @@ class PlanParts(Frozen):
     networks: Mapping[str, Network]
     volumes: Mapping[str, Volume]
     concurrency: Concurrency | None
+    caption: Caption | None = None
     schedules: Schedules = field(default_factory=dict)
     start_node: ScalarNode | None = None
     images_missing: tuple[str, ...] = ()

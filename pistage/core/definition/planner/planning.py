@@ -46,6 +46,7 @@ from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Giver, Scope, 
 from pistage.core.definition.templates.secret_values import with_stored_secrets
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
 from pistage.core.definition.templates.values import TemplateError
+from pistage.core.plans.captions import Caption
 from pistage.core.plans.changes import with_exposed_secrets, without_caches
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
@@ -114,6 +115,7 @@ def make_plan(
     knows_approvals: bool = True,
     commit: Commit | None = None,
     has_fingerprints: bool = False,
+    has_caption: bool = False,
     foreign: Collection[str] = (),
     parse: TreeReader = read_tree,
 ) -> Planned:
@@ -133,7 +135,7 @@ def make_plan(
 
     With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
     facts and its tasks a checkout; whether the event fits `on` is not asked. If it `has_fingerprints`, `with_skips` can
-    apply its `paths`.
+    apply its `paths`. Only masters of version 5 can read a plan that `has_caption`.
     """
     lint_report = LintReport(is_stored=(is_stored or is_unattended) and commit is None, homes=HOMES)
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
@@ -152,6 +154,7 @@ def make_plan(
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
     if has_fingerprints and commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.LOCAL}:
         plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
+    plan = replace(plan, caption=planner.caption) if has_caption else plan
     return Planned(plan=plan, findings=planner.lint_report.warnings, secrets=planner.renderer.secrets.values)
 
 
@@ -234,6 +237,7 @@ class _Planner:
         self.afters: tuple[After, ...] = ()
         self.events: Events | None = None
         self.paths: Mapping[str, NameFilter] = {}
+        self.caption: Caption | None = None
 
     def plan(
         self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
@@ -353,7 +357,7 @@ class _Planner:
     def _assembled(
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
-        self.schedules, self.paths = parts.schedules, parts.paths
+        self.schedules, self.paths, self.caption = parts.schedules, parts.paths, parts.caption
         start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
         fields = _plan_fields(root, report, dialect)

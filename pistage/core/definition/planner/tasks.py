@@ -20,6 +20,7 @@ from pistage.core.definition.planner.plan_size import Counter
 from pistage.core.definition.planner.reservation import reservation_of
 from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
 from pistage.core.definition.planner.uses import Use
+from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
 from pistage.core.definition.readers.conditions import ConditionResult, evaluate_when
 from pistage.core.definition.readers.images import check_images_in_use
@@ -79,6 +80,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         volumes=expander.volumes,
         images_missing=tuple(expander.images_missing),
         concurrency=concurrency,
+        caption=caption_field(report, definition.node.get("title"), scope, renderer),
         paths={name: one for name, one in paths.items() if one is not None},
     )
 

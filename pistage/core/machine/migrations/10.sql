@@ -14,6 +14,8 @@ CREATE TABLE linked_account (
   PRIMARY KEY (user, provider, account_id, login)
 ) WITHOUT ROWID;
 ALTER TABLE head ADD COLUMN skips TEXT;
+ALTER TABLE run ADD COLUMN timezone TEXT;
+ALTER TABLE run ADD COLUMN caption TEXT;
 ALTER TABLE token ADD COLUMN known_by TEXT;
 ALTER TABLE webhook ADD COLUMN known_by TEXT;
 ALTER TABLE repository ADD COLUMN forge_id TEXT NOT NULL DEFAULT '';

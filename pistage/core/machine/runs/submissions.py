@@ -25,6 +25,7 @@ from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
 from pistage.core.machine.runs.starters import note_schedule
 from pistage.core.model import Starter, State, Trigger, check_transition
+from pistage.core.plans.captions import Caption
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Plan, Task, When
 from pistage.errors import Code, PistageError
@@ -35,7 +36,7 @@ _FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
 _RUN_COLUMNS = """
 id project name number owner started_by schedule_id nominal state reason priority queue concurrency concurrency_limit
 notes is_pinned output_dropped_reason created_at finished_at output_bytes is_untrusted stranger repository git_event
-git_file git_ref git_commit pull_request plan source
+git_file git_ref git_commit pull_request plan source timezone caption
 """.split()  # noqa: SIM905 - a line for each would take a page
 _TASK_COLUMNS = """
 run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
@@ -66,6 +67,7 @@ class Origin(Frozen):
     source: str
     trigger: Trigger = field(default_factory=Trigger)
     schedule_id: str | None = None
+    timezone: str | None = None  # of the schedule, if the trigger has a time
     is_untrusted: bool = False
     stranger: str | None = None  # of an untrusted run, if it is known
     needs_approval: bool = False  # of a fork: the first task of its plan stands for that
@@ -243,7 +245,9 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     finished_at, output_bytes = (at, 0) if draft.state.is_terminal else (None, None)
     trust = (1 if origin.is_untrusted else None, origin.stranger)
     notes = codec.canonical_json(draft.notes) if draft.notes else "[]"
+    end: tuple[object, ...]
     end = (notes, 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
+    end += (origin.timezone, plan.caption and codec.to_json(Caption, plan.caption))
     return (*head, *started_by, draft.state, plan.refusal, origin.priority_of(plan), plan.queue, *group, *end)
 
 

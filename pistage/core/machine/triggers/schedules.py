@@ -243,6 +243,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
             source=sources[one.plan] or known.source,
             trigger=trigger,
             schedule_id=known.id,
+            timezone=schedule.timezone,
         )
         try:
             _refuse_if_too_many_wait(tx, known, draft)

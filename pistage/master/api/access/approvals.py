@@ -145,6 +145,7 @@ def _listed(
         items.append(
             {
                 **approval_queries.approval_view(row),
+                **run_queries.caption_view(row),
                 "run_id": row["run_id"],
                 "name": row["name"],
                 "number": row["number"],

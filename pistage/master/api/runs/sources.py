@@ -11,14 +11,9 @@ from pistage.api_types.definitions import ShownExample
 from pistage.api_types.runs import Source
 from pistage.core import codec
 from pistage.core.cron import Schedule
-from pistage.core.definition import GIVEN_TO_RUN
-from pistage.core.definition.templates.secret_values import FROM_SECRET
-from pistage.core.plans.environment import variable_of
-from pistage.core.plans.plan import Plan
-from pistage.core.plans.secrets import SECRET_GIVEN
+from pistage.core.definition.readers.captions import given_to
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.core.values.parameters import from_stored
-from pistage.core.values.structures import INSIDE
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
@@ -73,7 +68,8 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
-        source = _source_view(text, action, plan.start_node, _given_to(plan)) | {"untrusted": is_untrusted}
+        given = given_to(plan_for_display(plan).tasks)
+        source = _source_view(text, action, plan.start_node, given) | {"untrusted": is_untrusted}
         return http.answer(source if plan.git is None else source | {"git": facts_view(plan.git)})
 
     @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, answers={200: Source})
@@ -112,15 +108,3 @@ async def _schedule(replica: Replica, project: str, name: str) -> tuple[Row, Sch
 
 def _source_view(definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]) -> Source:
     return {"definition": definition, "action": action, "start_node": start_node, "with": given, "untrusted": False}
-
-
-def _given_to(plan: Plan) -> dict[str, object]:
-    given: dict[str, object] = {}
-    for step in (step for task in plan_for_display(plan).tasks for step in task.steps()):
-        secrets = {secret.variable: secret.name for secret in step.secrets}
-        secrets |= {name.partition(INSIDE)[0]: SECRET_GIVEN for name in secrets if INSIDE in name}  # left out
-        for one in step.parameters:
-            name = secrets.get(variable_of(one.name))
-            if one.origin == GIVEN_TO_RUN and not (name or "").startswith(SECRET_GIVEN):
-                given[one.name] = one.value if name is None else {FROM_SECRET: name}
-    return given

@@ -25,11 +25,13 @@ from pistage.api_types.runs import (
 from pistage.api_types.runs import Task as TaskAnswer
 from pistage.core import codec
 from pistage.core.approvals import ApprovalState
+from pistage.core.definition.readers.captions import given_to
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
+from pistage.core.plans.captions import Caption, caption_of
 from pistage.core.plans.plan import Plan, Resources, Task
 from pistage.core.plans.resolved_tasks import with_late_values
-from pistage.core.plans.shared_parameters import plan_for_display
+from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.master.api import visitors
 from pistage.master.api.views.background_steps import background_steps
@@ -49,6 +51,7 @@ def run_head(row: Row) -> RunHead:
         "id": row["id"],
         "number": row["number"],
         "name": row["name"],
+        **run_queries.caption_view(row),
         "project": row["project"],
         "owner": row["owner"],
         "started_by": _started_by(row),
@@ -123,7 +126,14 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
     body = Run(tasks=tasks, notices=notices, applied_index=row["applied_index"])
-    return {**run_head(row), "git": git_view(row["git"], with_message=True), **body}
+    caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
+    return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}
+
+
+def _former_caption(tasks: Sequence[Row]) -> Caption | None:
+    """A run of an earlier release has its parameters only in the steps of its tasks, which lists do not read."""
+    first = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
+    return caption_of("", {name: value for name, value in given_to(first).items() if isinstance(value, str)})
 
 
 async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:

@@ -15,6 +15,7 @@ from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, deman
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.run_queries import CAPTION_COLUMNS
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import replace
 
@@ -28,7 +29,8 @@ approval JOIN run ON run.id = approval.run_id
 JOIN task ON task.run_id = approval.run_id AND task.position = approval.position
 """
 _WAITING: Final = f"""
-SELECT {_COLUMNS}, CASE WHEN json_valid(task.spec) THEN json_extract(task.spec, '$.approval.inputs') END AS declared
+SELECT {_COLUMNS}, CASE WHEN json_valid(task.spec) THEN json_extract(task.spec, '$.approval.inputs') END AS declared,
+{CAPTION_COLUMNS}
 FROM {_WITH_TASK}
 WHERE approval.state = 'waiting' AND approval.project = ? AND (approval.run_id, approval.position) > (?, ?)
 AND approval.run_id <= ? ORDER BY approval.run_id, approval.position LIMIT ?

@@ -17,7 +17,7 @@ from pistage.core.notices import Notify, Receiver
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
-from pistage.master.state.queries.run_queries import debugged_view
+from pistage.master.state.queries.run_queries import CAPTION_COLUMNS, caption_view, debugged_view
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import Frozen, replace
 
@@ -117,9 +117,9 @@ FROM delivery JOIN run ON run.id = delivery.run_id
 LEFT JOIN receiver ON receiver.project = delivery.project AND receiver.name = delivery.receiver
 WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waiting'
 """
-_RUN: Final = """
+_RUN: Final = f"""
 SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at,
-  debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git
+  debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git, {CAPTION_COLUMNS}
 FROM run WHERE id = ?
 """
 _TASKS: Final = """
@@ -148,6 +148,7 @@ async def _told(snapshot: Snapshot, run_id: str) -> NoticeContent:
             | {"run": trigger.run_id or None},
             "git": None if run["git"] is None else json.loads(run["git"]),
         }
+        | caption_view(run)
         | _times(run, "created_at", "started_at", "finished_at"),
         tasks=[
             {"name": row["name"], "state": row["state"]}

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from sqlite3 import Row
 from typing import Final
 
+from pistage.api_types.common import RunCaption
 from pistage.api_types.shells import Debugged
 from pistage.core import codec, ids, limits
 from pistage.core.debugged import mark_in
@@ -15,11 +16,12 @@ from pistage.core.machine.runs.legs import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
 from pistage.core.partial_retry import EndedTask
+from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import removed_artifacts
-from pistage.master.state.timestamps import rfc3339
+from pistage.master.state.timestamps import local_rfc3339, rfc3339
 from pistage.value import Frozen, replace
 
 
@@ -27,6 +29,24 @@ def debugged_view(column: str | None) -> Debugged | None:
     """The mark of a run in JSON."""
     mark = mark_in(column)
     return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
+
+
+#: What `caption_view` reads of `run`. Runs of earlier releases have no zone, but their schedule may still exist.
+CAPTION_COLUMNS: Final = """
+run.caption, run.nominal, COALESCE(run.timezone, (
+  SELECT IIF(json_valid(spec), json_extract(spec, '$.timezone'), NULL) FROM schedule WHERE schedule.id = run.schedule_id
+)) AS timezone"""
+
+
+def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
+    """The caption of a run in JSON; `fallback` is for a run that has stored none."""
+    caption: Caption = (row["caption"] and codec.from_json_or_none(Caption, row["caption"])) or fallback or Caption()
+    return {
+        "title": caption.title,
+        "parameters": dict(caption.parameters),
+        "parameters_left_out": caption.parameters_left_out,
+        "scheduled_at": None if row["nominal"] is None else local_rfc3339(row["nominal"], row["timezone"]),
+    }
 
 
 async def earlier_request(
@@ -229,7 +249,7 @@ RUN_COLUMNS: Final = f"""
 id, project, name, number, owner, started_by, state, reason, priority, queue, concurrency, concurrency_limit, retry_of,
 (SELECT other.number FROM run AS other WHERE other.id = run.retry_of) AS retry_of_number,
 notes, cancel_reason, is_pinned, output_bytes, output_dropped_at, output_dropped_reason, created_at, started_at,
-finished_at, is_untrusted, debugged,
+finished_at, is_untrusted, debugged, {CAPTION_COLUMNS},
 CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$.git') END AS git,
 (SELECT json_group_array(task) FROM approval WHERE run_id = run.id AND +state = 'waiting') AS awaits_approval,
 (SELECT json_group_array(task) FROM hold WHERE run_id = run.id AND outcome IS NULL) AS held,

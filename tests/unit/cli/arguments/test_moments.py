@@ -26,3 +26,8 @@ def test_a_large_number_is_a_unix_time_and_a_small_one_is_seconds_ago(text: str,
 def test_a_unix_time_in_a_smaller_unit_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="a Unix time in seconds"):
         moment_of(text, now=NOW)
+
+
+def test_a_date_is_its_midnight_in_the_zone_of_this_machine() -> None:
+    local = datetime.fromisoformat(moment_of("2026-01-31", now=NOW)).astimezone()
+    assert local.strftime("%Y-%m-%d %H:%M") == "2026-01-31 00:00"

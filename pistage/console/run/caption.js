@@ -1,0 +1,26 @@
+// @ts-check
+// What tells a run from others of its pipeline: its title, its scheduled time, and the parameters that it was given.
+
+import { apart } from '../marks.js'
+
+/**
+ * @typedef {{title?: string, scheduled_at?: string?, parameters?: Record<string, string>, parameters_left_out?: number}} Caption
+ */
+
+/**
+ * The time as the clocks of the schedule's zone show it, whatever the viewer's zone: 2026-03-01 00:30 +01:00.
+ * @param {string} at
+ */
+const scheduledTime = (at) => `${at.slice(0, 10)} ${at.slice(11, 19).replace(/:00$/, '')} ${at.slice(19).replace('Z', 'UTC')}`
+
+/**
+ * The scheduled time and the parameters; '' without these.
+ * @param {Caption} run
+ */
+export function inputOf({ scheduled_at: at, parameters = {}, parameters_left_out: more }) {
+  const pairs = Object.entries(parameters).map(([name, value]) => `${apart(name)}=${apart(value)}`)
+  return [at && `for ${scheduledTime(at)}`, ...pairs, more && `${more} more`].filter(Boolean).join(', ')
+}
+
+/** @param {Caption} run */
+export const captionOf = (run) => (run.title ? apart(run.title) : inputOf(run))

@@ -1,0 +1,52 @@
+"""Reads `title`, and makes the caption of a run of it and of the parameters that were given."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from pistage.core.definition.document.fields import word_field
+from pistage.core.definition.document.findings import DocumentReport, LintReport
+from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope
+from pistage.core.definition.templates.secret_values import FROM_SECRET
+from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of
+from pistage.core.plans.captions import Caption, caption_of
+from pistage.core.plans.environment import variable_of
+from pistage.core.plans.plan import Task
+from pistage.core.plans.secrets import SECRET_GIVEN
+from pistage.core.values.nodes import Node, ScalarNode
+from pistage.core.values.structures import INSIDE
+
+
+def caption_field(report: DocumentReport, title: Node | None, scope: Scope, renderer: Renderer) -> Caption | None:
+    """The caption of a run whose root has this scope. The renderer refuses a title that is made of a secret."""
+    if report.forgives_slips:  # perhaps of a release that ignored the key: then it runs without a title
+        report = LintReport().for_document()
+    rendered = renderer.scalar(title, scope, report) if isinstance(title, ScalarNode) else title
+    hidden = scope.secret_names_in(scope.entries)
+    given = {
+        name: _text(entry.value)
+        for name, entry in scope.entries.items()
+        if entry.origin == GIVEN_TO_RUN and name not in hidden
+    }
+    return caption_of(word_field(report, rendered, "title") or "", given)
+
+
+def given_to(tasks: Iterable[Task]) -> dict[str, object]:
+    """The parameters of their steps that were given to the run. Of secret ones, only names of stored secrets."""
+    given: dict[str, object] = {}
+    for step in (step for task in tasks for step in task.steps()):
+        secrets = {secret.variable: secret.name for secret in step.secrets}
+        secrets |= {name.partition(INSIDE)[0]: SECRET_GIVEN for name in secrets if INSIDE in name}  # left out
+        for one in step.parameters:
+            name = secrets.get(variable_of(one.name))
+            if one.origin == GIVEN_TO_RUN and not (name or "").startswith(SECRET_GIVEN):
+                given[one.name] = one.value if name is None else {FROM_SECRET: name}
+    return given
+
+
+def _text(value: Value) -> str:
+    try:
+        return text_of(value, Fuel())
+    except TemplateError:  # too large for a step, but no step may need it
+        return "…"

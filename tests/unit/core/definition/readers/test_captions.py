@@ -1,0 +1,84 @@
+"""The title of a run, and the parameters that lists show of it."""
+
+import random
+from typing import Any
+
+import pytest
+
+from pistage.core import codec, limits
+from pistage.core.definition import lint, make_plan
+from pistage.core.plans.captions import Caption, short_line
+from pistage.core.plans.plan import Plan
+from pistage.core.since import versions_in
+from pistage.errors import PistageError
+
+HEAD = "name: Sales\nimage: alpine\nrun: 'true'\n"
+
+
+def planned(text: str, given: dict[str, Any] | None = None, **how: Any) -> Plan:
+    how = {"has_caption": True, "names_secrets": True} | how
+    return make_plan(HEAD + text, actions=lambda _: None, parameters=given, **how).plan
+
+
+def test_a_caption_has_the_title_and_what_was_given_but_no_default() -> None:
+    plan = planned(
+        "title: 'Sales of {{ .day }} in {{ .shop }}'\nwith: {day: today, shop: all, n: 1}", {"day": "{{ x }}", "n": [1]}
+    )
+    assert plan.caption == Caption(title="Sales of {{ x }} in all", parameters={"day": "{{ x }}", "n": "[1]"})
+    assert plan.refused("no").caption == plan.caption
+    assert planned("").caption is None
+
+
+def test_older_masters_get_a_plan_without_a_caption() -> None:
+    assert max(versions_in(planned("title: x"))) == 5
+    assert max(versions_in(planned("title: x", has_caption=False))) == 1
+
+
+@pytest.mark.parametrize("value", ["hunter2-of-tests", "", {"from_secret": "key"}])
+def test_a_secret_input_is_not_in_a_caption(value: object) -> None:
+    plan = planned("inputs: {key: {secret: true}, day: {}}", {"key": value, "day": "monday"})
+    assert plan.caption == Caption(parameters={"day": "monday"})
+    assert "hunter2" not in codec.to_json(Plan, plan)
+
+
+def test_a_parameter_with_a_stored_secret_inside_is_not_in_a_caption() -> None:
+    assert planned("with: {db: {}}", {"db": {"password": {"from_secret": "key"}}}).caption is None
+
+
+@pytest.mark.parametrize(
+    ("text", "code"),
+    [
+        ("inputs: {key: {secret: true}}\ntitle: '{{ .key | upper }}'", "secret-value"),
+        ("inputs: {key: {secret: true}}\nwith: {made: 'x{{ .key }}'}\ntitle: '{{ .made }}'", "secret-value"),
+        ("title: '{{ .needs.build.outputs.x }}'", "late-value"),
+        ("title: '{{ oh'", "bad-template"),
+        ("title: [a]", "wrong-kind"),
+    ],
+)
+def test_a_wrong_title_is_refused_unless_the_pipeline_was_stored_earlier(text: str, code: str) -> None:
+    given = {"key": "hunter2-of-tests"} if "key" in text else {}
+    with pytest.raises(PistageError) as refusal:
+        planned(text, given)
+    assert [one["code"] for one in refusal.value.details["findings"]] == [code]
+    assert planned(text, given, is_stored=True).caption is None
+
+
+def test_lint_names_the_parameters_that_a_title_needs() -> None:
+    assert lint(HEAD + "title: '{{ .day }}'", actions=None).parameters_needed == ("day",)
+
+
+def test_a_caption_is_small_whatever_is_given() -> None:
+    caption = planned("title: '{{ .p00 }}'", {f"p{n:02}": "x" * 5_000 for n in range(30)}).caption
+    assert caption is not None and caption.title == "x" * (limits.TITLE_CHARS_MAX - 1) + "…"
+    assert caption.parameters == {f"p{n:02}": "x" * 99 + "…" for n in range(10)}
+    assert caption.parameters_left_out == 20
+
+
+def test_any_text_becomes_one_short_printable_line() -> None:
+    assert short_line("a\x1b[2J\r\nb\u202e c\0", 20) == "a [2J b c"
+    assert short_line("a" + " " * 100 + "b", 10) == "a…"
+    rng = random.Random(1)
+    for _ in range(500):
+        text = "".join(rng.choices("ab \n\t\0\x1b\x7f\x9b\u2028\u202e\ud800夜", k=rng.randrange(60)))
+        line = short_line(text, 10)
+        assert line.isprintable() and len(line) <= 10 and short_line(line, 10) == line

@@ -191,6 +191,7 @@ class RunHead(RunCaption, total=False):
     is_cancelling: bool
     awaits_approval: list[str]  # the tasks that wait for one
     held: list[str]  # the tasks that have a held step
+    awaits_person: bool  # one of these two lists has a task
     priority: int
     queue: str
     concurrency: ConcurrencyGroup | None
@@ -204,6 +205,8 @@ class RunHead(RunCaption, total=False):
     created_at: str
     started_at: str | None
     finished_at: str | None
+    idle_s: float  # how long it only waited for approvals after its start; its duration leaves that out
+    idle_since: str | None  # when such a wait began that has not ended, and is not in `idle_s` yet
     task_counts: dict[str, int]  # by state
 
 
@@ -250,6 +253,8 @@ class TimedRun(TypedDict, total=False):
     created_at: str
     started_at: str | None
     finished_at: str | None
+    idle_s: float  # how long it only waited for approvals between these two
+    awaits_person: bool
 
 
 class PipelineRuns(TypedDict, total=False):

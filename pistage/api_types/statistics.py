@@ -27,7 +27,8 @@ class PipelineStatistics(Figures, total=False):
 
     branch: str | None  # whose runs these are; None for all runs of that name
     runs: list[RunOfPipeline]
-    usual_wait_s: float | None  # the median time from the making of a run to its start
+    usual_wait_s: float | None  # the median time from the making of a run to its start, without waits for approvals
+    waiting_runs: int  # how many of its runs wait for a person, on any branch
     next_at: str | None  # of its schedules
 
 

@@ -103,13 +103,16 @@ class Client(
         cursor: str | None = None,
         git: Mapping[str, str | int | None] | None = None,
         since: str | None = None,
+        awaits_person: bool = False,
     ) -> Page:
         """Fetch one page of runs, newest first. `git` may have repository, branch, tag, commit, pull_request, event.
 
         `since` is the earliest time of creation, in RFC 3339.
         """
         asked = {"since": since, "state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
-        page = await self._page("/runs", {**(git or {}), **asked})
+        page = await self._page("/runs", {**(git or {}), **asked, "waiting": awaits_person or None})
+        if awaits_person:  # an older master ignores this filter
+            page["items"] = [run for run in page["items"] if run.get("awaits_approval") or run.get("held")]
         if any(value is not None for value in (git or {}).values()) and any("git" not in run for run in page["items"]):
             return {**page, "items": [], "next": None}  # an older master ignores these filters, and has no such runs
         return page

@@ -11,6 +11,7 @@ import { openPalette } from './palette.js'
 import { notices } from './notices.js'
 import { reads, send } from './api.js'
 import { address, go, here, onMove } from './router.js'
+import { waitingRuns } from './runs/count.js'
 import { settings } from './settings.js'
 import { zonedClock } from './time.js'
 import { arrive, catchUp, check, session, toLogin, wake } from './session.js'
@@ -161,7 +162,7 @@ let wasAllowed = null // the place that was entered last
 
 function enter(place) {
   // Links from when the list of runs stood at the top have its filters.
-  const hasFilters = !place.path.length && [...place.query.keys()].some((name) => !['project', 'find'].includes(name))
+  const hasFilters = !place.path.length && [...place.query.keys()].some((name) => !['project', 'find', 'waiting'].includes(name))
   if (hasFilters) return go(address('runs', Object.fromEntries(place.query)), { replace: true })
   if (!arrive(place)) return
   wasAllowed = may(needOf(place))
@@ -215,6 +216,7 @@ notices.onChange(frame.draw)
 dialog.onChange(frame.draw)
 settings.onChange(frame.draw)
 reads.onChange(frame.draw)
+waitingRuns.onChange(frame.draw)
 live.on('status', () => {
   if (!live.isConnected) check() // a stream does not say why it ended
   frame.draw()

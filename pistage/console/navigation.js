@@ -4,6 +4,7 @@ import { may, me, needOf, projects } from './access.js'
 import { h } from './dom.js'
 import { keyList } from './keys.js'
 import { address, go, link, project } from './router.js'
+import { waitingRuns } from './runs/count.js'
 import { loginAddress, logOut, session } from './session.js'
 import { settings } from './settings.js'
 
@@ -54,11 +55,18 @@ export function navigation(place, frame, openPalette) {
     projectChoice(at),
     h('nav', { 'aria-label': 'Pages', update: (element) => showCurrent(element, at) }, Array.from(groups, ([group, [[path]]]) =>
       link(address(path), group, { key: group, 'aria-current': group === groupOf(at) ? 'true' : null }))),
+    waitingLink(),
     h('button', { class: 'go', 'aria-keyshortcuts': 'Control+K', on: { click: () => openPalette(frame) } },
       drawing('M11.5 7a4.5 4.5 0 1 1-9 0 4.5 4.5 0 0 1 9 0M10.5 10.5l3 3'), h('span', { class: 'word' }, 'Go to …'), h('kbd', { 'aria-hidden': 'true' }, 'Ctrl K')),
     !me() && h('a', { key: 'login', class: 'button', href: loginAddress(), target: '_self' }, 'Log in'),
     menu(frame),
   ]
+}
+
+function waitingLink() {
+  const count = waitingRuns.count()
+  return count && link(address('runs', { waiting: 'true' }), [count, h('span', { class: 'word' }, ' waiting')],
+    { key: 'waiting', class: 'badge is-waiting to-waiting', 'aria-label': `${count} waiting for a person` })
 }
 
 // The pages of this one's group. A run and its log need the room themselves.

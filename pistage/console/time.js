@@ -86,6 +86,12 @@ export function taken(from, to) {
   return from ? duration((to ? moment(to) : Date.now()) - moment(from)) : ''
 }
 
+// The same for a run, without the time in which it only waited for approvals.
+export function tookOf(run) {
+  const { started_at: from, finished_at: to, idle_since: idleSince, idle_s: idle = 0 } = run
+  return from ? duration((moment(to ?? idleSince) ?? Date.now()) - moment(from) - idle * 1000) : ''
+}
+
 // How long ago something was, or in how long it will be, in its largest unit: "5m ago", "in 2h".
 export function ago(value) {
   const away = Math.round((moment(value) - Date.now()) / 1000)

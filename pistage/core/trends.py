@@ -22,9 +22,9 @@ class Timing(Frozen):
     took_ms: int | None
 
     @classmethod
-    def between(cls, state: str, started_at: int | None, finished_at: int | None) -> Timing:
-        """That of something with these times."""
-        took_ms = None if started_at is None or finished_at is None else max(0, finished_at - started_at)
+    def between(cls, state: str, started_at: int | None, finished_at: int | None, idle_ms: int = 0) -> Timing:
+        """That of something with these times, which only waited for approvals for `idle_ms` between them."""
+        took_ms = None if started_at is None or finished_at is None else max(0, finished_at - started_at - idle_ms)
         return cls(state=state, took_ms=took_ms)
 
 

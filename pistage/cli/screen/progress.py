@@ -31,12 +31,16 @@ class Work:
         self.exit_code: int | None = None
         self.started_at = started_at
         self.finished_at: datetime | None = None
+        self.idle_s = 0.0  # this and the next are of a run that only waits for approvals
+        self.idle_since: datetime | None = None
 
     def elapsed(self, now: datetime) -> str:
         """The duration up to its end or to `now`; "" before its start."""
         if self.started_at is None:
             return ""
-        return stdio.duration(((self.finished_at or now) - self.started_at).total_seconds())
+        return stdio.duration(
+            ((self.finished_at or self.idle_since or now) - self.started_at).total_seconds() - self.idle_s
+        )
 
 
 class Row:
@@ -95,6 +99,8 @@ class RunProgress:
                 self.task(task["name"])
             if task.get("kept_from") and (known := self.task(task["name"])) is not None:
                 _keep(known, task)
+        self._busy: set[str] = set()  # the tasks that are queued or running
+        self._asking: set[str] = set()
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
         self._cleanup_s = max(
             (
@@ -127,6 +133,16 @@ class RunProgress:
                 _apply_hold(event, task)
             case _ if task is not None:
                 self._apply_to_task(event, task, at)
+                self._count_idle_time(task, at)
+
+    def _count_idle_time(self, task: TaskProgress, at: datetime) -> None:
+        """Stop the run's clock while it only waits for approvals, as the masters do."""
+        (self._busy.add if task.state in {"queued", "running"} else self._busy.discard)(task.name)
+        (self._asking.add if task.asked else self._asking.discard)(task.name)
+        run = self.run
+        if run.idle_since is not None:
+            run.idle_s += (at - run.idle_since).total_seconds()
+        run.idle_since = at if self._asking and not self._busy else None
 
     def _apply_to_task(self, event: Event, task: TaskProgress, at: datetime) -> None:
         fields = event.fields

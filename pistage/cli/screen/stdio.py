@@ -26,6 +26,7 @@ STATE_COLOURS: Final = {
     "cancelled": "yellow",
     "running": "cyan",
     "held": "yellow",
+    "waiting": "yellow",
     "queued": "blue",
     "pending": "bright_black",
     "skipped": "bright_black",
@@ -106,8 +107,9 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def state_of(item: Any) -> str:
-    """The state of a run, with its mark."""
-    return f"{item.get('state', '')}{' (debugged)' if item.get('debugged') else ''}"
+    """The state of a run, with its mark. "waiting" stands for any state of one that waits for a person."""
+    state = "waiting" if item.get("awaits_person") else item.get("state", "")
+    return f"{state}{' (debugged)' if item.get('debugged') else ''}"
 
 
 def age_of(key: str) -> Cell:
@@ -127,9 +129,10 @@ def elapsed_of(item: Any) -> str:
 
 
 def elapsed_s(item: Any) -> float | None:
-    """Seconds from `started_at` to `finished_at` (or to now); None before the start."""
+    """Seconds from `started_at` to `finished_at` (or to now), without a run's idle time; None before the start."""
     started, finished = parse_time(item.get("started_at")), parse_time(item.get("finished_at"))
-    return ((finished or datetime.now(UTC)) - started).total_seconds() if started else None
+    end = finished or parse_time(item.get("idle_since")) or datetime.now(UTC)
+    return (end - started).total_seconds() - float(item.get("idle_s") or 0) if started else None
 
 
 def parse_time(text: Any) -> datetime | None:

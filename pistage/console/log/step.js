@@ -7,7 +7,7 @@ import { h } from '../dom.js'
 import { stepsOf } from '../run/plan.js'
 import { sentence } from '../run/words.js'
 import { stateIcon, wordOf } from '../states.js'
-import { duration, taken } from '../time.js'
+import { duration, tookOf } from '../time.js'
 import { bytes } from '../units.js'
 
 /**
@@ -31,10 +31,11 @@ export const titleOf = (step) => step.name || `step ${step.id}`
 
 /** @param {Run} run @param {Parts} parts */
 export function headingOf(run, { task, step }) {
-  const { state, started_at: from, finished_at: to } = step ?? task ?? run
+  const shown = step ?? task ?? run
+  const { state } = shown
   const title = step ? titleOf(step) : task ? 'All steps' : 'All tasks'
   return h('p', { class: 'step-name' }, stateIcon(state), h('bdi', { title }, title),
-    h('span', { class: 'unseen' }, wordOf(state)), h('span', { class: 'figure quiet' }, taken(from, to)))
+    h('span', { class: 'unseen' }, wordOf(state)), h('span', { class: 'figure quiet' }, tookOf(shown)))
 }
 
 /** Shows commands. They are in the plan, which is read task by task, and not by visitors. @param {import('../run/types.js').Frame} frame */

@@ -3,13 +3,13 @@
 
 import { h } from '../dom.js'
 import { address, go } from '../router.js'
-import { colourOf, wordOf } from '../states.js'
+import { colourOf, shownState, wordOf } from '../states.js'
 import { lasting } from './figures.js'
 
 /** @typedef {{id: string, number: number, state: string, took_s?: number?, is_debugged?: boolean}} Point */
 
 /** Its state, with its mark. @param {Point} point */
-export const wordOfRun = ({ state, is_debugged: isDebugged }) => (isDebugged ? `${wordOf(state)} (debugged)` : wordOf(state))
+export const wordOfRun = (point) => `${wordOf(shownState(point))}${point.is_debugged ? ' (debugged)' : ''}`
 
 /** What a picture of these runs says. @param {Point[]} points */
 function inWords(points) {
@@ -19,7 +19,7 @@ function inWords(points) {
 
 /** A click opens the run. The list of runs has them for the keyboard. @param {Point} point @param {object} [style] */
 const mark = (point, style) => h('span', {
-  key: point.id, class: ['mark', `is-${point.is_debugged ? 'waiting' : colourOf(point.state)}`], style,
+  key: point.id, class: ['mark', `is-${point.is_debugged ? 'waiting' : colourOf(shownState(point))}`], style,
   title: `#${point.number} ${wordOfRun(point)}${typeof point.took_s === 'number' ? `, ${lasting(point.took_s)}` : ''}`,
   on: { click: () => go(address(['runs', point.id])) },
 })

@@ -5,9 +5,10 @@ import { h } from '../dom.js'
 import { duration, moment } from '../time.js'
 
 /**
- * @typedef {{id: string, number: number, state: string, created_at: string, started_at: string?, finished_at: string?, is_debugged?: boolean}} TimedRun
+ * @typedef {{id: string, number: number, state: string, created_at: string, started_at: string?, finished_at: string?, is_debugged?: boolean,
+ *   idle_s?: number, awaits_person?: boolean}} TimedRun
  * @typedef {{name: string, success_rate: number?, usual_s: number?, change: number?}} Figures
- * @typedef {Figures & {branch: string?, runs: TimedRun[], usual_wait_s: number?, next_at: string?}} Pipeline
+ * @typedef {Figures & {branch: string?, runs: TimedRun[], usual_wait_s: number?, next_at: string?, waiting_runs?: number}} Pipeline
  */
 
 export const NONE = '–'
@@ -27,5 +28,5 @@ export function trendOf({ change }) {
     `${Math.round(Math.abs(change) * 100)}% ${change > 0 ? 'slower' : 'faster'}`)
 }
 
-/** The seconds that a run took; null unless it began and ended. @param {TimedRun} run */
-export const secondsOf = (run) => (run.started_at && run.finished_at ? (Number(moment(run.finished_at)) - Number(moment(run.started_at))) / 1000 : null)
+/** The seconds that a run took, without waits for approvals; null unless it began and ended. @param {TimedRun} run */
+export const secondsOf = (run) => (run.started_at && run.finished_at ? (Number(moment(run.finished_at)) - Number(moment(run.started_at))) / 1000 - (run.idle_s ?? 0) : null)

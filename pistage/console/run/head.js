@@ -4,8 +4,8 @@
 import { h } from '../dom.js'
 import { untrusted } from '../pieces.js'
 import { address, link } from '../router.js'
-import { isOver, stateMark } from '../states.js'
-import { taken, time } from '../time.js'
+import { isOver, shownState, stateMark } from '../states.js'
+import { duration, time, tookOf } from '../time.js'
 import { inputOf } from './caption.js'
 import { failures } from './choice.js'
 import { commitOf } from './commit.js'
@@ -16,12 +16,13 @@ import { sentence } from './words.js'
 
 /**
  * @typedef {import('./types.js').Run & import('./caption.js').Caption & {git: import('./git.js').Git?, created_at: string, queue: string, is_cancelling: boolean,
- *   is_untrusted: boolean, retry_of: string?, held?: string[], debugged?: import('./types.js').Debugged?}} Run
+ *   is_untrusted: boolean, retry_of: string?, held?: string[], idle_s?: number, idle_since?: string?,
+ *   debugged?: import('./types.js').Debugged?}} Run
  * @typedef {{name: string, word: string, mark?: unknown}} View
  */
 
 /** @param {Run} run */
-export const markOf = (run) => (run.is_cancelling ? stateMark(run.state, 'cancelling') : stateMark(run.held?.length ? 'held' : run.state))
+export const markOf = (run) => (run.is_cancelling ? stateMark(run.state, 'cancelling') : stateMark(shownState(run)))
 
 /** @param {Run} run */
 export const badgesOf = (run) => [untrusted(run), debuggedBadge(run)]
@@ -40,7 +41,8 @@ export function headOf(run, isGone, buttons) {
     h('div', { class: 'run-facts' },
       run.git && commitOf(run.git),
       h('p', {}, 'Started by ', run.retry_of ? link(address(['runs', run.retry_of]), by) : by, ' at ', time(run.created_at),
-        run.started_at && `, ${isOver(run.state) ? 'took' : 'running for'} ${taken(run.started_at, run.finished_at)}`,
+        run.started_at && `, ${isOver(run.state) ? 'took' : run.idle_since ? 'ran for' : 'running for'} ${tookOf(run)}`,
+        run.idle_s ? `, plus ${duration(run.idle_s * 1000)} waiting for approval` : null,
         run.queue !== 'default' && [', in queue ', h('bdi', {}, run.queue)]),
       input && h('p', { class: 'run-input' }, h('bdi', {}, input))),
     isGone && h('p', { class: 'callout' }, 'This run has been removed.'),

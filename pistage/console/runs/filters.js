@@ -18,7 +18,7 @@ export function queryOf(filters) {
   const span = SPANS[filters.get('span')]
   return {
     state: filters.get('state'), name: filters.get('name'), name_part: filters.get('part'), queue: filters.get('queue'),
-    started_by: filters.get('by'), since: span && Date.now() - span[1] * 1000, ...Object.fromEntries(factsOf(filters)),
+    waiting: filters.get('waiting') ? 'true' : null, started_by: filters.get('by'), since: span && Date.now() - span[1] * 1000, ...Object.fromEntries(factsOf(filters)),
   }
 }
 
@@ -26,8 +26,8 @@ export const isFiltered = (filters) => Object.values(queryOf(filters)).some(Bool
 
 // Whether a run that the cluster tells of belongs into the list.
 export function fits(run, filters) {
-  const { state, name, name_part: part, queue, started_by: by, since } = queryOf(filters)
-  return (!state || run.state === state) && (!name || run.name === name) && (!queue || run.queue === queue) &&
+  const { state, name, name_part: part, queue, started_by: by, since, waiting } = queryOf(filters)
+  return (!state || run.state === state) && (!waiting || run.awaits_person) && (!name || run.name === name) && (!queue || run.queue === queue) &&
     (!part || run.name.toLowerCase().includes(part.toLowerCase())) && (!since || Date.parse(run.created_at) >= since) &&
     (!by || by === (run.retry_of ? 'retry' : run.started_by.kind)) && factsOf(filters).every((fact) => run.git && hasFact(run.git, fact))
 }
@@ -42,8 +42,9 @@ export function filterBar(filters, hasCommits) {
     on: { input: ({ target }) => goWith({ ...{ branch: { tag: null }, tag: { branch: null } }[key], [key]: target.value }) },
   })
   return h('form', { class: 'filters', role: 'search', on: { submit: (event) => event.preventDefault() } },
-    h('div', { role: 'group', 'aria-label': 'State' }, [null, ...STATES].map((state) => h('button', {
-      type: 'button', 'aria-pressed': filters.get('state') === state, on: { click: () => goWith({ state }) },
+    h('div', { role: 'group', 'aria-label': 'State' }, [null, 'waiting', ...STATES].map((state) => h('button', {
+      type: 'button', 'aria-pressed': (filters.get('waiting') ? 'waiting' : filters.get('state')) === state,
+      on: { click: () => goWith(state === 'waiting' ? { state: null, waiting: 'true' } : { state, waiting: null }) },
     }, state ?? 'all'))),
     search('part', 'Name'), search('queue', 'Queue'),
     choice('by', 'Trigger', 'any trigger', STARTERS),

@@ -9,8 +9,8 @@ import { captionOf } from '../run/caption.js'
 import { commitLink, headLinks } from '../run/git.js'
 import { nameOf, textOf } from '../run/name.js'
 import { startedBy } from '../run/starter.js'
-import { isOver, stateMark, wordOf } from '../states.js'
-import { since, taken } from '../time.js'
+import { isOver, shownState, stateMark, wordOf } from '../states.js'
+import { since, tookOf } from '../time.js'
 
 // No cell has more than two lines, so all rows are of one height. `waiting` says why it is queued.
 export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
@@ -23,7 +23,7 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
   const subject = captionOf(run) || git?.subject
   return h('tr', { key: run.id, on: { click: openRun } },
     h('td', { class: 'choose' }, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Select ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
-    h('td', { class: 'how' }, stateMark(held ? 'held' : run.state), !isOver(run.state) && progress(run.task_counts ?? {})),
+    h('td', { class: 'how' }, stateMark(shownState(run)), !isOver(run.state) && progress(run.task_counts ?? {})),
     h('td', { class: 'name' },
       h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), nameOf(run), { title: textOf(run) }),
         subject && h('bdi', { class: 'subject', title: subject }, subject), untrusted(run),
@@ -31,7 +31,7 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
       why && line(why)),
     hasCommits && h('td', { class: 'of' }, git && [h('div', { class: 'face' }, headLinks(git)), h('div', { class: 'face' }, commitLink(git), h('bdi', {}, git.author))]),
     h('td', { class: 'when' }, since(run.created_at), h('span', { class: 'reason cut', title: starter }, starter)),
-    h('td', { class: 'took' }, taken(run.started_at, run.finished_at)))
+    h('td', { class: 'took' }, tookOf(run)))
 }
 
 // A click anywhere in a row is one on its link, unless it meant something else or selected text.

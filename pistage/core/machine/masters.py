@@ -8,7 +8,7 @@ from typing import assert_never
 
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.machine import meta, status_scopes
+from pistage.core.machine import idle_time, meta, status_scopes
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
@@ -73,5 +73,7 @@ def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]
     version = max(command.command_version, before)
     if before < versions.RESULTS_SINCE <= version:
         status_scopes.assign_all(tx.db)
+    if before < versions.IDLE_TIME_SINCE <= version:
+        idle_time.begin_all(tx.db)
     meta.put(tx.db, {"command_version": str(version)})
     return {"command_version": version}

@@ -232,6 +232,9 @@ CREATE TABLE run (
   finished_at INTEGER,
   timezone TEXT, -- of the schedule of its `nominal`
   caption TEXT, -- JSON of the Caption in its plan, for lists
+  idle_since INTEGER, -- not NULL while it does nothing but wait for approvals
+  idle_ms INTEGER NOT NULL DEFAULT 0, -- how long it was idle between its start and idle_since, or its end
+  idle_before_start_ms INTEGER NOT NULL DEFAULT 0,
   plan TEXT NOT NULL, -- JSON of the Plan without its tasks, which stand in task.spec
   source TEXT NOT NULL -- the document as it was submitted
 );
@@ -436,6 +439,7 @@ CREATE TABLE hold (
   reason TEXT NOT NULL,
   PRIMARY KEY (run_id, attempt_id, number)
 );
+CREATE INDEX hold_open ON hold (run_id) WHERE outcome IS NULL;
 
 -- Files that tasks left, by name. Their content is in blocks on the disks of masters.
 CREATE TABLE artifact (

@@ -53,7 +53,7 @@ class RunStanding(Frozen):
     number: int
     state: State
     reason: str = ""
-    seconds: int | None = None  # from its start to its end; None if no task has started
+    seconds: int | None = None  # from its start to its end, without waits for approvals; None if no task has started
     waits_for_approval: bool = False
     is_debugged: bool = False
     repeats_blind_skip: bool = False  # it retries a run of release 0.3.0, whose `paths` relied on no result

@@ -279,5 +279,6 @@ def sample_notice(name: str, project: str, at: str) -> NoticeContent:
         "created_at": at,
         "started_at": at,
         "finished_at": at,
+        "duration_s": 0.0,
     }
     return NoticeContent(event=TEST, run=run, tasks=[task])

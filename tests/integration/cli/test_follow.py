@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -269,3 +270,22 @@ def test_an_interrupted_watch_detaches_and_says_how_to_look_again(master: FakeMa
         watch.send_signal(number)
         assert "to follow it again: pistage watch 'demo#1'" in watch.stderr.read()
     assert watch.returncode == 130
+
+
+def test_the_clock_of_a_run_stops_while_it_only_waits_for_an_approval() -> None:
+    progress = RunProgress(RUN, PLAN)
+    asked = {"reason": "waits", "message": "", "command": "pistage approve"}
+    for one in (
+        event("task_queued", 1, task="lint"),
+        event("approval_asked", 1, task="build", **asked),
+        event("task_finished", 2, task="lint", state="succeeded"),
+    ):
+        progress.apply(one)
+    assert progress.run.elapsed(datetime.now(UTC) + timedelta(days=9_000)) == "2.00s"
+    for one in (
+        event("approval_approved", 8, task="build"),
+        event("task_queued", 8, task="build"),
+        event("run_finished", 9, state="succeeded"),
+    ):
+        progress.apply(one)
+    assert progress.run.elapsed(datetime.now(UTC)) == "3.00s"

@@ -51,3 +51,27 @@ async def test_a_task_is_approved_with_inputs_and_another_rejected(cluster: Serv
     await page.reload()
     await expect(cards).to_contain_text("only a person decides")
     await expect(cards.get_by_role("button")).to_have_count(0)
+
+
+async def test_runs_that_wait_are_counted_shown_and_filtered(cluster: Served, page: Page) -> None:
+    await cluster.ended("name: Build\nrun: echo\n")
+    gate = "name: Ship\ntasks:\n  test: {run: echo}\n  ship: {needs: test, approve: true, run: echo}\n"
+    first = await cluster.run(gate)
+    await page.goto("/")
+    rows, count = page.locator("main tbody tr"), page.get_by_role("banner").get_by_role("link", name="for a person")
+    await expect(count).to_have_text("1 waiting")
+    await cluster.run(gate)
+    await expect(count).to_have_text("2 waiting")
+    await expect(rows.filter(has_text="Ship")).to_contain_text("2 waiting")
+    assert await barriers_of(page) == []
+    await page.get_by_role("button", name="Waiting for a person").click()
+    await expect(rows).to_have_count(1)
+
+    await count.click()
+    await expect(rows.locator(".state")).to_have_text(["waiting", "waiting"])
+    assert await barriers_of(page) == []
+    await cluster.client.approve_task(first["id"], "ship")
+    await expect(rows).to_have_count(1)
+    await expect(count).to_have_text("1 waiting")
+    await page.goto(f"/runs/{first['id']}")
+    await expect(page.locator(".run-facts")).to_contain_text("waiting for approval")

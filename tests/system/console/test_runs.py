@@ -137,4 +137,5 @@ async def test_the_first_runs_are_asked_for_once_while_the_page_loads(cluster: S
     page.on("request", lambda request: asked.append(request.url.removeprefix(cluster.url)))
     await page.goto("/runs")
     await expect(page.get_by_role("row").filter(has_text="Build#1")).to_be_visible()
-    assert [path for path in asked if path.startswith("/api/v1/runs?")] == ["/api/v1/runs?limit=50"]
+    lists = [path for path in asked if path.startswith("/api/v1/runs?") and "waiting=true" not in path]
+    assert lists == ["/api/v1/runs?limit=50"]

@@ -37,6 +37,7 @@ _BEFORE_REASON = 28  # cells of the commit of a run that has a reason
     help="List runs, newest first. On a terminal, `-o wide` adds the queue, owner and ID, and does not shorten names.",
 )
 @click.option("--state", metavar="STATE", shell_complete=completion.complete_state, help="Only runs in this state.")
+@click.option("--waiting", is_flag=True, help="Only runs that wait for a person: for an approval, or paused.")
 @click.option("--name", metavar="NAME", help="Only runs of this pipeline.")
 @click.option("--queue", metavar="NAME", shell_complete=completion.complete_queue, help="Only runs of this queue.")
 @click.option(
@@ -61,6 +62,7 @@ _BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 def ps_verb(
     *,
     state: str | None,
+    waiting: bool = False,
     name: str | None,
     queue: str | None,
     since: str | None = None,
@@ -73,7 +75,7 @@ def ps_verb(
     page = ask(
         config,
         lambda client: client.fetch_runs(
-            state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git, since=since
+            state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git, since=since, awaits_person=waiting
         ),
     )
     columns = _columns_of(page["items"], is_wide=fmt == "wide" or not sys.stdout.isatty())
@@ -214,6 +216,10 @@ def _described(run: Run) -> Iterator[str]:
     yield f"  owner    {terminal.one_line(run.get('owner') or '-')}"
     yield f"  created  {run.get('created_at')}"
     yield f"  started  {_started(run)}{', untrusted' if run.get('is_untrusted') else ''}"
+    if run.get("idle_since"):
+        yield f"  waiting  for an approval since {run['idle_since']}"
+    if idle_s := run.get("idle_s"):
+        yield f"  waited   {stdio.duration(idle_s)} for approvals, which is not part of the duration"
     if mark := run.get("debugged"):
         had = f"{', '.join(mark['by'])} had a shell in {mark['run']}, first in {mark['task']} at {mark['at']}"
         yield terminal.styled(f"  debugged {terminal.one_line(had)}", fg="yellow", bold=True)

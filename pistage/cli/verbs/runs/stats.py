@@ -28,8 +28,8 @@ _MARKS_MAX: Final = 10
     also show task trends, the slowest steps and flaky tests.
 
     The statistics cover the latest runs; for a repository, those of the default branch. RUNS shows the newest run on
-    the right: + succeeded, x failed, - cancelled, d debugged, . unfinished. TREND compares the duration of the newer
-    half of the runs with the older half.
+    the right: + succeeded, x failed, - cancelled, d debugged, ? waits for a person, . unfinished. TREND compares the
+    duration of the newer half of the runs with the older half. Waits for approvals count in no figure.
     """,
 )
 @click.argument("pipeline", required=False, shell_complete=completion.complete_pipeline)
@@ -56,7 +56,7 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
 
 
 def _mark_of(run: Any) -> str:
-    return "d" if run.get("is_debugged") else _MARKS.get(run["state"], ".")
+    return "d" if run.get("is_debugged") else _MARKS.get(run["state"], "?" if run.get("awaits_person") else ".")
 
 
 def _print_details(pipeline: PipelineDetails) -> None:

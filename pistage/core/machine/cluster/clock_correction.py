@@ -14,6 +14,7 @@ _WAITS: Final = (
     "UPDATE task SET ready_at = MAX(:at, ready_at - :by) WHERE state = 'queued' AND ready_at > :at",
     "UPDATE task SET cleanup_until = MAX(:at, cleanup_until - :by) WHERE cleanup_until > :at AND finished_at IS NULL",
     "UPDATE approval SET until = until - :by, asked_at = :at WHERE state = 'waiting' AND asked_at > :at",
+    "UPDATE run SET idle_since = :at WHERE state IN ('queued', 'running') AND idle_since > :at",
     "UPDATE delivery SET due_at = MAX(:at, due_at - :by) WHERE state = 'waiting' AND due_at > :at",
     "UPDATE agent SET drain_until = drain_until - :by WHERE drain_until > :at AND at > :at",  # set by the wrong clock
     "UPDATE request SET at = at - :by WHERE at > :at",

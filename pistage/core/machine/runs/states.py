@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pistage.core import commands as c
 from pistage.core.changes import RunBegun, RunEnded, RunReprioritised, TaskUnqueued
 from pistage.core.commands import versions
-from pistage.core.machine import notices
+from pistage.core.machine import idle_time, notices
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
@@ -166,7 +166,13 @@ def start(tx: Transaction, run_id: str) -> None:
 
 
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
-    state, cancel_reason = tx.db.execute("SELECT state, cancel_reason FROM run WHERE id = ?", (run_id,)).fetchone()
+    sql = "SELECT state, cancel_reason, idle_since FROM run WHERE id = ?"
+    state, cancel_reason, idle_since = tx.db.execute(sql, (run_id,)).fetchone()
+    is_idle = idle_time.is_idle(tx.db, run_id, states) and command_version(tx.db) >= versions.IDLE_TIME_SINCE
+    if is_idle and idle_since is None:
+        idle_time.begin(tx, run_id)
+    elif not is_idle and idle_since is not None:
+        idle_time.end(tx, run_id, idle_since)
     old = State(state)
     new = run_state(old, states)
     if new is not old:

@@ -38,6 +38,7 @@ def run_filter_in(request: web.Request, project: str) -> RunFilter:
         since=time_in(request, "since", 0),
         until=time_in(request, "until", FOREVER),
         git=_git_filter_in(request),
+        awaits_person=http.is_set(request, "waiting"),
     )
 
 
@@ -92,6 +93,8 @@ def _timed(runs: Sequence[Any]) -> list[TimedRun]:
             "created_at": rfc3339(created),
             "started_at": rfc3339(started),
             "finished_at": rfc3339(finished),
+            "idle_s": idle_ms / 1000,
+            "awaits_person": bool(awaits_person),
         }
-        for run_id, number, state, created, started, finished in runs
+        for run_id, number, state, created, started, finished, idle_ms, awaits_person in runs
     ]

@@ -301,14 +301,15 @@ class RunHandlers(Mutable, kw_only=False):
         "/api/v1/runs",
         Permission.VISITOR,
         By.READ,
-        query="limit cursor state started_by name name_part queue owner since until"
+        query="limit cursor state started_by name name_part queue owner since until waiting"
         " repository branch tag commit pull_request event",
         answers={200: PageOf(RunHead)},
     )
     @summary("""List runs, the newest first, in pages of &limit= from &cursor= on. ?state= and &started_by= (api,
     retry, schedule, webhook, run or repository) take several values, with commas. &name= is the whole name,
     &name_part= a part of it; &queue= &owner= &project= are names, &since= &until= times. Runs of commits are found by
-    &repository= &branch= &tag= &commit= &pull_request= &event=.""")
+    &repository= &branch= &tag= &commit= &pull_request= &event=. &waiting=true lists only the runs that wait for a
+    person.""")
     async def list(self, request: web.Request) -> web.Response:
         wanted = run_filter_in(request, self.callers.project_of(request))
         limit, cursor = limit_in(request), request.query.get("cursor")

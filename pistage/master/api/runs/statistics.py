@@ -17,6 +17,7 @@ from pistage.master.api.pagination import limit_in
 from pistage.master.api.views import statistics as views
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import statistics_queries as queries
+from pistage.master.state.queries.run_list_queries import waiting_by_pipeline
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 
@@ -31,17 +32,20 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         "/api/v1/statistics",
         Permission.VISITOR,
         By.READ,
-        query="name_part last limit cursor",
+        query="name_part waiting last limit cursor",
         answers={200: PageOf(PipelineStatistics)},
     )
     @summary("""List pipelines by name, with their ?last= runs (default 30; for a repository, those of its default
-    branch), success rate, median duration and wait, and next scheduled run; &name_part= &limit= &cursor=.""")
+    branch), success rate, median duration and wait, and next scheduled run; &name_part= &limit= &cursor=.
+    &waiting=true lists only those with a run that waits for a person.""")
     async def list(self, request: web.Request) -> web.Response:
         project, after = self.callers.project_of(request), request.query.get("cursor", "")
         limit = limit_in(request)
         last, part = _last_in(request), request.query.get("name_part", "")
         async with self.replica.reader.snapshot() as snapshot:
-            names = await queries.pipelines(snapshot, project, after, limit + 1, name_part=part)
+            waiting = await waiting_by_pipeline(snapshot, project)
+            among = [*waiting] if http.is_set(request, "waiting") else None
+            names = await queries.pipelines(snapshot, project, after, limit + 1, name_part=part, among=among)
             schedules = await self._schedules(request, snapshot, names[:limit])
             found = []
             for name in names[:limit]:
@@ -51,7 +55,10 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
 
         def items() -> Sequence[PipelineStatistics]:
             next_of = views.next_by_pipeline(schedules, wire.now_ms())
-            return [views.pipeline_view(name, branch, runs, next_of.get(name)) for name, branch, runs in found]
+            return [
+                views.pipeline_view(name, branch, runs, next_of.get(name), waiting.get(name, 0))
+                for name, branch, runs in found
+            ]
 
         cursor = names[limit - 1] if len(names) > limit else None
         return http.answer({"items": await asyncio.to_thread(items), "next": cursor, "applied_index": applied_index})
@@ -80,12 +87,13 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             tasks, specs = await queries.tasks_of(snapshot, run_ids), await queries.specs_of(snapshot, run_ids)
             steps = await queries.steps_of(snapshot, [task["attempt_id"] for task in specs])
             reports = await queries.reports_of(snapshot, run_ids)
+            waiting = await waiting_by_pipeline(snapshot, project)
             applied_index = await snapshot.applied_index()
 
         def details() -> PipelineDetails:
             next_at = views.next_by_pipeline(schedules, wire.now_ms()).get(name)
             return {
-                **views.pipeline_view(name, branch, runs, next_at),
+                **views.pipeline_view(name, branch, runs, next_at, waiting.get(name, 0)),
                 **views.task_trends(tasks),
                 "slowest_steps": views.slowest_steps(specs, steps),
                 "flaky_tests": views.flaky_tests(runs, reports),

@@ -63,6 +63,7 @@ def run_head(row: Row) -> RunHead:
         "is_cancelling": row["cancel_reason"] is not None and not State(row["state"]).is_terminal,
         "awaits_approval": json.loads(row["awaits_approval"]),
         "held": list(dict.fromkeys(json.loads(row["held"]))),
+        "awaits_person": bool(row["awaits_person"]),
         "priority": row["priority"],
         "queue": row["queue"],
         "concurrency": _concurrency(row),
@@ -76,6 +77,8 @@ def run_head(row: Row) -> RunHead:
         "created_at": rfc3339(row["created_at"]),
         "started_at": rfc3339(row["started_at"]),
         "finished_at": rfc3339(row["finished_at"]),
+        "idle_s": row["idle_ms"] / 1000,
+        "idle_since": rfc3339(row["idle_since"]),
         "task_counts": {state: count for state, count in json.loads(row["task_counts"]).items() if count},
     }
 

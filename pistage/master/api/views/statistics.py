@@ -19,10 +19,13 @@ from pistage.master.state.timestamps import rfc3339
 _TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
 
 
-def pipeline_view(name: str, branch: str | None, runs: Sequence[Row], next_at: str | None) -> PipelineStatistics:
+def pipeline_view(
+    name: str, branch: str | None, runs: Sequence[Row], next_at: str | None, waiting_runs: int = 0
+) -> PipelineStatistics:
     """A pipeline by its last runs, the newest first. One with a shell in it is listed, and says nothing of the code."""
-    timings = [_timing(run) for run in runs if not run["is_debugged"]]
-    waits = [max(0, run["started_at"] - run["created_at"]) for run in runs if run["started_at"] is not None]
+    timings = [_timing(run, run["idle_ms"]) for run in runs if not run["is_debugged"]]
+    started = [run for run in runs if run["started_at"] is not None]
+    waits = [max(0, run["started_at"] - run["created_at"] - run["idle_before_start_ms"]) for run in started]
     return {
         "name": name,
         "branch": branch,
@@ -30,6 +33,7 @@ def pipeline_view(name: str, branch: str | None, runs: Sequence[Row], next_at: s
         **_figures(timings),
         "usual_wait_s": trends.median_s(waits),
         "next_at": next_at,
+        "waiting_runs": waiting_runs,
     }
 
 
@@ -42,6 +46,8 @@ def timed_run(run: Row) -> TimedRun:
         "created_at": rfc3339(run["created_at"]),
         "started_at": rfc3339(run["started_at"]),
         "finished_at": rfc3339(run["finished_at"]),
+        "idle_s": run["idle_ms"] / 1000,
+        "awaits_person": bool(run["awaits_person"]),
     }
 
 
@@ -124,9 +130,9 @@ def _figures(timings: Sequence[Timing]) -> Figures:
     }
 
 
-def _timing(row: Row) -> Timing:
+def _timing(row: Row, idle_ms: int = 0) -> Timing:
     """What was held has waited for a person, so its duration says nothing."""
-    return Timing.between(row["state"], row["started_at"], None if row["was_held"] else row["finished_at"])
+    return Timing.between(row["state"], row["started_at"], None if row["was_held"] else row["finished_at"], idle_ms)
 
 
 def _step_names(spec: str) -> dict[str, tuple[str, int]]:

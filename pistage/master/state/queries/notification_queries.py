@@ -119,6 +119,7 @@ WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waitin
 """
 _RUN: Final = f"""
 SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at,
+  MAX(0, COALESCE(finished_at, idle_since) - started_at - idle_ms) / 1000.0 AS duration_s,
   debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git, {CAPTION_COLUMNS}
 FROM run WHERE id = ?
 """
@@ -144,6 +145,7 @@ async def _told(snapshot: Snapshot, run_id: str) -> NoticeContent:
         | {
             "reason": _printable(reason, limits.REASON_CHARS_MAX),
             "debugged": debugged_view(run["debugged"]),
+            "duration_s": run["duration_s"],
             "started_by": {"kind": str(trigger.kind), "name": trigger.name, "nominal": rfc3339(trigger.nominal)}
             | {"run": trigger.run_id or None},
             "git": None if run["git"] is None else json.loads(run["git"]),

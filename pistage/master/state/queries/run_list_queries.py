@@ -11,13 +11,17 @@ from pistage.core import ids, limits
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.run_queries import RUN_COLUMNS
+from pistage.master.state.queries.run_queries import RUN_COLUMNS, TIMED_COLUMNS
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
 
 _CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS  # ids have the time of the master that made them, whose clock may be wrong
 _NAMES_EACH: Final = 20  # of so many names the runs are looked up by name
 _NAMES_MAX: Final = 2_000  # of more, each run is asked for its name
+# From the indexes of what is open, so that the time does not grow with the number of other runs.
+_IS_WAITING: Final = """id IN (
+  SELECT run_id FROM approval WHERE approval.state = 'waiting' AND approval.project = ?
+  UNION ALL SELECT run_id FROM hold WHERE outcome IS NULL)"""
 
 
 class GitFilter(Frozen):
@@ -43,6 +47,7 @@ class RunFilter(Frozen):
     since: int = 0
     until: int = FOREVER
     git: GitFilter | None = None
+    awaits_person: bool = False
 
 
 async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor: str | None) -> Sequence[Row]:
@@ -148,6 +153,8 @@ def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
     found.add("project = ?", wanted.project)
     if cursor is not None:
         found.add("id < ?", cursor)
+    if wanted.awaits_person:
+        found.add(_IS_WAITING, wanted.project)
     if wanted.queue is not None:
         found.add("+queue = ?", wanted.queue)
     if wanted.owner is not None:
@@ -185,16 +192,23 @@ async def _newest_of(
     )
 
 
+async def waiting_by_pipeline(snapshot: Snapshot, project: str) -> dict[str, int]:
+    """How many runs wait for a person, for each pipeline that has any."""
+    sql = f"SELECT name, COUNT(*) AS runs FROM run WHERE {_IS_WAITING} AND +project = ? GROUP BY +name"
+    return {row["name"]: row["runs"] for row in await snapshot.rows(sql, (project, project))}
+
+
 async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> dict[str, list[Any]]:
-    """By pipeline, its last runs, the newest first: [id, number, state, created at, started at, finished at]."""
+    """By pipeline, its last runs, the newest first, each as a list of its `TIMED_COLUMNS`."""
     rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names)))
     return {name: json.loads(runs) for name, runs in rows}
 
 
-_LAST_RUNS: Final = """
+_LAST_RUNS: Final = f"""
 SELECT asked.value AS name, (
-  SELECT json_group_array(json_array(id, number, state, created_at, started_at, finished_at)) FROM (
-    SELECT id, number, state, created_at, started_at, finished_at
+  SELECT json_group_array(json_array(id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person))
+  FROM (
+    SELECT {TIMED_COLUMNS}
     FROM run WHERE project = ?1 AND name = asked.value ORDER BY id DESC LIMIT ?2)) AS runs
 FROM json_each(?3) AS asked ORDER BY asked.key
 """

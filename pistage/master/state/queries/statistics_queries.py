@@ -10,15 +10,19 @@ from typing import Final
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.plans.git import BRANCHES
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.run_queries import TIMED_COLUMNS
 
 #: Of a pipeline with so many, fewer runs are looked at: the newest.
 _TASKS_MAX, _SPECS_MAX, _REPORTS_MAX = 10_000, 200, 300
 _STEPS_MAX: Final = 10_000
 
 
-async def pipelines(snapshot: Snapshot, project: str, after: str, count: int, *, name_part: str) -> list[str]:
-    """A page of the names of pipelines that have runs."""
-    return [name for (name,) in await snapshot.rows(_PIPELINES, (project, after, name_part, count))]
+async def pipelines(
+    snapshot: Snapshot, project: str, after: str, count: int, *, name_part: str, among: Sequence[str] | None = None
+) -> list[str]:
+    """A page of the names of pipelines that have runs: of all, or of those `among` some."""
+    only = None if among is None else json.dumps(among)
+    return [name for (name,) in await snapshot.rows(_PIPELINES, (project, after, name_part, count, only))]
 
 
 async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | None:
@@ -64,6 +68,7 @@ async def reports_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 
 _PIPELINES: Final = """
 SELECT name FROM pipeline WHERE project = ?1 AND name > ?2 AND instr(lower(name), lower(?3)) > 0
+AND (?5 IS NULL OR name IN (SELECT value FROM json_each(?5)))
 AND EXISTS (SELECT 1 FROM run WHERE run.project = ?1 AND run.name = pipeline.name) ORDER BY name LIMIT ?4
 """
 _DEFAULT_BRANCH: Final = """
@@ -73,8 +78,8 @@ AND EXISTS (
   WHERE run.project = ?1 AND run.name = ?3 AND run.git_ref = ?4 || default_branch AND run.repository_id IS NOT NULL)
 ORDER BY length(name) DESC LIMIT 1
 """
-_RUN: Final = """
-id, number, state, created_at, started_at, finished_at, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
+_RUN: Final = f"""
+{TIMED_COLUMNS}, idle_before_start_ms, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held
 """
 _LAST_RUNS: Final = f"""

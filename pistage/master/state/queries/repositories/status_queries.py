@@ -15,7 +15,7 @@ from pistage.value import Frozen, replace
 
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
-  number, state, reason, started_at, finished_at, debugged, is_untrusted,
+  number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted,
   retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
     SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND task.reason GLOB 'no changed file *'
   ) AS repeats_blind_skip,
@@ -99,7 +99,7 @@ def _standing_of(row: Row) -> RunStanding:
         number=row["number"],
         state=State(row["state"]),
         reason=row["reason"],
-        seconds=round((finished_at - started_at) / 1000) if started_at and finished_at else None,
+        seconds=round((finished_at - started_at - row["idle_ms"]) / 1000) if started_at and finished_at else None,
         waits_for_approval=bool(row["is_asking"]),
         is_debugged=row["debugged"] is not None,
         repeats_blind_skip=bool(row["repeats_blind_skip"]),

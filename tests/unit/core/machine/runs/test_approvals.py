@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator
 from dataclasses import replace
+from random import Random
 from typing import Any
 
 import pytest
@@ -278,3 +279,51 @@ def test_only_those_who_ask_get_a_notice_of_an_approval(cluster: Cluster) -> Non
     cluster.run_to("deploy", FAILED)
     made = cluster.db.execute("SELECT approval, COALESCE(receiver, notify) FROM delivery ORDER BY position").fetchall()
     assert made == [(0, 0), (0, "both"), (None, 1), (None, "both"), (None, "ends")]
+
+
+def idle_time(cluster: Cluster, run_id: str = "r1") -> tuple[int | None, int, int]:
+    sql = "SELECT idle_since, idle_ms, idle_before_start_ms FROM run WHERE id = ?"
+    return tuple(cluster.db.execute(sql, (run_id,)).fetchone())  # type: ignore[return-value]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_idle_time_is_the_time_in_which_a_run_did_nothing_but_wait_for_approvals(cluster: Cluster, seed: int) -> None:
+    """The oracle looks at the tasks before each tick of the clock."""
+    rng = Random(seed)
+    cluster.apply(c.RaiseVersion(at=1, command_version=5))
+    names = [f"t{number}" for number in range(6)]
+    tasks = [
+        a_task(name, needs=tuple(one for one in names[:at] if rng.random() < 0.3)) for at, name in enumerate(names)
+    ]
+    cluster.submit(a_plan(*(gated(task) if rng.random() < 0.5 else task for task in tasks)))
+    waited, has_started = {True: 0, False: 0}, False
+    while True:
+        while cluster.db.execute("SELECT 1 FROM task WHERE late_state = 'due' AND state = 'pending'").fetchone():
+            resolve(cluster)
+        asking = [name for (name,) in cluster.db.execute("SELECT task FROM approval WHERE state = 'waiting'")]
+        queued = [name for name, state in cluster.states().items() if state == "queued"]
+        if not asking + queued:
+            break
+        tick = rng.randrange(1, 10_000)
+        waited[has_started] += 0 if queued else tick
+        cluster.now += tick
+        name = rng.choice(asking + queued)
+        if rng.random() < 0.05:
+            cluster.apply(c.CancelRun(at=cluster.now, run_id="r1", reason="stop", owner="o"))
+        elif name in asking:
+            assert decide(cluster, task=name, is_approved=rng.random() < 0.8).error is None
+        else:
+            cluster.run_to(name, DONE if rng.random() < 0.9 else FAILED)
+            has_started = True
+    assert idle_time(cluster) == (None, waited[True], waited[False])
+
+
+def test_idle_time_is_stored_once_all_masters_count_it_and_covers_a_wait_that_began_before(cluster: Cluster) -> None:
+    ask(cluster, a_plan(a_task("test"), gated()))
+    cluster.now = 5_000
+    cluster.run_to("test", DONE)
+    assert idle_time(cluster) == (None, 0, 0)
+    cluster.apply(c.RaiseVersion(at=7_000, command_version=5))
+    cluster.now = 9_000
+    decide(cluster)
+    assert idle_time(cluster) == (None, 4_000, 0)

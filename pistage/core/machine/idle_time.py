@@ -1,0 +1,46 @@
+"""Counts the time in which a run does nothing but wait for approvals. Durations leave that time out."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Collection
+from typing import Final
+
+from pistage.core.machine.outcome import Transaction
+from pistage.core.model import State
+
+_IS_ASKING: Final = "SELECT 1 FROM approval WHERE run_id = ? AND +state = 'waiting'"
+_END: Final = """
+UPDATE run SET idle_since = NULL, idle_ms = idle_ms + IIF(started_at IS NULL, 0, :ms),
+  idle_before_start_ms = idle_before_start_ms + IIF(started_at IS NULL, :ms, 0)
+WHERE id = :run_id
+"""
+_BEGIN_ALL: Final = """
+UPDATE run SET idle_since = MAX(
+  (SELECT MIN(asked_at) FROM approval WHERE run_id = run.id AND +state = 'waiting'),
+  (SELECT COALESCE(MAX(finished_at), 0) FROM task WHERE run_id = run.id))
+WHERE id IN (SELECT run_id FROM approval WHERE state = 'waiting')
+AND NOT EXISTS (SELECT 1 FROM task WHERE state IN ('queued', 'running') AND run_id = run.id)
+"""
+
+
+def is_idle(db: sqlite3.Connection, run_id: str, states: Collection[State]) -> bool:
+    """Whether a run whose tasks are in `states` has an open approval, and no task that is queued or running."""
+    if State.PENDING not in states or State.QUEUED in states or State.RUNNING in states:
+        return False
+    return db.execute(_IS_ASKING, (run_id,)).fetchone() is not None
+
+
+def begin(tx: Transaction, run_id: str) -> None:
+    """Start the clock."""
+    tx.db.execute("UPDATE run SET idle_since = ? WHERE id = ?", (tx.at, run_id))
+
+
+def end(tx: Transaction, run_id: str, since: int) -> None:
+    """Stop the clock, and add its time to the run."""
+    tx.db.execute(_END, {"run_id": run_id, "ms": max(0, tx.at - since)})
+
+
+def begin_all(db: sqlite3.Connection) -> None:
+    """Start the clocks of the runs that became idle while the cluster had older masters, which have no such clock."""
+    db.execute(_BEGIN_ALL)

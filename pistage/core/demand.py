@@ -25,6 +25,7 @@ _FEATURES: Final = {
     Feature.MATRIX: "matrices, may_fail, retry.on of steps and cleanup_timeout",
     Feature.FILES: "artifacts and caches",
     Feature.PLUGINS: "settings of plugins",
+    Feature.STEP_SHELL: "the keys shell and compat",
     Feature.SECRETS: "secrets",
     Feature.KEPT_PASSWORDS: "kept passwords of registries",
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
@@ -163,7 +164,7 @@ def _demand(task: Task, gang: Iterable[Task], *, is_of_commit: bool) -> Demand:
     )
 
 
-def _features_of(task: Task) -> Iterator[Feature]:
+def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch a feature
     if task.shares_workspace:
         yield Feature.WORKSPACE
     if task.outputs:
@@ -177,6 +178,8 @@ def _features_of(task: Task) -> Iterator[Feature]:
         yield Feature.FILES
     if any(step.is_plugin for step in task.steps()):
         yield Feature.PLUGINS
+    if any(step.shell or step.compat for step in task.steps()):
+        yield Feature.STEP_SHELL
     if any(step.secrets for step in task.steps()):
         yield Feature.SECRETS
     if kept_passwords(task):

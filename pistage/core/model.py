@@ -77,6 +77,7 @@ class Feature(StrEnum):
     CHECKOUT = "checkout"  # only with the program git
     SHELLS = "shells"  # only with `allow_shells`
     LFS = "lfs"  # only with git-lfs
+    STEP_SHELL = "step_shell"  # the keys `shell` and `compat`
     HOST_SHELLS = "host_shells"  # only with `allow_host_shells`
 
 

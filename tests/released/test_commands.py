@@ -16,6 +16,8 @@ ADDED: dict[int, set[str]] = {}
 ADDED[5] = {
     "plan.fingerprints",
     *("plan.caption", "plans.caption"),
+    "children[step].shell",
+    "children[step].compat",
     "put_action.allows_untrusted",
     "put_queue.allows_untrusted",
     "receiver.allows_untrusted",

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 
 from pistage.core.ids import is_id, time_of
+from pistage.core.plans.compat import compat_variables
 from pistage.core.plans.environment import environment_of, matrix_variable_of, omitted_parameters, variable_of
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Step, Task, When
@@ -65,6 +66,8 @@ def step_environment(
     if assign.scheduled_at is not None:
         moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
         known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
+    if step.compat is not None:
+        own = compat_variables(step.compat, assign.git, known) | own
     return environment_of(replace(step, env=own)) | known
 
 

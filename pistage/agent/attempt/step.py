@@ -24,6 +24,7 @@ from pistage.core import codec
 from pistage.core.attempt_events import AttemptEvent, StepFinished, StepStarted
 from pistage.core.inner_secrets import with_inner_secrets
 from pistage.core.model import HoldOutcome, Result, State, StreamEnd
+from pistage.core.plans.compat import script_of
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.core.usage import StepUsage
 from pistage.value import replace
@@ -328,7 +329,7 @@ class StepRunner:
         )
         return StepCommand(
             key=key,
-            script=script if script is not None else step.script,
+            script=script if script is not None else script_of(step),
             program=None if script is not None else step.program,
             entrypoint=None if script is not None else step.entrypoint,
             command=None if script is not None else step.command,

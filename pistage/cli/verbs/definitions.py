@@ -325,9 +325,10 @@ def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: st
 
 
 def _terms(work: Mapping[str, Any]) -> str:
-    """The condition, timeout and retries of a task or step, if they differ from the defaults."""
+    """The condition, timeout, shell and retries of a task or step, if they differ from the defaults."""
     terms = [f"when {work['when']}"] if work.get("when", "success") != "success" else []
     terms += [f"timeout {stdio.duration(work['timeout_s'])}"] if work.get("timeout_s") else []
+    terms += [" ".join(work["shell"])] if work.get("shell") else []
     again = work.get("retries") or ((work.get("retry") or {}).get("limits") or {}).get("failure")
     terms += [f"retry {again}"] if again else []
     return f" ({', '.join(terms)})" if terms else ""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.plans.plan import Step
+from pistage.core.plans.plan import Compat, Step
 
 ENV: Final = "PISTAGE_ENV"
 #: Of an output or a variable.
@@ -28,8 +28,8 @@ def text_of(content: bytes, label: str) -> str:
 
 
 def names_env(steps: Iterable[Step]) -> bool:
-    """Whether a command of the steps, or one of their variables, has the word PISTAGE_ENV."""
-    return any(_NAMES_ENV.search(text) for step in steps for text in _texts_of(step))
+    """Whether a command of the steps, or one of their variables, has the word PISTAGE_ENV. So has `compat: github`."""
+    return any(step.compat is Compat.GITHUB or any(map(_NAMES_ENV.search, _texts_of(step))) for step in steps)
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:

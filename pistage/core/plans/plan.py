@@ -212,6 +212,13 @@ class StepSecret(Frozen):
 RETRIED_DEFAULT: Final = (FailureClass.FAILURE, FailureClass.OOM)
 
 
+class Compat(StrEnum):
+    """A CI system whose variables and default shell a step gets; see `core.plans.compat`."""
+
+    GITHUB = "github"
+    GITLAB = "gitlab"
+
+
 class Step(Tagged, tag="step"):
     """One command of a task.
 
@@ -252,6 +259,8 @@ class Step(Tagged, tag="step"):
         False  # it has `settings`, so it gets the variables that plugins of other tools read
     )
     secrets: Annotated[tuple[StepSecret, ...], Since(2)] = ()
+    shell: Annotated[tuple[str, ...], Since(5)] = ()  # the command that reads a file with `script`, instead of /bin/sh
+    compat: Annotated[Compat | None, Since(5)] = None
 
 
 class Block(Tagged):

@@ -46,8 +46,10 @@ def with_late_values(task: Task, values: Sequence[str]) -> Task:
 
 
 def texts_of(matrix: Mapping[str, object]) -> dict[str, str]:
-    """The values of a leg as its steps get them: as they were written."""
-    return {name: _text_of(value) for name, value in matrix.items()}
+    """The values of a leg as its steps get them: as they were written. The key `cc` of a mapping `os` is `os_cc`."""
+    mappings = {name: value for name, value in matrix.items() if isinstance(value, Mapping)}
+    inner = {f"{name}_{key}": one for name, value in mappings.items() for key, one in value.items()}
+    return {name: _text_of(value) for name, value in {**inner, **matrix}.items() if name not in mappings}
 
 
 def _text_of(value: object) -> str:

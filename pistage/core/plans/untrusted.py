@@ -17,7 +17,7 @@ OWN: Final = {
         names_env hold_s""",
     Context: "id language auth resources",
     Step: """id name context script program entrypoint command env parameters shares_parameters workdir user
-        timeout_s when skip_reason is_async retries retried reentry failed action may_fail is_plugin""",
+        timeout_s when skip_reason is_async retries retried reentry failed action may_fail is_plugin shell compat""",
 }
 #: The fields that name something of the project or the cluster, and what guards each.
 GUARDED: Final = {

@@ -188,13 +188,13 @@ _TABLE: Final = (
     ("dep", "dep", "write it as a step: - dep: …"),
     ("run", "run command entrypoint", "write it as a step: - run: …"),
     ("run", "commands cmds cmd bash install", "write run: with a command, or with a list of lines"),
-    ("script", "shell", "write the code as 'script', with language: bash; 'run' is a script for /bin/sh"),
+    ("shell", "shell", "write shell: bash"),
     ("with", "params parameters arguments", "write with: {name: value}"),
     ("settings", "settings", "write it in the step whose image reads PLUGIN_ variables; parameters are 'with'"),
     ("env", "environment", "write env: {NAME: value}; where to deploy to is a parameter, in 'with'"),
     ("env", "env variables vars env_file dotenv", "write env: {NAME: value}"),
     ("image", "image container docker", "write for example image: alpine"),
-    ("workdir", "workdir working_directory working_dir directory dir cwd", "write for example workdir: /src"),
+    ("workdir", "workdir working_directory working_dir directory dir cwd", "write for example workdir: web"),
     (
         "timeout",
         "timeout_minutes timeout_in_minutes timeout_sec timeout_seconds max_time execution_timeout"

@@ -47,17 +47,17 @@ from pistage.core.definition.readers.services import services_field
 from pistage.core.definition.readers.storage import (
     attachments_field,
     declared_schema,
-    directory_field,
     mount_schema,
     mounts_field,
     mounts_schema,
     network_schema,
     queue_field,
+    workdir_field,
 )
 from pistage.core.definition.repository.checkouts import checkout_schema
 from pistage.core.definition.repository.events import events_schema
 from pistage.core.definition.repository.filters import patterns_schema
-from pistage.core.plans.plan import OnPartition, Plan, Step, Task, Workspace
+from pistage.core.plans.plan import Compat, OnPartition, Plan, Step, Task, Workspace
 from pistage.value import replace
 
 #: The same place in both dialects.
@@ -83,6 +83,13 @@ _OF_STRUCTURE: Final = (
     ),
     KeySpec("name", "The name shown in logs and the console.", name(), STEPS | Where.JSON_TASK),
     KeySpec("description", "A description for readers.", {}, PISTAGES | Where.JSON_PIPELINE),
+    KeySpec(
+        "todo",
+        "What is left to do here. A file with this key does not run.",
+        texts(),
+        PISTAGES,
+        more="[`pistage import`](../guides/migration.md) writes it for what it cannot convert.",
+    ),
     KeySpec(
         "tasks",
         "The tasks, by name. They run in parallel unless `needs` orders them.",
@@ -187,7 +194,21 @@ _OF_TASKS: Final = (
 )
 
 _OF_STEPS: Final = (
-    KeySpec("run", "A script for `/bin/sh -e`, as a string or a list of lines.", texts(), Where.STEP),
+    KeySpec("run", "A script for `/bin/sh -e` or the `shell`, as a string or a list of lines.", texts(), Where.STEP),
+    KeySpec(
+        "shell",
+        "The shell for `run`, such as `bash`.",
+        text(),
+        PISTAGES,
+        more="See [shells](../guides/pipelines.md#choose-a-shell).",
+    ),
+    KeySpec(
+        "compat",
+        "Give `run` the variables and the default shell of another CI system: `github` or `gitlab`.",
+        choice(Compat),
+        PISTAGES,
+        more="See [compatibility](../guides/migration.md#the-compat-key).",
+    ),
     KeySpec(
         "command",
         "The command, for an image without a shell.",
@@ -306,10 +327,10 @@ _SETTINGS: Final = (
     ),
     KeySpec(
         "workdir",
-        "The working directory, an absolute path.",
-        path(),
+        "The working directory: an absolute path, or one relative to `/workspace`.",
+        text(),
         PISTAGES,
-        read=directory_field,
+        read=workdir_field,
         sets=(Step, "workdir"),
         more="Default: `/workspace`.",
     ),

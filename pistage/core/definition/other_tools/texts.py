@@ -14,7 +14,9 @@ from pistage.core.definition.document.foreign_expressions import EXPRESSION, tra
 from pistage.core.definition.other_tools.documents import OtherTool
 from pistage.core.definition.other_tools.variables import hint_for_variable, is_of_system, variable_for
 from pistage.core.definition.templates.template import is_template
+from pistage.core.plans.compat import is_set_by
 from pistage.core.plans.environment import matrix_variable_of, variable_of
+from pistage.core.plans.plan import Compat
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, shortened
 from pistage.value import Frozen, replace
 
@@ -91,6 +93,7 @@ class _Place(Frozen):
     key: str = ""
     variables: frozenset[str] = frozenset()
     is_plugin: bool = False
+    compat: str = ""
 
 
 def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = None) -> None:
@@ -125,6 +128,7 @@ def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator
     own = {name for key in _SETTING if isinstance(one := node.get(key), MapNode) for name in one.entries}
     variables = place.variables if place.tool is not None else place.variables | own
     is_plugin = "settings" in node.entries
+    place = replace(place, compat=getattr(node.get("compat"), "text", place.compat))
     for key, item in node.entries.items():
         is_job = isinstance(item, MapNode) and key not in {"variables", "workflow", "cache", "image"}  # of GitLab's top
         use = None if has_names and (place.section or is_job) else _use_of(key, node, place.tool)
@@ -202,7 +206,8 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     assigned = _assigned_in(text)
     for name in dict.fromkeys(_VARIABLE.findall(text)):
         is_of_plugin = place.tool is None and place.is_plugin and name.startswith(("CI", "DRONE"))
-        is_set = not is_literal and (name in place.variables or name in assigned or is_of_plugin)
+        is_of_compat = place.compat in set(Compat) and is_set_by(Compat(place.compat), name)
+        is_set = not is_literal and (name in place.variables or name in assigned or is_of_plugin or is_of_compat)
         if not is_set and (hint := hint_for_variable(name, is_literal=is_literal)):
             effect = "stays in the string" if is_literal else "is not set"
             yield f"${name} is a variable of other tools, and {effect} here", hint

@@ -223,6 +223,8 @@ class Expander(Mutable, kw_only=False):
             may_fail=step.may_fail,
             cache=FilesReader(report, self.renderer, scope).of_step(step.node.get("cache")),
             is_plugin=is_plugin,
+            shell=step.shell.shell,
+            compat=step.shell.compat,
             **settings.fields_of(Step),
         )
         made = made if made.name else replace(made, name=_title_of(made))

@@ -26,6 +26,8 @@ from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import has_template, is_template
 from pistage.core.definition.templates.values import Fuel, Value, text_of
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix
+from pistage.core.plans.left_files import NAME
+from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, shortened
 from pistage.core.values.parameters import loads
@@ -37,11 +39,13 @@ _MAY_FAIL_SPELLINGS: Final = (_MAY_FAIL, "mayFail")
 _LISTS_MAX: Final = 10
 _NAMES_MAX: Final = 20  # with those that only `include` has
 _LABEL_CHARS_MAX: Final = 100
+_OF_MAPPINGS: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits and '_' in the keys"
 
 
 def matrix_schema() -> Schema:
     """Lists by name, one leg or more. A list may come from a template."""
-    values = schemas.map_of(schemas.word())
+    value = schemas.any_of(schemas.word(), schemas.map_of(schemas.word()))
+    values = schemas.map_of(value)
     leg = values | {"properties": dict.fromkeys(_MAY_FAIL_SPELLINGS, schemas.absent_or(schemas.boolean()))}
     include, exclude = (schemas.absent_or(schemas.list_of(one)) for one in (leg, values))
     has_list: Schema = {"not": {"propertyNames": {"enum": [_INCLUDE, _EXCLUDE]}}}
@@ -52,7 +56,7 @@ def matrix_schema() -> Schema:
             _INCLUDE: {"description": "Additional matrix jobs, or additional values for some jobs.", **include},
             _EXCLUDE: {"description": "Values of combinations that are left out.", **exclude},
         },
-        "additionalProperties": schemas.any_of(schemas.list_of(schemas.word()), schemas.text(r"\{[{%]")),
+        "additionalProperties": schemas.any_of(schemas.list_of(value), schemas.text(r"\{[{%]")),
         "if": {"not": has_list},
         "then": {"required": [_INCLUDE], "properties": {_INCLUDE: {"type": "array", "contains": has_value}}},
     }
@@ -141,9 +145,11 @@ class MatrixReader(Frozen, kw_only=False):
         return False
 
     def _is_list(self, node: Node, name: str, value: Value) -> bool:
-        if isinstance(value, Sequence) and not isinstance(value, str) and all(map(is_single, value)):
+        if isinstance(value, Sequence) and not isinstance(value, str) and all(map(_is_value, value)):
             return True
-        wrong_kind(self.report, node, f"matrix.{shortened(name, 40)}", "a list of single values", "write [a, b]")
+        wrong_kind(
+            self.report, node, f"matrix.{shortened(name, 40)}", "a list of single values or mappings", _OF_MAPPINGS
+        )
         return False
 
     def _rows(self, node: Node | None, key: str, names: frozenset[str]) -> list[Mapping[str, Value]]:
@@ -168,8 +174,9 @@ class MatrixReader(Frozen, kw_only=False):
             may_fail = key == _INCLUDE and boolean_field(self.report, row.get(_MAY_FAIL), f"{label}.{_MAY_FAIL}")
             made = {name: self._value(row.entries[name])[0] for name in sorted(given)}
             for name in given:
-                if not is_single(made[name]):
-                    wrong_kind(self.report, row.entries[name], f"{label}.{name}", "a single value", "write one string")
+                if not _is_value(made[name]):
+                    expected = "a single value or a mapping"
+                    wrong_kind(self.report, row.entries[name], f"{label}.{name}", expected, _OF_MAPPINGS)
             rows.append({**made, _MAY_FAIL: True} if may_fail else made)
         return rows
 
@@ -184,12 +191,19 @@ def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
 def fits_matrix(name: str, items: Sequence[Value]) -> bool:
     """Whether a late value can be the list of that name, or `include` or `exclude`."""
     if name in (_INCLUDE, _EXCLUDE):
-        return all(isinstance(row, Mapping) and all(map(is_single, row.values())) for row in items)
-    return all(map(is_single, items))
+        return all(isinstance(row, Mapping) and all(map(_is_value, row.values())) for row in items)
+    return all(map(_is_value, items))
+
+
+def _is_value(value: object) -> bool:
+    """Whether a value can be that of a leg. The keys of a mapping become parts of the names of variables."""
+    if isinstance(value, Mapping):
+        return bool(value) and all(NAME.fullmatch(name) and is_single(one) for name, one in value.items())
+    return is_single(value)
 
 
 def is_single(value: object) -> bool:
-    """Whether a value can be that of a leg."""
+    """Whether a value is a string, a number or a boolean."""
     return value is not None and (isinstance(value, str) or not isinstance(value, Sequence | Mapping))
 
 
@@ -205,7 +219,8 @@ class LegValues(Frozen):
     @property
     def label(self) -> str:
         """A short name: the values, in their order."""
-        texts = ["".join(char if char.isprintable() else " " for char in _text(v)) for v in self.values.values()]
+        values = (one for v in self.values.values() for one in (v.values() if isinstance(v, Mapping) else [v]))
+        texts = ["".join(char if char.isprintable() else " " for char in _text(one)) for one in values]
         while len(texts) > 1 and not texts[-1]:  # a value that only other legs have
             texts.pop()
         label = ",".join(texts)
@@ -224,7 +239,7 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
     count = (prod(map(len, lists.values())) if lists else 0) + len(rows)
     if count > COMBINATIONS_MAX or len(rows) > limits.LEGS_MAX:
         return [], count
-    excluded = [{name: _text(value) for name, value in row.items()} for row in left_out]
+    excluded = [texts_of(row) for row in left_out]
     names = dict.fromkeys((*lists, *(name for row in rows for name in row if name != _MAY_FAIL)))
     kept = (one for one in _combined(lists) if not _is_among(one, excluded))
     of_combination = {_key(one): [(one, dict[str, str]())] for one in kept}  # with the texts of its additional values
@@ -257,11 +272,12 @@ def _combined(lists: Mapping[str, Sequence[Value]]) -> Iterator[dict[str, Value]
 
 
 def _is_among(values: Mapping[str, Value], excluded: Sequence[Mapping[str, str]]) -> bool:
-    return any(all(_text(values[name]) == text for name, text in row.items()) for row in excluded)
+    texts = texts_of(values).items() if excluded else ()
+    return any(all(one in texts for one in row.items()) for row in excluded)
 
 
 def _key(values: Mapping[str, Value]) -> tuple[tuple[str, str], ...]:
-    return tuple(sorted((name, _text(value)) for name, value in values.items()))
+    return tuple(sorted(texts_of(values).items()))
 
 
 def _text(value: Value) -> str:

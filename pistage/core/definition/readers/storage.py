@@ -24,6 +24,7 @@ from pistage.core.definition.document.fields import (
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.plan import Attachment, Mount, Network, Volume
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
+from pistage.value import replace
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 _OWN_FILES = "for files of this machine say pistage run --mount .:/src; a path of the agent's machine begins with '/'"
@@ -227,6 +228,14 @@ def directory_field(report: DocumentReport, node: Node | None, label: str) -> st
     """An absolute path inside a container."""
     text = text_field(report, node, label)
     return text if text is not None and node is not None and is_path(report, node, text, label) else None
+
+
+def workdir_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
+    """A path inside a container. A relative one begins at /workspace."""
+    if isinstance(node, ScalarNode) and node.text[:1] not in {"", "/", "~", "$"}:
+        parts = (part for part in node.text.split("/") if part not in {"", "."})
+        node = replace(node, text="/".join(("/workspace", *parts)))
+    return directory_field(report, node, label)
 
 
 def is_path(report: DocumentReport, at: SourcePosition, path: str, label: str) -> bool:

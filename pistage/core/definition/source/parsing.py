@@ -23,14 +23,15 @@ from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
+from pistage.core.definition.readers.shells import ShellAsked, shell_asked_in
 from pistage.core.definition.repository.dead_filters import check_events, check_paths
 from pistage.core.definition.repository.events import Events, events_field, parts_of_on
 from pistage.core.definition.repository.files import names_a_file, one_spelling
 from pistage.core.definition.repository.filters import NameFilter, paths_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
 from pistage.core.plans.late_values import Output
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null
-from pistage.value import Frozen, replace
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null, shortened
+from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a definition that is one step these keys are for the whole.
@@ -48,6 +49,7 @@ class StepSource(Frozen):
     is_async: bool
     settings: MapNode
     may_fail: bool = False
+    shell: ShellAsked = field(default_factory=ShellAsked)  # with that of its task and its definition
 
 
 class GroupSource(Frozen):
@@ -109,7 +111,10 @@ def parse_pistages(
     of_events, of_step = parts_of_on(root)
     events = events_field(report, of_events)
     check_events(report, of_events, events)
+    _check_todo(root, report)
     groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, of_step, report)
+    shell = shell_asked_in(root, report)
+    groups = tuple(replace(group, steps=_with_shell(group.steps, shell, report)) for group in groups)
     if name is None or not groups:
         return None
     return Definition(
@@ -126,6 +131,24 @@ def parse_pistages(
         node_count=sum(1 for _ in below(root)),
         events=events,
     )
+
+
+def _check_todo(node: MapNode, report: DocumentReport) -> bool:
+    """Report what is left to do at a place; whether there is anything."""
+    todo = node.entries.get("todo")
+    for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
+        said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
+        report.slip(one, "todo", f"todo: {said or 'something is left to do here'}", "do it, then remove this 'todo'")
+    return todo is not None
+
+
+def _with_shell(steps: tuple[StepSource, ...], far: ShellAsked, report: DocumentReport) -> tuple[StepSource, ...]:
+    """The steps with the shell of their definition, where nothing nearer has one. Their scripts are checked for it."""
+    made = tuple(replace(step, shell=step.shell.over(far)) if step.node.get("run") else step for step in steps)
+    for step in made:
+        if (run := step.node.get("run")) is not None and (lines := texts_field(report, run, "run")) is not None:
+            check_shell_text(run, lines, report, has_shell=step.shell != ShellAsked())
+    return made
 
 
 def _with_files_spelt_once(group: GroupSource, file: str) -> GroupSource:
@@ -189,11 +212,14 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> GroupSource | No
 
 def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> GroupSource | None:
     """A group with keys of its own, and with `steps` or the command of its only step."""
+    has_todo = _check_todo(node, report)
     if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
         check_keys(report, node, SHORT_GROUP)
         step = _step(node.without(*(GROUP.keys - {"image"})), report)
         return None if step is None else _group_with(name, (step,), node, report, node)
     check_keys(report, node, GROUP)
+    if node.get("steps") is None and has_todo and not report.forgives_slips:
+        return _group_with(name, (), node, report, node)
     if node.get("steps") is None:
         hint = "write 'run: …' with a command, or 'steps:' with a list"
         report.error(at, "no-steps", f"the task '{name}' has no 'steps'", hint)
@@ -217,10 +243,11 @@ def _group_with(
     name: str, steps: tuple[StepSource, ...], node: SourcePosition, report: DocumentReport, keys: MapNode
 ) -> GroupSource:
     needs = [need for need in _needs(keys, report) if text_field(report, need, "needs") is not None]
+    shell = shell_asked_in(keys, report)
     return GroupSource(
         name=with_plain_spaces(name),
         node=node,
-        steps=steps,
+        steps=tuple(replace(step, shell=step.shell.over(shell)) if step.node.get("run") else step for step in steps),
         needs=tuple(normalised_reference(need) for need in needs if isinstance(need, ScalarNode)),
         when=keys.get("when"),
         image=keys.get("image") if "steps" in keys.entries else None,  # else it is the step's
@@ -252,6 +279,10 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
         )
         return None
     check_keys(report, node, STEP)
+    if _check_todo(node, report) and not report.forgives_slips and not node.entries.keys() & set(COMMANDS):
+        return None
+    if node.get("run") is None and (key := next((one for one in ("shell", "compat") if node.get(one)), None)):
+        report.slip(node.keys[key], "no-effect", f"'{key}' is for 'run', which this step lacks", "remove it")
     return _step(node, report)
 
 
@@ -271,6 +302,7 @@ def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
         is_async=boolean_field(report, node.get("async"), "async"),
         settings=_settings(node),
         may_fail=boolean_field(report, node.get("may_fail"), "may_fail"),
+        shell=shell_asked_in(node, report) if node.get("run") else ShellAsked(),
     )
     return step if is_sound else None
 
@@ -286,8 +318,6 @@ def _check_texts(node: MapNode, report: DocumentReport) -> bool:
     image, run = node.get("image"), node.get("run")
     is_image_fine = image is None or text_field(report, image, "image") is not None
     lines = None if run is None else texts_field(report, run, "run")
-    if run is not None and lines is not None:
-        check_shell_text(run, lines, report)
     return is_image_fine and (run is None or lines is not None)
 
 

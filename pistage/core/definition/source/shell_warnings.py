@@ -26,9 +26,10 @@ _OFFICE: Final = (
 )
 
 
-def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport) -> None:
+def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *, has_shell: bool = False) -> None:
     """Check `run`, whose texts are `lines`. Mistakes are warnings, but a script for another interpreter is an error."""
-    _check_interpreter(run, lines[0], report)
+    if not has_shell or interpreter_of(lines[0].lstrip()) not in _LIKE_SHELL:
+        _check_interpreter(run, lines[0], report)
     _check_quotes(run, lines, report)
     if found := _INTO_DIRECTORY.search("\n".join(lines)):
         hint = f'write a file for each name: echo 1.2 >"${found[1]}/VERSION"'

@@ -121,6 +121,8 @@ FILTERS: Mapping[str, Filter] = {
     "trim": _on_text(str.strip),
     "string": _on_text(str),
     "replace": _replace,
+    "starts_with": lambda fuel, value, start: text_of(value, fuel).startswith(text_of(start, fuel)),
+    "ends_with": lambda fuel, value, end: text_of(value, fuel).endswith(text_of(end, fuel)),
     "join": _join,
     "split": _split,
     "length": _length,

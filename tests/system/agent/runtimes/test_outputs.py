@@ -9,7 +9,7 @@ import pytest
 from pistage.core.commands import Finished
 from pistage.core.model import State
 from pistage.core.plans.late_values import Output
-from pistage.core.plans.plan import FailureClass, Step, When
+from pistage.core.plans.plan import Compat, FailureClass, Step, When
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.agent.runtimes.oci import (
@@ -69,6 +69,27 @@ async def test_outputs_arrive_unchanged_from_every_container(master: FakeMaster)
     values = values_of(end)
     assert values.pop("long") == "x" * 65_536
     assert values == {"text": text, "rows": 42, "items": ["one", 'the "second" one'], "other": "none"}
+
+
+async def test_the_files_of_github_reach_later_steps(master: FakeMaster) -> None:
+    first = """
+printf 'A=b=c<<d\\n\\nB<<END\\n one \\\\\\n\\nx=y\\nEND\\nC=' >>"$GITHUB_ENV"
+echo the-tag=v1 >>"$GITHUB_OUTPUT"; echo /first >>"$GITHUB_PATH"; echo /second >>"$GITHUB_PATH"
+test "$GITHUB_WORKSPACE/web" = "$PWD" && exit 3
+"""
+    second = """
+test "$PATH" != "${PATH#/second:/first:/}"
+printf '%s|' "$A" "$B" "${C-unset}" "$STEPS_META_THE_TAG" "$RUNNER_OS" >"$PISTAGE_OUTPUTS/seen"
+"""
+    github = {"compat": Compat.GITHUB}
+    steps = [
+        script(first, env={"GITHUB_ACTION": "meta"}, workdir="/workspace/web", may_fail=True, **github),
+        script(second, id="2", shell=("sh", "-e"), **github),
+        script('echo "A<<END" >>"$GITHUB_ENV"', id="3", **github),
+    ]
+    end = await master.run(task(*steps, outputs=declared(seen={}), names_env=True))
+    assert values_of(end) == {"seen": "b=c<<d| one \\\n\nx=y||v1|Linux|"}
+    assert (end.result.state, end.result.exit_code) == (State.FAILED, 1) and "step 3" in end.result.reason
 
 
 @each(

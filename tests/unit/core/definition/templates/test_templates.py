@@ -210,6 +210,6 @@ def test_template_work_without_output_is_limited() -> None:
 def test_no_filter_produces_more_than_it_spends() -> None:
     for name, apply in FILTERS.items():
         for value in ("ß" * 1000, "'" * 1000, "\u0390" * 1000, "\x00" * 1000):
-            if name in ("int", "float", "join", "replace"):
+            if name in ("int", "float", "join", "replace", "starts_with", "ends_with"):
                 continue
             apply(Fuel(), value)

@@ -1,0 +1,183 @@
+"""The keys `shell` and `compat`: the script that starts a step's own shell, and the variables of other CI systems.
+
+Both are a script for /bin/sh around the step's `run`, so they mean the same on every runtime.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.git_variables import as_variable
+from pistage.core.plans.plan import Compat, Step
+
+#: What GitHub and GitLab call each event. A local run counts as a push.
+EVENTS: Final[Mapping[str, tuple[str, str]]] = {
+    "push": ("push", "push"),
+    "tag": ("push", "push"),
+    "local": ("push", "push"),
+    "pull_request": ("pull_request", "merge_request_event"),
+    "schedule": ("schedule", "schedule"),
+    "manual": ("workflow_dispatch", "web"),
+}
+# The shell is sent the signal, too. This script outlasts it, so that the shell's own traps have their time.
+_BEGIN: Final = """\
+pistage_files=$(mktemp -d)
+trap 'rm -rf "$pistage_files"' EXIT
+trap : INT TERM
+"""
+# GitHub's runners have sudo, and apt asks no questions there. Official images run as root and lack both.
+_BEFORE_GITHUB: Final = r"""
+export GITHUB_WORKSPACE="$pistage_workspace" RUNNER_TEMP="${TMPDIR:-/tmp}" GITHUB_STEP_SUMMARY="$pistage_files/summary"
+export GITHUB_ENV="$pistage_files/env" GITHUB_OUTPUT="$pistage_files/output" GITHUB_PATH="$pistage_files/path"
+case $(uname -m) in aarch64) export RUNNER_ARCH=ARM64 ;; *) export RUNNER_ARCH=X64 ;; esac
+touch "$GITHUB_ENV" "$GITHUB_OUTPUT" "$GITHUB_PATH" "$GITHUB_STEP_SUMMARY"
+echo 'APT::Get::Assume-Yes "true";' >"$pistage_files/apt.conf"
+export APT_CONFIG="${APT_CONFIG:-$pistage_files/apt.conf}" DEBIAN_FRONTEND="${DEBIAN_FRONTEND:-noninteractive}"
+pistage_path=$PATH
+if [ "$(id -u)" = 0 ] && ! command -v sudo >/dev/null; then
+  mkdir "$pistage_files/bin"
+  cat >"$pistage_files/bin/sudo" <<'END'
+#!/bin/sh
+while :; do case $1 in
+  -E | -H | -n | --preserve-env*) shift ;;
+  -*) echo "sudo $1: this step is root already, and its image has no sudo: install it" >&2; exit 1 ;;
+  *) exec env "$@" ;;
+esac; done
+END
+  chmod +x "$pistage_files/bin/sudo"
+  PATH=$PATH:$pistage_files/bin
+fi
+"""
+# Both files have lines NAME=VALUE, or NAME<<END with the lines up to END. The sign that comes first counts.
+_AFTER_GITHUB: Final = r"""
+pistage_hand_on() (
+  refuse() { echo "\$$1 $2" >&2; exit 1; }
+  while IFS= read -r line || [ -n "$line" ]; do
+    name=${line%%=*} value=${line#*=} block=${line%%<<*}
+    if [ ${#block} -lt ${#name} ]; then
+      name=$block end=${line#*<<} value= between=
+      while IFS= read -r line || [ -n "$line" ] || refuse "$1" "has no line '$end' after $name"; do
+        [ "$line" != "$end" ] || break
+        value=$value$between$line between='
+'
+      done
+    elif [ "$name" = "$line" ]; then
+      [ -z "$line" ] && continue
+      refuse "$1" "has a line that is neither NAME=VALUE nor NAME<<END"
+    fi
+    [ -z "$2" ] || name=$(printf %s "$2$name" | tr a-z A-Z | tr -c A-Z0-9 _)
+    case $name in '' | *[!A-Za-z0-9_]*) refuse "$1" "has '$name', which cannot be the name of a variable" ;; esac
+    printf '%s\n' "$value" >"$PISTAGE_ENV/$name"
+  done
+)
+pistage_hand_on GITHUB_ENV '' <"$GITHUB_ENV"
+[ -z "$GITHUB_ACTION" ] || pistage_hand_on GITHUB_OUTPUT "STEPS_${GITHUB_ACTION}_" <"$GITHUB_OUTPUT"
+if [ -s "$GITHUB_PATH" ]; then
+  [ ! -e "$PISTAGE_ENV/PATH" ] || pistage_path=$(cat "$PISTAGE_ENV/PATH")
+  while IFS= read -r pistage_line || [ -n "$pistage_line" ]; do
+    pistage_path=${pistage_line:+$pistage_line:}$pistage_path
+  done <"$GITHUB_PATH"
+  printf '%s\n' "$pistage_path" >"$PISTAGE_ENV/PATH"
+fi
+cat "$GITHUB_STEP_SUMMARY"
+"""
+_BEFORE: Final = {Compat.GITHUB: _BEFORE_GITHUB, Compat.GITLAB: 'export CI_PROJECT_DIR="$pistage_workspace"\n'}
+#: Both use bash if the image has it.
+_OPTIONS_OF_BASH: Final = {Compat.GITHUB: "-e", Compat.GITLAB: "-eo pipefail"}
+
+
+def script_of(step: Step) -> str | None:
+    """The script for `/bin/sh -e` that runs the step's `run`."""
+    if step.script is None or not (step.shell or step.compat):
+        return step.script
+    end = "END" + "_" * (1 + max(map(len, re.findall(r"END(_*)", step.script)), default=0))
+    script = f"{_BEGIN}cat >\"$pistage_files/script\" <<'{end}'\n{step.script}\n{end}\n"
+    shell = shlex.join(step.shell)
+    if step.compat is not None:
+        below = step.workdir.rstrip("/").removeprefix("/workspace")  # on `host` the workspace has another path
+        is_inside = f"{step.workdir}/".startswith("/workspace/")
+        script += (
+            f"pistage_workspace=${{PWD%{shlex.quote(below)}}}\n" if is_inside else "pistage_workspace=/workspace\n"
+        )
+        script += _BEFORE[step.compat]
+        shell = shell or f"$(command -v bash >/dev/null && echo bash {_OPTIONS_OF_BASH[step.compat]} || echo sh -e)"
+    script += f'pistage_code=0\n{shell} "$pistage_files/script" || pistage_code=$?\n'
+    return f'{script}{_AFTER_GITHUB if step.compat is Compat.GITHUB else ""}exit "$pistage_code"\n'
+
+
+def compat_variables(compat: Compat, git: GitFacts | None, own: Mapping[str, str]) -> dict[str, str]:
+    """The variables that the other system would set. `own` has those of the run that begin with PISTAGE_."""
+    facts = git or GitFacts(repository="", event=GitEvent.LOCAL, commit="")
+    made = (_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, own)
+    return {"CI": "true"} | {name: as_variable(value) for name, value in made.items() if value is not None}
+
+
+def is_set_by(compat: Compat, name: str) -> bool:
+    """Whether steps with this `compat` have the variable wherever the other system sets it."""
+    facts = GitFacts(repository="", event=GitEvent.LOCAL, commit="")
+    names = (_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, {})
+    return name == "CI" or name in names or (name.isupper() and f" {name}=" in _BEFORE[compat])
+
+
+def output_variable_of(step_id: str, name: str) -> str:
+    """The variable in which later steps get what the step with `GITHUB_ACTION: ID` wrote to $GITHUB_OUTPUT."""
+    return re.sub("[^A-Z0-9]", "_", f"STEPS_{step_id}_{name}".upper())
+
+
+def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
+    pull = git.pull_request if git.event is GitEvent.PULL_REQUEST else None
+    return {
+        "GITHUB_ACTIONS": "true",
+        "GITHUB_ACTOR": git.sender,
+        "GITHUB_BASE_REF": pull.base if pull else "",
+        "GITHUB_EVENT_NAME": EVENTS[git.event][0],
+        "GITHUB_HEAD_REF": pull.branch if pull else "",
+        "GITHUB_JOB": own.get("PISTAGE_TASK", "").partition(":")[0],
+        "GITHUB_REF": f"{pull.ref}/merge" if pull else git.ref,
+        "GITHUB_REF_NAME": f"{pull.number}/merge" if pull else git.tag or git.branch,
+        "GITHUB_REF_TYPE": "tag" if git.tag else "branch",
+        "GITHUB_REPOSITORY": git.repository,
+        "GITHUB_REPOSITORY_OWNER": git.repository.partition("/")[0],
+        "GITHUB_RUN_ATTEMPT": own.get("PISTAGE_ATTEMPT"),
+        "GITHUB_RUN_ID": own.get("PISTAGE_RUN_NUMBER"),
+        "GITHUB_RUN_NUMBER": own.get("PISTAGE_RUN_NUMBER"),
+        "GITHUB_SHA": git.commit,
+        "GITHUB_WORKFLOW": own.get("PISTAGE_RUN_NAME", "").removeprefix(f"{git.repository}/"),
+        "RUNNER_OS": "Linux",
+    }
+
+
+def _of_gitlab(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
+    pull = git.pull_request if git.event is GitEvent.PULL_REQUEST else None
+    ref = pull.branch if pull else git.tag or git.branch
+    return {
+        "CI_COMMIT_BRANCH": git.branch or None,
+        "CI_COMMIT_MESSAGE": git.message,
+        "CI_COMMIT_REF_NAME": ref,
+        "CI_COMMIT_REF_SLUG": re.sub("[^a-z0-9]", "-", ref.lower())[:63].strip("-"),
+        "CI_COMMIT_SHA": git.commit,
+        "CI_COMMIT_SHORT_SHA": git.commit[:8],
+        "CI_COMMIT_TAG": git.tag or None,
+        "CI_COMMIT_TITLE": git.message.partition("\n")[0],
+        "CI_DEFAULT_BRANCH": git.default_branch,
+        "CI_JOB_NAME": own.get("PISTAGE_TASK"),
+        "CI_JOB_URL": own.get("PISTAGE_RUN_URL"),
+        "CI_MERGE_REQUEST_IID": str(pull.number) if pull else None,
+        "CI_MERGE_REQUEST_SOURCE_BRANCH_NAME": pull.branch if pull else None,
+        "CI_MERGE_REQUEST_TARGET_BRANCH_NAME": pull.base if pull else None,
+        "CI_MERGE_REQUEST_TITLE": pull.title if pull else None,
+        "CI_PIPELINE_ID": own.get("PISTAGE_RUN_NUMBER"),
+        "CI_PIPELINE_IID": own.get("PISTAGE_RUN_NUMBER"),
+        "CI_PIPELINE_SOURCE": EVENTS[git.event][1],
+        "CI_PIPELINE_URL": own.get("PISTAGE_RUN_URL"),
+        "CI_PROJECT_NAME": git.repository.rpartition("/")[2],
+        "CI_PROJECT_NAMESPACE": git.repository.rpartition("/")[0],
+        "CI_PROJECT_PATH": git.repository,
+        "CI_PROJECT_URL": git.url,
+        "GITLAB_CI": "true",
+        "GITLAB_USER_LOGIN": git.sender,
+    }

@@ -1,0 +1,91 @@
+"""`shell`, `compat`, a relative `workdir`, `todo`, and mappings in a matrix."""
+
+import json
+
+import pytest
+
+from pistage.core.definition import lint
+from pistage.core.definition.planner.resolution import resolved
+from pistage.core.demand import demands_of
+from pistage.core.plans.compat import EVENTS
+from pistage.core.plans.git import GitEvent
+from pistage.core.plans.plan import Compat
+from pistage.core.plans.resolved_tasks import texts_of
+from tests.support.core.definition.commits import a_commit, errors_at
+from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
+
+
+def test_the_nearest_shell_wins_and_none_enters_an_action() -> None:
+    text = """
+name: a
+shell: bash
+compat: github
+tasks:
+  one: [{run: x}, {run: x, shell: 'bash -u {0}'}, {dep: Other}, {command: x}]
+  two: {shell: /bin/sh, compat: gitlab, run: x}
+"""
+    plan = plan_of(text, {"Other": "name: Other\nrun: y"})
+    assert [(step.shell, step.compat) for task in plan.tasks for step in task.steps()] == [
+        (("bash", "-eo", "pipefail"), Compat.GITHUB),
+        (("bash", "-u"), Compat.GITHUB),
+        ((), None),
+        ((), None),
+        (("/bin/sh", "-e"), Compat.GITLAB),
+    ]
+    assert all("step_shell" in demand for demand in demands_of(plan)), "an older agent would use /bin/sh"
+
+
+@pytest.mark.parametrize("shell", ["python", "bash -c", "[bash]", "''"])
+def test_a_shell_is_a_shell(shell: str) -> None:
+    assert [one["code"] for one in refused(f"name: a\nrun: x\nshell: {shell}")] == ["bad-shell"]
+
+
+def test_every_event_has_a_name_in_the_other_systems() -> None:
+    assert set(GitEvent) <= EVENTS.keys()
+
+
+def test_variables_that_compat_sets_are_no_mistake() -> None:
+    found = lint("name: a\ncompat: github\nrun: echo $GITHUB_SHA $GITHUB_EVENT_PATH >>$GITHUB_ENV", actions=None)
+    assert [one.message.split()[0] for one in found.findings] == ["$GITHUB_EVENT_PATH"]
+
+
+@pytest.mark.parametrize(
+    ("written", "path"), [("web", "/workspace/web"), ("./a//b/", "/workspace/a/b"), (".", "/workspace")]
+)
+def test_a_relative_workdir_is_below_the_workspace(written: str, path: str) -> None:
+    assert only_step(f"name: a\nrun: x\nworkdir: {written}").workdir == path
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "todo: port it\nrun: x",
+        "todo: [port it]\ntasks: {a: {run: x}}",
+        "tasks: {a: {todo: port it}, b: {needs: a, run: x}}",
+        "tasks: {a: {todo: port it, run: x, when: false}}",
+        "tasks: {a: [{run: x}, {todo: port it}]}",
+        "tasks: {a: [{run: x, todo: port it, may_fail: true}]}",
+    ],
+)
+def test_a_todo_is_the_one_error_of_lint_a_run_and_a_push(text: str) -> None:
+    text = f"name: a\n{text}"
+    assert [one.message for one in lint(text, actions=None).errors] == ["todo: port it"]
+    assert [one["code"] for one in refused(text)] == ["todo"]
+    assert [one.code for one in errors_at(a_commit(text))] == ["todo"]
+
+
+def test_a_todo_in_a_called_file_fails_the_push() -> None:
+    commit = a_commit("on: push\ndep: ./b.yaml", {"b.yaml": "run: x\ntodo:"})
+    assert [one.code for one in errors_at(commit)] == ["todo"]
+
+
+def test_mappings_are_values_of_a_matrix() -> None:
+    matrix = "{t: [{cc: gcc, v: 1}, {cc: clang, v: 2}], n: [a, b], exclude: [{t: {cc: gcc}, n: a}]}"
+    task = only_task(f"name: a\ntasks: {{a: {{matrix: {matrix}, env: {{CC: '{{{{ .matrix.t.cc }}}}'}}, run: x}}}}")
+    legs = resolved(task, ()).legs or ()
+    assert [(leg.label, leg.task.values) for leg in legs] == [
+        ("gcc,1,b", ("gcc",)),
+        ("clang,2,a", ("clang",)),
+        ("clang,2,b", ("clang",)),
+    ]
+    assert texts_of(json.loads(legs[0].matrix)) == {"t_cc": "gcc", "t_v": "1", "n": "b"}

@@ -60,6 +60,7 @@ nav:
           - guides/identity-tokens.md
       - Start runs:
           - guides/repositories.md
+          - guides/manual-runs.md
           - guides/git-providers.md
           - guides/checkout.md
           - guides/local-runs.md

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
-from pistage.api_types.runs import RunHead, ShownPullRequest
+from pistage.api_types.runs import RunGit, RunHead, ShownPullRequest
 from pistage.api_types.secrets import SuspendedBinding
 
 
@@ -13,6 +13,25 @@ class BranchBadge(TypedDict, total=False):
 
     path: str
     url: NotRequired[str]  # if the masters have a `public_url`
+
+
+class RepositoryPipeline(TypedDict, total=False):
+    """A pipeline file of a commit."""
+
+    name: str  # as its runs have it
+    file: str
+    is_manual: bool  # also if its `on` cannot be read: a start then tells why
+    definition: str
+    schema: dict[str, Any]  # the JSON Schema of its inputs; empty if it has none
+    problem: str  # why its inputs cannot be read
+
+
+class RepositoryPipelines(TypedDict, total=False):
+    """The pipelines of a commit, with the facts that a manual run of them would have."""
+
+    git: RunGit
+    is_untrusted: bool
+    items: list[RepositoryPipeline]
 
 
 class RepositoryHead(TypedDict, total=False):

@@ -81,12 +81,14 @@ def mount(text: str) -> dict[str, object]:
 
 
 @contextmanager
-def named(target: str) -> Iterator[None]:
+def named(target: str, *, is_file: bool = True) -> Iterator[None]:
     """Add the file's name to errors raised in the block: the master does not know it."""
     try:
         yield
     except PistageError as error:
         error.details.setdefault("file", target)
+        if not is_file:
+            raise
         if error.code is Code.NOT_FOUND and (file := _file_without_suffix(target)):
             error.hint = f"did you mean the file {file}?"
         elif error.code is Code.NOT_FOUND and "/" in target:

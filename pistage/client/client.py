@@ -85,6 +85,14 @@ class Client(
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post(f"/schedules/{quoted(name)}/run", {}, headers=headers))
 
+    async def run_pipeline(self, repository: str, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
+        """Start {"pipeline": name} of a repository by hand, with optional `branch`, `tag`, `commit` and `with`.
+
+        `request_key` is as for `submit_run`.
+        """
+        headers = {"Idempotency-Key": request_key or fresh_key()}
+        return cast("Run", await self._post(f"/repositories/{quoted(repository)}/runs", body, headers=headers))
+
     async def fetch_run(self, run: str) -> Run:
         """Fetch a run by its id, a unique prefix of it, or `name#number`."""
         return cast("Run", await self._get(_run_path(run)))

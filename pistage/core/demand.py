@@ -11,6 +11,7 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.limits import CLEANUP_S, GIB
 from pistage.core.model import AgentInfo, Capacity, Feature, Trait
+from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import RETRIED_DEFAULT, Constraint, Plan, Resources, Task
 from pistage.core.plans.secrets import kept_passwords
 from pistage.core.plans.users import is_root, numbers_of
@@ -30,6 +31,7 @@ _FEATURES: Final = {
     Feature.KEPT_PASSWORDS: "kept passwords of registries",
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
     Feature.FACTS: "runs of commits",
+    Feature.MANUAL: "manual runs of a repository",
     Feature.HOLD: "holds of failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
@@ -73,18 +75,21 @@ def demands_of(plan: Plan) -> list[str]:
     for task in plan.tasks:
         if task.gang is not None:
             gangs.setdefault(task.gang, []).append(task)
-    return [
-        to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], is_of_commit=plan.git is not None))
-        for task in plan.tasks
-    ]
+    of_run = _features_of_run(is_of_commit=plan.git is not None, event=plan.git.event if plan.git else None)
+    return [to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], of_run)) for task in plan.tasks]
 
 
 def demand_with(
-    task: Task, constraints: tuple[Constraint, ...], gang: Iterable[Task] = (), *, is_of_commit: bool = False
+    task: Task,
+    constraints: tuple[Constraint, ...],
+    gang: Iterable[Task] = (),
+    *,
+    is_of_commit: bool = False,
+    event: str | None = None,
 ) -> Demand:
     """The demand of a task with more constraints on its agent than its plan has. `gang` are the others of its gang."""
     task = replace(task, constraints=(*task.constraints, *constraints))
-    return _demand(task, [task, *gang], is_of_commit=is_of_commit)
+    return _demand(task, [task, *gang], _features_of_run(is_of_commit=is_of_commit, event=event))
 
 
 def to_json(demand: Demand) -> str:
@@ -142,7 +147,11 @@ def _traits_of_gang(members: list[Task]) -> set[Trait]:
     return traits | ({Trait.NETWORKS} if sum(map(len, joined)) > len(set().union(*joined)) else set())
 
 
-def _demand(task: Task, gang: Iterable[Task], *, is_of_commit: bool) -> Demand:
+def _features_of_run(*, is_of_commit: bool, event: str | None) -> set[Feature]:
+    return ({Feature.FACTS} if is_of_commit else set()) | ({Feature.MANUAL} if event == GitEvent.MANUAL else set())
+
+
+def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:
     members = list(gang)
     features = {feature for one in members for feature in _features_of(one)}
     programs = [step.program for one in members for step in one.steps() if step.program is not None]
@@ -159,7 +168,7 @@ def _demand(task: Task, gang: Iterable[Task], *, is_of_commit: bool) -> Demand:
         lacks_image=any(context.language and not context.image for one in members for context in one.contexts),
         needs_containers=any(one.services or any(context.networks for context in one.contexts) for one in members),
         constraints=tuple(dict.fromkeys(constraint for one in members for constraint in one.constraints)),
-        features=tuple(sorted(features | {Feature.FACTS} if is_of_commit else features)),
+        features=tuple(sorted(features | of_run)),
         traits=tuple(sorted(_traits_of_gang(members))),
     )
 

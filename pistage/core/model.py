@@ -79,6 +79,7 @@ class Feature(StrEnum):
     LFS = "lfs"  # only with git-lfs
     STEP_SHELL = "step_shell"  # the keys `shell` and `compat`
     HOST_SHELLS = "host_shells"  # only with `allow_host_shells`
+    MANUAL = "manual"  # the facts of a manual run
 
 
 class Trait(StrEnum):

@@ -13,7 +13,10 @@ _ROWS: Final = {
     Permission.USER: ("Any user", "View their account, and manage their own login and tokens"),
     Permission.VISITOR: ("`viewer`, or anyone in a public project", "Read runs and logs"),
     Permission.VIEWER: ("`viewer`", "Read the project's pipelines and settings, but no secret values"),
-    Permission.RUNNER: ("`runner`", "Cancel, retry and [approve](../guides/approvals.md) runs, and start schedules"),
+    Permission.RUNNER: (
+        "`runner`",
+        "Cancel, retry and [approve](../guides/approvals.md) runs, and start schedules and manual runs",
+    ),
     Permission.SUBMITTER: (
         "`runner` or `editor`",
         "Start runs. The `runner` role can start only registered actions, with their declared inputs",

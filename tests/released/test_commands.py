@@ -25,6 +25,7 @@ ADDED[5] = {
     "repository.untrusted_authors",
     "git.is_marked_untrusted",
     "git.queue_branch",
+    "submit_run.repository_id",
     "put_action.needs_acceptance",
     "put_secret.keeps_value",
     "moves.skips",

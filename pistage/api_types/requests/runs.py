@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+import re
 from typing import Annotated, Any
 
 from msgspec import Meta
@@ -43,6 +44,12 @@ class MountBody(Body):
 _GitName = Annotated[str, Meta(max_length=1000)]
 
 
+def _commit_prefix(text: str) -> str:
+    if text and not re.fullmatch(r"[0-9a-fA-F]{7,64}", text):
+        raise ValueError("expected the id of a commit, or at least its first 7 digits")
+    return text
+
+
 class WorkingTreeBody(Body):
     """The working tree that a definition is `file` of, and its other `files`. Only the cluster of a laptop takes it."""
 
@@ -65,6 +72,22 @@ class SubmissionBody(RunSource):
     untrusted: bool = False
     hold_s: _HoldSeconds = 0
     working_tree: WorkingTreeBody | None = None
+
+
+class RefBody(Body):
+    """A `branch` or a `tag`, else the default branch; and with `commit` the first digits of a commit there."""
+
+    branch: _GitName = ""
+    tag: _GitName = ""
+    commit: Annotated[str, AfterValidator(_commit_prefix)] = ""
+
+
+class ManualRunBody(RefBody):
+    """`pipeline` is the name of a repository's pipeline, the stem of its file, or the path of that."""
+
+    pipeline: Annotated[str, Meta(min_length=1, max_length=4096)]
+    parameters: Parameters = field(default_factory=dict, name="with")
+    hold_s: _HoldSeconds = 0
 
 
 class BatchRunBody(Body):

@@ -147,6 +147,18 @@ def with_file_option(text: str) -> Decorator:
     return click.option("--with-file", "with_files", multiple=True, type=kind, help=text)
 
 
+def ref_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that choose the commit of a manual run; they arrive as `branch`, `tag` and `commit`."""
+    given = (
+        click.option("--branch", metavar="NAME", help="Run a repository's pipeline at this branch."),
+        click.option("--tag", metavar="NAME", help="Run a repository's pipeline at this tag."),
+        click.option("--commit", metavar="SHA", help="Run a repository's pipeline at this commit of the branch."),
+    )
+    for option in reversed(given):
+        function = option(function)
+    return function
+
+
 def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that go with a definition; they arrive as `pairs`, `with_files` and `start_node`."""
     given = (

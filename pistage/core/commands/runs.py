@@ -26,6 +26,7 @@ class SubmitRun(Tagged, tag="submit_run"):
     request_sha256: str = ""
     is_untrusted: Annotated[bool, Since(4)] = False
     schedule: Annotated[str, Since(5)] = ""  # that is run by hand
+    repository_id: Annotated[str, Since(5)] = ""  # of a manual run: the one whose commit was read
 
 
 class NewRun(Frozen):

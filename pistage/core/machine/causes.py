@@ -17,10 +17,12 @@ SELECT json_extract(forge.spec, '$.url') FROM repository
 JOIN forge ON forge.project = repository.project AND forge.name = repository.forge WHERE id = ?
 """
 _HEAD: Final = "SELECT commit_id, causes FROM head WHERE repository_id = ? AND ref = ?"
-_HAS_RUN: Final = """
-SELECT 1 FROM run WHERE project = (SELECT project FROM repository WHERE id = ?1)
-AND repository_id = ?1 AND git_ref = ?2 AND git_commit = ?3 LIMIT 1
+_RUNS: Final = """
+FROM run WHERE project = (SELECT project FROM repository WHERE id = ?1)
+AND repository_id = ?1 AND git_ref = ?2 AND git_commit = ?3 AND git_event != 'manual'
 """
+_HAS_RUN: Final = f"SELECT 1 {_RUNS} LIMIT 1"
+_LAST_CAUSES: Final = f"SELECT causes {_RUNS} AND causes IS NOT NULL ORDER BY +id DESC LIMIT 1"
 _PUSHES: Final = "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
 _AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? AND is_author"
 
@@ -30,12 +32,20 @@ def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str,
     former, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
     before: Causes | None = text and codec.from_json(Causes, text)
     if former == commit:
-        return traced(db, before) if before else of_last_push(db, repository_id, ref, commit, 0)
+        return of_past_commit(db, repository_id, ref, commit)
     since = UNTOLD if ref.startswith(TAGS) else former  # forges name a former tag by its object, not its commit
     # What is known of the ref's first visit to a commit does not tell who brought it back.
     span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
     own = _of_span(db, repository_id, span, at)
     return own if before is None or _has_run(db, repository_id, ref, former) else joined(own, traced(db, before))
+
+
+def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> Causes:
+    """Of a commit that a branch or tag has, or had. It keeps the time of its arrival; 0 if that is not known."""
+    head, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
+    if head != commit:
+        (text,) = db.execute(_LAST_CAUSES, (repository_id, ref, commit)).fetchone() or (None,)
+    return traced(db, codec.from_json(Causes, text)) if text else of_last_push(db, repository_id, ref, commit, 0)
 
 
 def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullRequest, commit: str, at: int) -> Causes:

@@ -11,6 +11,7 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.machine.outcome import Transaction
 from pistage.core.plans.fingerprints import Fingerprint
+from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Plan
 from pistage.value import replace
 
@@ -37,14 +38,16 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     """Make a new run the last one of the tasks that it does not skip. Nothing is kept for a ref that is gone.
 
     The retry of an older run leaves no result to rely on: it must not hide a later failure, and may have undone a
-    later deployment.
+    later deployment. Nor does a manual run, whose inputs no push has.
     """
     if plan.git is None or not plan.fingerprints or (head := tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()) is None:
         return
     git, positions = plan.git, dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": head[0], "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
     running = [one for one in plan.fingerprints if not one.relies_on]
-    if retry_of is not None:
+    if git.event is GitEvent.MANUAL:
+        running = [replace(one, definitions=()) for one in running]
+    elif retry_of is not None:
         later = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
         running = [replace(one, definitions=()) if one.task in later else one for one in running]
     tx.db.executemany(_RUNS, [about | _values_of(one) | {"position": positions.get(one.task)} for one in running])

@@ -22,6 +22,11 @@ class GitEvent(StrEnum):
     PULL_REQUEST = "pull_request"
     SCHEDULE = "schedule"
     LOCAL = "local"  # of a working tree
+    MANUAL = "manual"  # a person has started it, at a branch or a tag
+
+
+def _is_manual(event: GitEvent) -> bool:
+    return event is GitEvent.MANUAL
 
 
 class PullRequest(Frozen):
@@ -43,12 +48,12 @@ class PullRequest(Frozen):
 class GitFacts(Frozen):
     """Where a run comes from. The masters find that out; no definition and no submitter sets it.
 
-    Only a push and a schedule have a `branch`: anybody may open a pull request from a branch that they cannot push to.
+    A pull request has no `branch`: anybody may open one from a branch that they cannot push to.
     A push to a branch with an open pull request has that, too.
     """
 
     repository: str  # its name in the project; "" for a working tree
-    event: GitEvent
+    event: Annotated[GitEvent, Since(5, _is_manual)]
     commit: str
     branch: str = ""
     tag: str = ""
@@ -73,7 +78,11 @@ class GitFacts(Frozen):
         """The head that the run is of: a branch, a tag or a pull request."""
         if self.event is GitEvent.PULL_REQUEST and self.pull_request is not None:
             return BRANCHES + self.queue_branch if self.queue_branch else self.pull_request.ref
-        return TAGS + self.tag if self.event is GitEvent.TAG else BRANCHES + self.branch
+        return TAGS + self.tag if self.is_of_tag else BRANCHES + self.branch
+
+    @property
+    def is_of_tag(self) -> bool:
+        return self.event is GitEvent.TAG or (self.event is GitEvent.MANUAL and bool(self.tag))
 
     @property
     def is_of_fork(self) -> bool:

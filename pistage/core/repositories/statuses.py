@@ -100,7 +100,7 @@ def verdict_of(refs: Sequence[RefStanding]) -> tuple[StatusState, str, str]:
 def context_of(git: GitFacts) -> str:
     """The name of a file's status. Pushes and pull requests share it, so that a forge can require it of both."""
     name = f"{_PREFIX}/{PurePosixPath(git.file).stem}" if git.file else _PREFIX
-    return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE} else name
+    return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL} else name
 
 
 def in_scope(context: str, scope: str) -> str:

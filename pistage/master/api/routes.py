@@ -47,6 +47,7 @@ from pistage.master.api.read_consistency import linearizable_read
 from pistage.master.api.repositories.badges import BadgeHandlers
 from pistage.master.api.repositories.deliveries import ForgeDeliveryHandlers
 from pistage.master.api.repositories.forges import ForgeHandlers
+from pistage.master.api.repositories.pipelines import RepositoryPipelineHandlers
 from pistage.master.api.repositories.setup import RepositorySetupHandlers
 from pistage.master.api.repositories.states import RepositoryStateHandlers
 from pistage.master.api.runs.actions import ActionHandlers
@@ -96,6 +97,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
         ForgeHandlers,
         RepositorySetupHandlers,
         RepositoryStateHandlers,
+        RepositoryPipelineHandlers,
         ForgeDeliveryHandlers,
         BadgeHandlers,
     ),

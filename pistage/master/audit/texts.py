@@ -8,6 +8,7 @@ from functools import cache
 from typing import Any, Final, get_type_hints
 
 from pistage.core import commands as c
+from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.master.web.caller import TOKEN_PREFIX
@@ -33,6 +34,7 @@ NAMED_ACTIONS: Final = {
     "GET /api/v1/cluster/snapshot": BACKUP_ACTION,
     "POST /hooks/{name}": DELIVERY_ACTION,
     "POST /hooks/repositories/{name}": "repositories.deliver",
+    "POST /api/v1/repositories/{name}/runs": "repositories.run",
     "POST /agent/v1/join": AGENT_JOIN_ACTION,
     "POST /raft/v1/join": "masters.join",
     "POST /agent/v1/secrets": SECRET_GIVEN_ACTION,
@@ -153,6 +155,9 @@ def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one arm 
     match command:
         case c.SubmitRuns(runs=[first, *_]):
             return {"run": first.run_id, "runs": len(command.runs)}
+        case c.SubmitRun(plan=Plan(git=GitFacts() as git, tasks=tasks)) if command.repository_id:
+            held: Details = {"hold_s": tasks[0].hold_s} if tasks and tasks[0].hold_s else {}
+            return {"ref": printable(git.ref), "commit": git.commit, **held}
         case c.SubmitRun(plan=Plan(tasks=[task, *_])) if task.hold_s:
             return {"hold_s": task.hold_s}
         case c.PutAction() | c.AcceptAction():

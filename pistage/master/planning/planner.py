@@ -96,7 +96,7 @@ class Submission(Frozen, kw_only=False):
     hold_s: int = 0  # for how long a step that fails is held
     is_of_runner: bool = False  # see `of_runner`
     commit: Commit | None = None  # its file `commit.git.file` is planned; a submitter has only event `local`
-    from_payload: tuple[str, ...] = ()  # the parameters that the sender of a webhook chooses
+    from_payload: tuple[str, ...] = ()  # the parameters that the sender of a webhook chooses, or who starts a file
 
     def of_runner(self) -> Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""

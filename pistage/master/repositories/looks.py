@@ -61,6 +61,7 @@ class Looker:
         self._parts, self._lister = parts, lister
         self._rate, self._looks_since_restore = event_runs.EventRate(), 0
         self._compared: object = None  # what the last look saw, if it did all that was due
+        self._sight: _Sight | None = None
         self._remote: tuple[int, GitRemote] | None = None  # with the fence at which it was read
         #: Whether its server has refused to list it, the last time that it answered; None before that.
         self.is_lost: bool | None = None
@@ -68,13 +69,15 @@ class Looker:
         #: Whether the next look is to read the forge's history again, which lags behind its heads.
         self.is_behind = False
 
-    async def look(self, repository: StoredRepository, cause: str, sender: str = "") -> bool:
+    async def look(self, repository: StoredRepository, cause: str, sender: str = "", *, is_read: bool = False) -> bool:
         """Make the runs that are due; returns whether a head has moved.
 
         PistageError says what could not be read. All that does not depend on it is done all the same. The `sender`
-        counts only during an upgrade, while the state cannot keep who pushed what.
+        counts only during an upgrade, while the state cannot keep who pushed what. If the look `is_read`, it is kept
+        for `last_reader`.
         """
         sight = await self._sight_of(repository)
+        self._sight = sight if is_read else None
         asked = sight.at_forge if self._parts.replica.command_version >= versions.PUSHES_SINCE else None
         saw = (repository.fence, hashlib.sha256(sight.listing).digest(), hash(sight.pull_requests), asked is None)
         has_moved, doubt = False, None
@@ -93,9 +96,15 @@ class Looker:
             raise problem
         return has_moved
 
-    async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
-        """Its newest commit; None if the repository is empty."""
-        return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
+    async def last_reader(self, repository: StoredRepository) -> CommitReader:
+        """A reader of the heads as the last look saw them, for use until the next look."""
+        assert self._sight is not None, "a repository was read before it was looked at"
+        return await self._with_distrust(repository, await self._reader_of(repository, self._sight))
+
+    async def _with_distrust(self, repository: StoredRepository, reader: CommitReader) -> CommitReader:
+        async with self._parts.replica.reader.single() as snapshot:
+            project = (await project_queries.settings_of(snapshot, [repository.project]))[repository.project]
+        return replace(reader, distrust=Distrust.of(repository.settings, is_strict=project.is_strict))
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """It follows the listing, so that it speaks of the repository whose heads were listed."""
@@ -187,8 +196,7 @@ class Looker:
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
-            project = (await project_queries.settings_of(snapshot, [repository.project]))[repository.project]
-        reader = replace(reader, distrust=Distrust.of(repository.settings, is_strict=project.is_strict))
+        reader = await self._with_distrust(repository, reader)
         events, unread = events_between(known, reader.seen, reader.were_open), []
         for event in events:
             try:

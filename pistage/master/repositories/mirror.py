@@ -128,6 +128,15 @@ class MasterMirror:
         await self._ensure(since)
         return set((await self._git("rev-list", f"{since}..{commit}", "--")).decode().split())
 
+    async def ancestor_of(self, commit: str, prefix: str) -> str | None:
+        """The one commit in the history of `commit` whose id begins with these hex digits; None if there is none."""
+        try:
+            found = (await self._git("rev-parse", "--verify", "--quiet", f"{prefix}^{{commit}}")).decode().strip()
+            await self._git("merge-base", "--is-ancestor", found, commit)
+        except GitError:
+            return None
+        return found if found.startswith(prefix) else None  # the id of a tag leads to a commit, too
+
     async def tidy(self, kept: Collection[str]) -> None:
         """Forget all refs but these, and have Git repack if it finds that due."""
         with suppress(GitError):

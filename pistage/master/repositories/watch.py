@@ -8,24 +8,27 @@ import random
 import time
 import traceback
 from collections import deque
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from pistage.background import fail_future, running
 from pistage.core import limits
 from pistage.core.commands import NoteRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.notices import retry_delay_ms
-from pistage.core.repositories.commits import Commit
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
+from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.master.repositories.looks import Looker
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.value import Frozen, field
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
+#: Reads from a mirror, which no look uses meanwhile.
+Read = Callable[[CommitReader], Awaitable[T]]
 
 _LOOKS_AT_ONCE: Final = 8
 _WITHOUT_POLL_S: Final = 300.0  # a delivery may be lost
@@ -63,7 +66,7 @@ class Watch:
         self._repository = repository
         self._replica, self._looker, self._poster, self._slots = replica, looker, poster, slots
         self._deliveries: deque[tuple[str, str]] = deque(maxlen=limits.REPOSITORY_EVENTS_KEPT)  # causes and senders
-        self._askers: list[asyncio.Future[Commit | None]] = []
+        self._askers: dict[asyncio.Future[Any], Read[Any]] = {}
         self._must_look, self._must_post = asyncio.Event(), asyncio.Event()
         self._by_run, self._open_runs = by_run, frozenset[str]()
         self._next_look_is_over, self._is_slow = asyncio.Event(), False
@@ -73,11 +76,12 @@ class Watch:
         self._deliveries.append((cause, sender))
         self._must_look.set()
 
-    def ask(self) -> asyncio.Future[Commit | None]:
-        """Look, and then read the default branch."""
-        self._askers.append(asyncio.get_running_loop().create_future())
+    def ask(self, read: Read[T]) -> asyncio.Future[T]:
+        """Look, and then read."""
+        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._askers[answer] = read
         self._must_look.set()
-        return self._askers[-1]
+        return answer
 
     async def refresh(self) -> None:
         """Look, and wait until the state has what was found; unless the last look was slow."""
@@ -137,33 +141,33 @@ class Watch:
             await _until(self._must_post, retry_at - time.monotonic() if failures else None)
 
     async def _look(self, cause: str) -> None:
-        deliveries, askers, self._askers = list(self._deliveries), self._askers, []
+        deliveries, askers, self._askers = list(self._deliveries), self._askers, {}
         self._deliveries.clear()
         senders = {sender for _, sender in deliveries}
         cause = deliveries[-1][0] if deliveries else cause
         sender = senders.pop() if len(senders) == 1 else ""
         try:
-            has_moved = await self._look_until_fresh(cause, sender)
-            commit = await self._looker.read_default_branch(self._repository) if askers else None
+            has_moved = await self._look_until_fresh(cause, sender, is_read=bool(askers))
+            reader = await self._looker.last_reader(self._repository) if askers else None
         except PistageError as problem:
             _fail(askers, problem)
             if deliveries:
                 await self._note(cause=cause, reason=f"it could not be read, and is tried again: {problem}")
             raise
         else:
-            for asker in askers:
-                if not asker.done():
-                    asker.set_result(commit)
+            for asker, read in askers.items():
+                if reader is not None and not asker.done():
+                    await _answer(asker, read(reader))
         finally:
             _fail(askers, watch_is_gone())
         if deliveries and not has_moved:
             await self._note(cause=cause, reason=_UNMOVED)
 
-    async def _look_until_fresh(self, cause: str, sender: str) -> bool:
+    async def _look_until_fresh(self, cause: str, sender: str, *, is_read: bool) -> bool:
         """A look that began before the last change of the repository is repeated."""
         while True:
             try:
-                return await self._looker.look(self._repository, cause, sender)
+                return await self._looker.look(self._repository, cause, sender, is_read=is_read)
             except PistageError as problem:
                 if problem.code is not Code.STALE_FENCE:
                     raise
@@ -194,7 +198,18 @@ class Watch:
         self._open_runs = run_ids
 
 
-def _fail(askers: list[asyncio.Future[Commit | None]], problem: PistageError) -> None:
+async def _answer(asker: asyncio.Future[T], reading: Awaitable[T]) -> None:
+    """What one asker cannot read is no problem of the repository."""
+    try:
+        found = await reading
+    except PistageError as problem:
+        fail_future(asker, problem)
+    else:
+        if not asker.done():
+            asker.set_result(found)
+
+
+def _fail(askers: Iterable[asyncio.Future[Any]], problem: PistageError) -> None:
     for asker in askers:
         fail_future(asker, problem)
 

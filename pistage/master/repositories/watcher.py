@@ -5,20 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from contextlib import aclosing, suppress
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
 from pistage.background import run_in_thread
 from pistage.core.machine import Outcome
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.commits import Commit
+from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.looks import Looker, LookParts
 from pistage.master.repositories.mirror import remove_mirrors
 from pistage.master.repositories.status_poster import StatusPoster
-from pistage.master.repositories.watch import REFRESH_S, ServerSlots, Watch, watch_is_gone
+from pistage.master.repositories.watch import REFRESH_S, Read, ServerSlots, Watch, watch_is_gone
 from pistage.master.state.queries.repositories import repository_queries
 
+T = TypeVar("T")
 _SWEEP_EVERY_S: Final = 3_600.0
 
 
@@ -44,13 +46,17 @@ class Watcher:
 
         PistageError says why it cannot be read.
         """
+        return await self.read_now(repository_id, CommitReader.read_default_branch)
+
+    async def read_now(self, repository_id: str, read: Read[T]) -> T:
+        """Look, on the leader, and then `read` from what was seen. PistageError says why that cannot be done."""
         while self._replica.is_leading and not self._is_settled.is_set():  # its services begin after the election
             with suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await self._is_settled.wait()
         if (watch := self._watches.get(repository_id)) is None:
             raise watch_is_gone()
-        return await watch.ask()
+        return await watch.ask(read)
 
     async def refresh(self, repository_id: str) -> None:
         """Look, on the leader, and wait a short time for that. Whatever comes of it stands in the state."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.verbs.repositories.manual_runs import run_pipeline
 from pistage.cli.verbs.repositories.setup import add_repository, remove_repository
 from pistage.cli.verbs.repositories.states import list_repositories, show_repository
 
@@ -10,4 +11,5 @@ repo_verb = CommandGroup("repo", help="Run the pipelines of Git repositories on 
 repo_verb.add_command(add_repository)
 repo_verb.add_command(list_repositories)
 repo_verb.add_command(show_repository)
+repo_verb.add_command(run_pipeline)
 repo_verb.add_command(remove_repository)

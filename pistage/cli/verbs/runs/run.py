@@ -43,6 +43,8 @@ _DECLINED = 3  # the exit code for what was cancelled
     Without FILE, in a Git working tree, the command runs the files in .pistage/ that a push or pull request of the
     branch would start. Files in .pistage/ always run on this machine and see your uncommitted changes.
 
+    A name such as shop/prices/Release starts that pipeline of a repository, like `pistage repo run`.
+
     A pipeline with `schedule`, `crontab` or `after` is registered instead of run, unless you pass --now or --hold. If
     this replaces a schedule, the changes are listed. On a terminal, the command asks first if you pass --with or if
     another user owns the schedule.
@@ -53,6 +55,7 @@ _DECLINED = 3  # the exit code for what was cancelled
 )
 @click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
 @options.submission_options
+@options.ref_options
 @click.option("--now", "is_now", is_flag=True, help="Run now, even if the pipeline has a schedule or `after`.")
 @click.option(
     "--mount",
@@ -82,6 +85,7 @@ def run_verb(
     verbose: int,
     config: Config[ClientConfig],
     fmt: str = "table",
+    **ref: str | None,
 ) -> int:
     if verbose:
         from pistage.cli.process.diagnostics import start_logging
@@ -90,6 +94,10 @@ def run_verb(
     given, follow = documents.parameters(pairs, with_files), follow.in_format(fmt)
     more = documents.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
     more |= {"hold_s": hold_s} if hold_s else {}
+    if chosen := {key: value for key, value in ref.items() if value is not None}:
+        from pistage.cli.verbs.repositories.manual_runs import run_and_follow
+
+        return signals.run(run_and_follow(config, target or "", more | chosen, follow))
     if (tree := tree_of(target)) is not None:
         from pistage.cli.tree_runs import chosen_files
 
@@ -141,11 +149,14 @@ async def _run(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
         _check_options(connection, follow)
-        with documents.named(target):
-            if connection.is_embedded and not is_now:
-                _refuse_triggers(target, body, again)
-            connection.meanwhile(_load_screen)
-            run = await (connection.client.submit_run(body) if is_now else _submit(connection.client, body, once))
+        try:
+            with documents.named(target):
+                if connection.is_embedded and not is_now:
+                    _refuse_triggers(target, body, again)
+                connection.meanwhile(_load_screen)
+                run = await (connection.client.submit_run(body) if is_now else _submit(connection.client, body, once))
+        except PistageError as refusal:
+            run = await _start_instead(connection.client, body, refusal)
         if run is None:
             stdio.say(f"nothing changed, and nothing ran; to run it now: {once}")
             return _DECLINED
@@ -164,6 +175,17 @@ async def _run(
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
+
+
+async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
+    """Start the pipeline of a repository if no action has its name; else raise the refusal."""
+    if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
+        from pistage.cli.verbs.repositories.manual_runs import start_if_of_repository
+
+        rest = {key: value for key, value in body.items() if key != "action"}
+        if (run := await start_if_of_repository(client, body["action"], rest)) is not None:
+            return run
+    raise refusal
 
 
 async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:

@@ -38,6 +38,12 @@ class Domain(Frozen):
     items: Domain | None = None  # of a list alone
 
     @property
+    def is_free_text(self) -> bool:
+        """Whether values are texts that the author has not listed. A pattern does not tell which of them are code."""
+        one = self.items or self
+        return one.type in {InputType.STRING, InputType.LIST} and not one.options
+
+    @property
     def is_matched(self) -> bool:
         """Whether values are matched against a pattern."""
         return self.pattern is not None or (self.items is not None and self.items.is_matched)

@@ -33,6 +33,7 @@ from pistage.core.definition.other_tools.rules import (
     with_entries,
     workdir,
 )
+from pistage.core.definition.repository.events import BY_HAND
 from pistage.core.definition.repository.filters import paths_field, refs_field
 from pistage.core.definition.templates.template import is_template
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
@@ -45,7 +46,7 @@ _OTHER_EVENTS: Final = {
     "release": "write tag: true",
     "create": "write tag: true",
     "merge_group": "write push: with the pattern of the merge queue's branches",
-    "workflow_dispatch": "remove it: pistage run starts the file in a working tree; its inputs belong in 'inputs'",
+    "workflow_dispatch": BY_HAND,
     "workflow_call": "remove it: other files use this one by dep: ./FILE; its inputs belong in 'inputs'",
     "workflow_run": "write both as tasks of one file, with 'needs'",
 }

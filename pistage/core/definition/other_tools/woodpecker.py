@@ -40,7 +40,7 @@ _EVENTS: Final = {
     "tag": ".git.event == 'tag'",
     "pull_request": ".git.pull_request",
     "cron": ".git.event == 'schedule'",
-    "manual": ".git.event == 'local'",
+    "manual": ".git.event == 'manual'",
 }
 _BASE_OR_BRANCH: Final = "(.git.pull_request.base if .git.pull_request else .git.branch)"
 _STATES: Final = {("success",): "success", ("failure",): "failure", ("failure", "success"): "always"}

@@ -12,7 +12,6 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.inputs import Input, InputFault, Inputs, chars_in, check_inputs
 from pistage.core.definition.inputs.checking import WRONG
-from pistage.core.definition.inputs.declaration import InputType
 from pistage.core.definition.readers.late_evaluation import FUEL_PER_CHAR, as_input
 from pistage.core.definition.templates.late_templates import LateString
 from pistage.core.definition.templates.rendering import Renderer
@@ -54,10 +53,22 @@ def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, re
     return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
 
 
+def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool) -> Scope:
+    """The root scope of a commit's file, which knows the free text that a starter gave, or may give if it `is_manual`.
+
+    So a file that misuses such an input fails at its first push, and not at its first release.
+    """
+    declared = {} if inputs is None else inputs.entries
+    names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
+    given = (name for name, one in admitted.entries.items() if one.input_text)
+    has_given = any(name not in declared or admitted.entries[name].value != declared[name].default for name in given)
+    entries = {name: replace(one, input_text=name) if name in names else one for name, one in admitted.entries.items()}
+    return replace(admitted, entries=entries, text_inputs=names, has_given_text=has_given)
+
+
 def _takes_any_text(declared: Input) -> bool:
     domain = declared.domain.items or declared.domain
-    is_text = domain.type in {InputType.STRING, InputType.LIST}
-    return is_text and not domain.options and domain.pattern is None and not declared.is_secret
+    return domain.is_free_text and domain.pattern is None and not declared.is_secret
 
 
 def admit_to_action(
@@ -170,6 +181,8 @@ def _admitted(
             entries[name] = was_given if name in late else replace(was_given, is_unknown=True)
         elif one.is_required or not inputs.is_sound:
             entries[name] = ScopedParameter("", origin, is_unknown=True)
+        if name in entries and not one.domain.is_free_text:
+            entries[name] = replace(entries[name], input_text="")
     return replace(given, entries=entries, declared=frozenset(inputs.entries))
 
 

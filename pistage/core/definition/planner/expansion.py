@@ -38,6 +38,7 @@ from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, GroupSource, StepSource
 from pistage.core.definition.source.shell_warnings import check_command
 from pistage.core.definition.templates.foreign_values import as_foreign
+from pistage.core.definition.templates.input_texts import MESSAGE_INPUTS
 from pistage.core.definition.templates.late_templates import LateNames, LateString
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import Renderer, Special
@@ -149,7 +150,9 @@ class Expander(Mutable, kw_only=False):
         """An action's approval becomes that of its caller's task, unless the plan skips the action."""
         report = use.definition.report
         approval = approval_field(
-            report, group.approve, lambda message: self.renderer.node(message, use.scope, report, Special.LATE)
+            report,
+            group.approve,
+            lambda message: self.renderer.node(message, use.scope, report, Special.LATE | Special.TEXT),
         )
         if use.is_root or use.skip_reason is None:
             task.add_approval(approval, *(use.caller or (report, group.node)))
@@ -382,6 +385,10 @@ class Expander(Mutable, kw_only=False):
             with_=step.with_,
             dep=step.dep,
         )
+        if step.with_ is not None and (pin := self.library.pins.get(name)) is not None and pin.is_predefined:
+            for key, item in step.with_.entries.items():
+                if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:
+                    self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {name}")
         origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
         inner_scope = self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
         own = evaluate_when(definition.when, inner_scope, self.renderer, definition.report)

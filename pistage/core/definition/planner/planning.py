@@ -131,7 +131,7 @@ def make_plan(
     With `names_secrets`, a parameter can be `{from_secret: NAME}`. With `keeps_parameters` secret ones must be, since
     the parameters are stored as they are. `secret_suffix` ends the name of the secret for a value that was given.
     Unless every master `knows_approvals`, they are errors. `foreign` names the parameters that come from a runner or a
-    payload: they are errors where they would become code.
+    payload: they are errors where they would become code; with a `commit`, wherever they could choose it.
 
     With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
     facts and its tasks a checkout; whether the event fits `on` is not asked. If it `has_fingerprints`, `with_skips` can
@@ -152,7 +152,7 @@ def make_plan(
     if code is not None:  # the run is no registered action, not even if its text becomes one later
         why = f"the value of '{shortened(code.name, 40)}' has shell syntax, which a script prints as code"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
-    if has_fingerprints and commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.LOCAL}:
+    if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
         plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
     plan = replace(plan, caption=planner.caption) if has_caption else plan
     return Planned(plan=plan, findings=planner.lint_report.warnings, secrets=planner.renderer.secrets.values)
@@ -315,7 +315,8 @@ class _Planner:
                     given = given_value(value)
                     given = with_stored_secrets(given, is_exposed=True) if self.names_secrets else given
                     giver = Giver.STRANGER if name in self.foreign else Giver.STARTER
-                    entries[name] = ScopedParameter(given, GIVEN_TO_RUN)
+                    is_text = giver is Giver.STRANGER and self.library.commit is not None
+                    entries[name] = ScopedParameter(given, GIVEN_TO_RUN, input_text=name if is_text else "")
                     if giver is Giver.STRANGER or not self.library.is_of_repository:
                         entries[name] = as_foreign(name, entries[name], giver)
             except TemplateError as error:

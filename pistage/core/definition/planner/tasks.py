@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.planner.admission import admit_to_run
+from pistage.core.definition.planner.admission import admit_to_run, with_text_inputs
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
@@ -26,6 +26,7 @@ from pistage.core.definition.readers.conditions import ConditionResult, evaluate
 from pistage.core.definition.readers.images import check_images_in_use
 from pistage.core.definition.readers.kept_files import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.matrix import names_in_matrix, versions_in_matrix
+from pistage.core.definition.readers.outputs import input_of
 from pistage.core.definition.readers.retries import WITHOUT_FAILURES, check_growth
 from pistage.core.definition.repository.checkouts import checkout_field
 from pistage.core.definition.repository.files import run_name
@@ -33,10 +34,10 @@ from pistage.core.definition.repository.filters import ChangedFiles
 from pistage.core.definition.source.library import Library
 from pistage.core.definition.source.parsing import Definition, GroupSource
 from pistage.core.definition.templates.late_templates import LATE_NAMES, LateNames, names_of_group
-from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.rendering import Renderer, Special
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.fingerprints import WHOLE_FILE
-from pistage.core.plans.git import Checkout
+from pistage.core.plans.git import Checkout, GitEvent
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix
 from pistage.core.plans.left_files import names_env
 from pistage.core.plans.plan import Concurrency, Retry, SequenceBlock, Task, When
@@ -51,6 +52,9 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     needs = needs_of(definition.groups, report)
     check_indentation(definition)
     given = admit_to_run(definition.inputs, given, report, renderer)
+    if library.is_of_repository:
+        is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
+        given = with_text_inputs(definition.inputs, given, is_manual=is_manual)
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
     scope = replace(scope, late=LateNames())
     for name in LATE_NAMES & scope.entries.keys():
@@ -110,7 +114,7 @@ def _checkout(definition: Definition, group: GroupSource, library: Library) -> C
 def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, library: Library) -> Concurrency | None:
     """The name of a concurrency group may be a template: `deploy-{{ .env }}`."""
     node = definition.node.get("concurrency")
-    rendered = None if node is None else renderer.node(node, scope, definition.report)
+    rendered = None if node is None else renderer.node(node, scope, definition.report, Special.TEXT)
     name = definition.name if library.commit is None else run_name(library.commit.git, definition.name)
     return concurrency_field(definition.report, rendered, name)
 
@@ -123,6 +127,10 @@ def _in_group(use: Use, group: GroupSource, needed: Sequence[GroupSource]) -> Us
         names_in_matrix(group.matrix),
         may_have_legs=(one.name for one in needed if one.has_matrix_of_action is None),
     )
+    if use.scope.has_given_text:
+        outputs = ((one.name, output) for one in needed for output in one.outputs)
+        closed = ((task, "outputs", one.name) for task, one in outputs if not input_of(one).domain.is_free_text)
+        names = replace(names, closed=frozenset(closed))
     return replace(use, scope=replace(use.scope, late=replace(names, versions=versions_in_matrix(group.matrix))))
 
 

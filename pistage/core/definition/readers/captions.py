@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from pistage.core.definition.document.fields import word_field
 from pistage.core.definition.document.findings import DocumentReport, LintReport
-from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.rendering import Renderer, Special
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope
 from pistage.core.definition.templates.secret_values import FROM_SECRET
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of
@@ -22,7 +22,7 @@ def caption_field(report: DocumentReport, title: Node | None, scope: Scope, rend
     """The caption of a run whose root has this scope. The renderer refuses a title that is made of a secret."""
     if report.forgives_slips:  # perhaps of a release that ignored the key: then it runs without a title
         report = LintReport().for_document()
-    rendered = renderer.scalar(title, scope, report) if isinstance(title, ScalarNode) else title
+    rendered = renderer.scalar(title, scope, report, Special.TEXT) if isinstance(title, ScalarNode) else title
     hidden = scope.secret_names_in(scope.entries)
     given = {
         name: _text(entry.value)

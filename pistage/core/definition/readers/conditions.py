@@ -9,7 +9,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_hints import hint_for_condition
 from pistage.core.definition.readers.late_evaluation import as_when
 from pistage.core.definition.templates.late_templates import LateString
-from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.rendering import Renderer, Special
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import is_template
 from pistage.core.definition.templates.values import Expression, Value, is_truthy
@@ -61,7 +61,7 @@ def evaluate_when(  # noqa: PLR0911  # one return a form of `when`
             wrong_kind(report, node, "when", _EXPECTED, _suggestion(node.text) or _HINT)
             return ConditionResult()
         case ScalarNode() if is_template(node.text):
-            value, is_known = renderer.value(node, scope, report)
+            value, is_known = renderer.value(node, scope, report, Special.TEXT)
             if isinstance(value, str) and value.strip() in _WORDS:
                 return ConditionResult(when=When(value.strip()))
             if isinstance(value, str) and (hint := _suggestion(value)):

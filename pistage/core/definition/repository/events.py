@@ -25,13 +25,14 @@ from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
-_KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST)
+_KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST, GitEvent.MANUAL)
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
 EVENTS: Final = level_of(
     "on",
     KeySpec("push", "Branches that trigger a run: true, a pattern, or a list; `!` excludes.", _REFS),
     KeySpec("tag", "Tags that trigger a run, written like branches.", _REFS),
     KeySpec("pull_request", "Pull requests that trigger a run, by their base branch.", _REFS),
+    KeySpec("manual", "Whether the role runner may start the file by hand, at any branch or tag.", schemas.boolean()),
     KeySpec(
         "paths", "Skip the run if these files are unchanged since it last passed. `!` excludes.", patterns_schema()
     ),
@@ -40,7 +41,7 @@ _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
 )
 _EXAMPLE: Final = "write for example on: {push: main, tag: 'v*', pull_request: true}"
-_BY_HAND: Final = "remove it: pistage run starts the file in a working tree, and pistage retry repeats a run"
+BY_HAND: Final = "write manual: true, and start it with pistage repo run; its inputs belong in 'inputs', beside 'on'"
 #: What other tools have in `on`, and what to write for it.
 _FOREIGN: Final[Mapping[str, str]] = {
     name: hint
@@ -50,7 +51,7 @@ _FOREIGN: Final[Mapping[str, str]] = {
         ("pull_requests pull-request merge_request merge_requests pr", "write pull_request: true"),
         ("pull_request_target", "write pull_request: true; the run is of the pull request's own commit"),
         ("schedule cron", "write it beside 'on': schedule: '30 2 * * *'"),
-        ("workflow_dispatch manual", _BY_HAND),
+        ("workflow_dispatch", BY_HAND),
         ("workflow_call", "remove it: other files use this one by dep: ./FILE"),
         ("workflow_run", "write both as tasks of one file, with 'needs'"),
         ("merge_group", "write pull_request: true, which also runs it in the merge queue"),
@@ -130,7 +131,7 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
 def _name_of(git: GitFacts) -> str:
     if git.event is GitEvent.PULL_REQUEST and git.pull_request is not None:
         return git.pull_request.base
-    return git.tag if git.event is GitEvent.TAG else git.branch
+    return git.tag if git.is_of_tag else git.branch
 
 
 def _is_of_events(key: str) -> bool:
@@ -158,6 +159,9 @@ def _filter_of(report: DocumentReport, kind: GitEvent, on: MapNode) -> NameFilte
         return NameFilter()
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
         return NameFilter() if is_true(node) else None
+    if kind is GitEvent.MANUAL:
+        report.slip(node, "wrong-kind", "on.manual must be true or false", f"{BY_HAND}; 'when' can test the ref")
+        return None
     if isinstance(node, MapNode):
         message = f"on.{kind} must be true, a pattern or a list of them, not a mapping"
         report.slip(node, "wrong-kind", message, f"write {', '.join(_instead_of(kind, node))} in 'on'")

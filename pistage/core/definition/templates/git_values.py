@@ -77,6 +77,11 @@ def free_texts_in(
             yield from (path for path in _printed_by(one.tree) if _is_free(path, scope))
 
 
+def paths_printed_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
+    """The names, each with its parts, whose text can get into the value of a template."""
+    return (path for one in printed_in(segments) for path in _printed_by(one.tree))
+
+
 def names_printed_by(expression: Expression, *, but_quoted: bool = False) -> list[str]:
     """The parameters whose text can get into the value of an expression; with `but_quoted`, other than through `q`."""
     trees = _unquoted_parts(expression.tree) if but_quoted else [expression.tree]

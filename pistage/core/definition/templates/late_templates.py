@@ -47,6 +47,7 @@ class LateNames(Frozen):
     may_have_legs: frozenset[str] = frozenset()  # they are an action that is not known yet
     matrix: frozenset[str] = frozenset()
     versions: Mapping[str, str] = field(default_factory=dict)  # by names in `matrix`, a value such as 3.10
+    closed: frozenset[tuple[str, ...]] = frozenset()  # the paths below `.needs` of outputs that are no free text
 
 
 def names_of_group(

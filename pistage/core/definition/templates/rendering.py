@@ -17,6 +17,7 @@ from pistage.core.definition.templates.git_values import (
     how_scripts_read_text,
     problems_of_facts,
 )
+from pistage.core.definition.templates.input_texts import chooses_code, input_texts_in, problem_of_text
 from pistage.core.definition.templates.late_templates import (
     LATE_NAMES,
     WHERE,
@@ -71,11 +72,12 @@ class Special(Flag):
     NONE = 0
     LATE = auto()  # known only while the run goes on: a LateString
     SECRET = auto()  # not to be seen in a plan: a SecretText
+    TEXT = auto()  # free text of whoever started a commit's file: see `input_texts`
 
 
 #: Settings whose values may be late.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
-_IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET}
+_IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET | Special.TEXT}
 _GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters after a dot, strings in straight quotes"
 _NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
 
@@ -114,7 +116,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             case ScalarNode():
                 return self.scalar(node, scope, report, may_have)
             case ListNode():
-                items = (self.node(item, scope, report, may_have & Special.LATE) for item in node.items)
+                items = (self.node(item, scope, report, may_have & ~Special.SECRET) for item in node.items)
                 return replace(node, items=tuple(items))
             case MapNode():
                 return self.map(node, scope, report, dict.fromkeys(node.entries, may_have))
@@ -155,6 +157,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
             if isinstance(service, MapNode):
                 self.refuse_free_text(service.get("command"), scope, report, are_words=True)
                 self.refuse_free_text(service.get("health"), scope, report)
+        for name, item in env.entries.items() if isinstance(env := node.get("env"), MapNode) else ():
+            if self.git is not None and chooses_code(name):
+                self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
         if isinstance(node.entries.get("env"), ScalarNode):  # wrong, and the error would quote a secret in it
             return self.map(node, scope, report, dict.fromkeys(LATE_SETTINGS, Special.LATE))
         return self.map(node, scope, report, _IN_SETTINGS)
@@ -189,6 +194,16 @@ class Renderer(Mutable, kw_only=False, dict=True):
             name = shortened(".".join(path))
             message = f"'.{name}' is chosen by the commit's author, and could run as code here"
             report.error(at, "free-text", message, how_scripts_read_text(path))
+
+    def refuse_input_text(self, node: Node, scope: Scope, report: DocumentReport, place: str = "here") -> None:
+        """Report the free text of a starter that `node` prints, also where that is skipped."""
+        for at, name in self._input_texts(node, scope):
+            report.error(at, "free-text", *problem_of_text(name, place))
+
+    def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
+        for one in below(node) if self.git is not None else ():
+            if isinstance(one, ScalarNode) and is_template(one.text):
+                yield from ((one, name) for name in dict.fromkeys(input_texts_in(self.segments_of(one.text), scope)))
 
     def _free_texts(
         self, node: Node, scope: Scope, *, trusts_quoting: bool = False
@@ -259,7 +274,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             if error.hint == RAW_HINT:  # its author wrote no braces
                 report.error(source, error.code, error.message.replace("the template", "the condition", 1), _GRAMMAR)
                 return True
-        value, is_known = self._lone_value(wrapped, scope, report)
+        value, is_known = self._lone_value(wrapped, scope, report, Special.TEXT)
         return value if is_known else True
 
     def is_late(self, condition: ScalarNode, scope: Scope) -> bool:
@@ -268,7 +283,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
     def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> LateString | None:
         """Such a condition; None after an error."""
-        text = self.scalar(replace(node, text=_in_braces(node.text)), scope, report, Special.LATE).text
+        text = self.scalar(replace(node, text=_in_braces(node.text)), scope, report, Special.LATE | Special.TEXT).text
         return text if isinstance(text, LateString) else None
 
     def entries(
@@ -286,9 +301,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _entry(
         self, node: Node, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
     ) -> ScopedParameter:
-        value, is_known = self.value(node, scope, report, Special.LATE | Special.SECRET)
+        value, is_known = self.value(node, scope, report, Special.LATE | Special.SECRET | Special.TEXT)
         foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
-        return ScopedParameter(value, origin, is_binding, not is_known, any(self._free_texts(node, scope)), foreign)
+        is_free, text = any(self._free_texts(node, scope)), next((n for _, n in self._input_texts(node, scope)), "")
+        return ScopedParameter(value, origin, is_binding, not is_known, is_free, foreign, text)
 
     def _refuse_own_git(self, with_: MapNode | None, report: DocumentReport) -> None:
         if self.git is not None and with_ is not None and GIT in with_.entries:
@@ -385,6 +401,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
             for problem, hint in problems:
                 report.error(node, "unknown-fact", problem, hint)
             return _unknown(node)
+        if Special.TEXT not in may_have:
+            self.refuse_input_text(node, scope, report)
         if late := scope.late_names_in(names):
             if Special.LATE in may_have:
                 return self._late_text(node, template, late, scope, report)

@@ -50,6 +50,7 @@ class ScopedParameter(Frozen, kw_only=False):
     is_unknown: bool = False  # lint: it will have a value, but not yet
     is_free_text: bool = False  # it is made of a text that the maker of a commit chose; see `git_values`
     foreign: tuple[ForeignText, ...] = ()
+    input_text: str = ""  # the name of a starter's free text that it is made of; see `input_texts`
 
 
 class Scope(Frozen, kw_only=False):
@@ -67,6 +68,8 @@ class Scope(Frozen, kw_only=False):
     `options` are the texts that inputs can be, if they list them.
 
     `open_names` are for lint: those for which a runner or a payload can give any text.
+
+    `text_inputs` take the free text of whoever starts a commit's file; `has_given_text`: one was given to this run.
     """
 
     entries: Mapping[str, ScopedParameter] = field(default_factory=dict)
@@ -77,6 +80,8 @@ class Scope(Frozen, kw_only=False):
     secret: frozenset[str] = frozenset()
     options: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     open_names: frozenset[str] = frozenset()
+    text_inputs: frozenset[str] = frozenset()
+    has_given_text: bool = False
 
     def late_names_in(self, names: Iterable[str]) -> frozenset[str]:
         """Those of `names` that have no value before the run goes on."""

@@ -33,6 +33,7 @@ SET run_id = excluded.run_id, bundle = excluded.bundle, files = excluded.files, 
     at = excluded.at, used_at = excluded.used_at
 """
 _CACHE: Final = f"WHERE ({CACHE_KEY}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_IS_MANUAL: Final = "SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'"
 _HAS_HEAD: Final = "SELECT 1 FROM head WHERE repository_id = ? AND ref = ?"
 
 
@@ -55,8 +56,8 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
 
 
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
-    """Record a cache, for later runs of the pipeline. None is kept for a ref that is gone, or of a debugged run."""
-    if load_mark(tx.db, run_id) is not None:
+    """Record a cache, for later runs. None is kept of a debugged or manual run, or a ref that is gone."""
+    if load_mark(tx.db, run_id) is not None or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():
         return
     owner = cache_owner(tx.db.execute(OWNER_OF_ATTEMPT, (event.attempt_id,)).fetchone())
     if owner.repository_id and not tx.db.execute(_HAS_HEAD, (owner.repository_id, owner.git_ref)).fetchone():

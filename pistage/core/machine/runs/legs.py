@@ -125,8 +125,8 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
     gang = [other for other in tasks.values() if other is not None]
     if task is None:
         return None
-    (commit,) = db.execute("SELECT git_commit FROM run WHERE id = ?", (key.run_id,)).fetchone()
-    return demands.to_json(demands.demand_with(task, constraints, gang, is_of_commit=commit is not None))
+    commit, event = db.execute("SELECT git_commit, git_event FROM run WHERE id = ?", (key.run_id,)).fetchone()
+    return demands.to_json(demands.demand_with(task, constraints, gang, is_of_commit=commit is not None, event=event))
 
 
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:

@@ -100,6 +100,12 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
     note_causes(tx, run_id, pushes.joined(own, of_file))
 
 
+def note_manual_start(tx: Transaction, run_id: str) -> None:
+    """Beside its starter, a manual run is caused by who pushed its commit."""
+    _, _, repository_id, ref, commit, _ = tx.db.execute(_CAUSES, (run_id,)).fetchone()
+    note_causes(tx, run_id, pushes.of_past_commit(tx.db, repository_id, ref, commit))
+
+
 def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> frozenset[str]:
     return users_of(db, forge_url=causes.forge_url, account_id=account.id, login=account.login)
 

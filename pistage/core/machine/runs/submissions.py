@@ -23,7 +23,7 @@ from pistage.core.machine.runs import strangers
 from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
-from pistage.core.machine.runs.starters import note_schedule
+from pistage.core.machine.runs.starters import note_manual_start, note_schedule
 from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.git import GitFacts
@@ -94,6 +94,8 @@ def submit(tx: Transaction, command: c.SubmitRun) -> dict[str, object]:
     run_id, number = made[0]
     if command.schedule and is_new:
         note_schedule(tx, run_id, command.schedule)
+    if command.repository_id and is_new:
+        note_manual_start(tx, run_id)
     return {"run_id": run_id, "number": number, "is_new": is_new}
 
 
@@ -109,6 +111,9 @@ def _make_once(
     known = earlier_answer(tx, command)
     if known is not None:
         return known, False
+    read_from = command.repository_id if isinstance(command, c.SubmitRun) else ""
+    if read_from and read_from != repository_id_of(tx.db, command.project, plans[0].git):
+        raise PistageError(Code.CONFLICT, "the repository was removed just now", hint="see pistage repo ls")
     drafts = [draft_of(tx, plan) for plan in plans]
     is_untrusted = isinstance(command, c.SubmitRun) and command.is_untrusted
     origin = Origin(project=command.project, owner=command.owner, source=command.source, is_untrusted=is_untrusted)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import shlex
 from collections.abc import Callable, Mapping, Sequence
@@ -12,7 +13,7 @@ from aiohttp import web
 from pistage import wire
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.definitions import ShownPlan
-from pistage.api_types.requests.runs import BatchBody, PriorityBody, RetryBody, ScriptBody
+from pistage.api_types.requests.runs import BatchBody, ManualRunBody, PriorityBody, RetryBody, ScriptBody
 from pistage.api_types.runs import MadeRuns, PipelineRuns, Run, RunHead
 from pistage.api_types.triggers import TriggersSet
 from pistage.core import limits
@@ -39,6 +40,7 @@ from pistage.master.api.leader_proxy import fetch_from_leader
 from pistage.master.api.masters import Masters
 from pistage.master.api.pagination import limit_in, page
 from pistage.master.api.query_checks import refuse_in_body
+from pistage.master.api.repositories.pipelines import fetch_commit
 from pistage.master.api.request_keys import idempotency_key
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, without_missing_secrets
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
@@ -48,6 +50,7 @@ from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
 from pistage.master.api.views import runs
 from pistage.master.api.views.runs import plan_view
 from pistage.master.group.replica import Replica
+from pistage.master.planning.manual_runs import manual_submission
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
 from pistage.master.planning.runners import hold_needs_editor
 from pistage.master.repositories.watcher import Watcher
@@ -140,6 +143,33 @@ class RunHandlers(Mutable, kw_only=False):
         submission = await load_scheduled_submission(self.replica, project, name, refresh)
         return await self._submit(sent, lambda _: submission, schedule=name)
 
+    @Route(
+        "POST",
+        "/api/v1/repositories/{name}/runs",
+        Permission.RUNNER,
+        By.LEADER,
+        not_in_query="pipeline branch tag commit with hold_s",
+        body=ManualRunBody,
+        answers={201: Run, 200: Run},
+    )
+    @summary("""Start a pipeline that has `on: {manual: true}`: {"pipeline": name, "with": {...}}. It runs at the head
+    of the default branch, of "branch" or of "tag", or at an earlier "commit" of the branch. "hold_s" needs an
+    editor.""")
+    async def run_pipeline(self, request: web.Request) -> web.Response:
+        assert self.watcher is not None, "the handlers were made without a watcher"
+        name = request.match_info["name"]
+        sent = await self._read_request(request, kind=f"repository\0{name}\0".encode())
+        if (earlier := await self._earlier_runs(sent)) is not None:
+            return await self._answer_run(earlier[0][0], [], status=200)
+        wanted = bodies.parse(sent.body, ManualRunBody, expected='{"pipeline": name, "with": {…}}')
+        if wanted.hold_s and not self.callers.may(request, Permission.EDITOR):
+            raise hold_needs_editor()
+        repository_id, commit = await fetch_commit(self.replica, self.watcher, sent.project, name, wanted)
+        submission = await asyncio.to_thread(manual_submission, commit, wanted.pipeline, wanted.parameters)
+        return await self._submit(
+            sent, lambda _: replace(submission, hold_s=wanted.hold_s), repository_id=repository_id
+        )
+
     async def _submit(
         self,
         sent: _RunRequest,
@@ -148,6 +178,7 @@ class RunHandlers(Mutable, kw_only=False):
         by: web.Request | None = None,
         view: Callable[[Finding], FindingAnswer] = finding_view,
         schedule: str = "",
+        repository_id: str = "",
     ) -> web.Response:
         """Make a run. `by` is the request if its body is a definition, which may set up triggers instead."""
         if (earlier := await self._earlier_runs(sent)) is not None:
@@ -176,6 +207,7 @@ class RunHandlers(Mutable, kw_only=False):
             request_key=sent.key,
             request_sha256=self._digest_of(sent, planned.secrets, source),
             is_untrusted=submission.is_untrusted,
+            repository_id=repository_id,
             schedule=schedule if self.replica.command_version >= versions.PUSHES_SINCE else "",
         )
         outcome = await self.replica.propose(command)

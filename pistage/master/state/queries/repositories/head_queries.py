@@ -25,7 +25,7 @@ _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_req
 # Runs outlast their repository, and another may take its name. A run for a former base says nothing of a pull request.
 _OF_COMMIT: Final = f"""{_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
-  WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5)
+  WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND git_event != 'manual'
     AND (?6 IS NULL OR git_event != 'pull_request' OR {_BASE} = ?6)
   GROUP BY git_file, git_ref, git_event, IIF(git_event = 'push', {_BASE}, ''))
 """
@@ -43,7 +43,7 @@ WITH RECURSIVE file (path) AS (
   FROM file WHERE path IS NOT NULL)
 {_RUN} WHERE +repository_id = ?4 AND id IN (
   SELECT (SELECT MAX(id) FROM run INDEXED BY run_by_file
-          WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path)
+          WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND git_event != 'manual')
   FROM file WHERE path IS NOT NULL)
 """
 _WITH_IDS: Final = f"{_RUN} WHERE id IN (SELECT value FROM json_each(?))"
@@ -85,8 +85,8 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     """For each file, its newest runs of the head's commit; else the run that `paths` relies on; else its newest run.
 
     Those of its branch count for a pull request. Beside a push, a schedule counts only by a later failure. Deleted
-    files do not count, and the file "" stands for all of a commit that could not be read. No success is current beside
-    a failure that was removed.
+    files and manual runs do not count, and the file "" stands for all of a commit that could not be read. No success is
+    current beside a failure that was removed.
     """
     project, ref = repository["project"], head["ref"]
     about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])

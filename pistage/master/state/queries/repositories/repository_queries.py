@@ -19,6 +19,12 @@ SELECT json_extract(account, '$.login') FROM push
 WHERE repository_id = ? AND ref = ? AND commit_id = ? AND former_id = COALESCE(?, former_id) AND NOT is_author
 ORDER BY at DESC, account LIMIT 1
 """
+_PAST: Final = """
+SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3),
+       COUNT(is_untrusted) > 0
+FROM run INDEXED BY run_by_commit WHERE project = (SELECT project FROM repository WHERE id = ?1) AND git_commit = ?3
+AND repository_id = ?1 AND git_ref = ?2 AND (git_event != 'manual' OR is_untrusted IS NULL)
+"""
 
 
 async def every(snapshot: Snapshot) -> list[StoredRepository]:
@@ -55,6 +61,12 @@ async def pusher_of(
     """The login of who pushed or merged a commit to a ref that was at `before`, or at any; None while not known."""
     login: str | None = await snapshot.value(_PUSHER, (repository_id, ref, commit, before))
     return login
+
+
+async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> tuple[bool, bool]:
+    """Whether a commit is known to have been the head of a ref, and whether its runs were untrusted then."""
+    ((was_head, was_untrusted),) = await snapshot.rows(_PAST, (repository_id, ref, commit))
+    return bool(was_head), bool(was_untrusted)
 
 
 async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[SeenHead, ...]:

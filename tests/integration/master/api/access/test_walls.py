@@ -46,6 +46,7 @@ NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/resume": {"json": {"task": "main"}},
     f"{API}/runs/{{id}}/shells": {"json": {"task": "main"}},
     f"{API}/actions/{{name}}/accept": {"json": {"sha256": "0" * 64}},
+    f"{API}/repositories/{{name}}/runs": {"json": {"pipeline": "Hello"}},
     f"{API}/logs": {"params": {"grep": "hello"}},
     f"{API}/pipelines": {"params": {"name": "Hello"}},
 }
@@ -118,7 +119,8 @@ async def test_an_admin_of_one_project_neither_sees_nor_changes_the_things_of_an
         await a_repository(api, "Hello", project="shop")
         run_id, never = await a_report(api, "shop"), wire.new_id()
         before = await ask_everything(owner, run_id, {"GET"})
-        assert {status for status, _ in before.values()} == {200}
+        unread = {route: status for route, (status, _) in before.items() if status != 200}
+        assert unread == {f"GET {API}/repositories/{{name}}/pipelines": 503}  # it has no Git server
 
         there = await ask_everything(InProject(other, "shop"), run_id, {"GET", "PUT", "POST", "DELETE"})
         assert {(status, said["detail"]) for status, said in there.values()} == {(404, "no project 'shop'")}

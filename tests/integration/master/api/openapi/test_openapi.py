@@ -105,7 +105,9 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
 async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
     async with a_forge(FakeGitHub, directory) as forge:
         await forge.add_repository("shop/parts")
-        await forge.push("shop/parts", {".pistage/ci.yaml": CI + "retyr: 1\n"})
+        await forge.push(
+            "shop/parts", {".pistage/ci.yaml": CI + "retyr: 1\n", ".pistage/hello.yaml": HELLO_YAML + "on: manual\n"}
+        )
         await ask(api, "PUT", "/api/v1/forges/git", json=forge.body)
         await ask(api, "GET", "/api/v1/forges")
         await ask(api, "PUT", route_of("parts"), json={"forge": "git", "path": "shop/parts"})
@@ -113,6 +115,8 @@ async def add_and_remove_a_repository(api: CheckedApi, directory: Path) -> None:
         await ask(
             api, "POST", "/hooks/repositories/parts", json={}, headers={"X-Gitlab-Token": hook["config"]["secret"]}
         )
+        await ask(api, "GET", route_of("parts") + "/pipelines?branch=main")
+        await ask(api, "POST", route_of("parts") + "/runs", json={"pipeline": "hello"})
         await ask(api, "DELETE", route_of("parts"))
         await ask(api, "DELETE", "/api/v1/forges/git")
 

@@ -111,7 +111,7 @@ def test_a_message_can_ask_for_no_run(words: str) -> None:
         ("{push: {branches: [main], tags: ['v*']}}", "write push: ['main'], tag: ['v*'] in 'on'"),
         ("{push: {tags: ['v*']}}", "write tag: ['v*'] in 'on'"),
         ("{pull_request: {branches-ignore: [a], paths: [b]}}", "write pull_request: ['!a'], paths: ['b'] in 'on'"),
-        ("[push, workflow_dispatch]", "pistage retry"),
+        ("[push, workflow_dispatch]", "manual: true"),
         ("{schedule: [{cron: '0 0 * * *'}]}", "beside 'on'"),
     ],
 )

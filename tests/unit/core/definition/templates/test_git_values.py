@@ -73,7 +73,7 @@ def test_no_parameter_hides_the_facts(text: str) -> None:
     ("condition", "hint"),
     [
         (".git.branch == 'refs/heads/main'", "write 'main', or compare .git.ref"),
-        (".git.event in ['push', 'pr']", "they are push, tag, pull_request, schedule, local"),
+        (".git.event in ['push', 'pr']", "they are push, tag, pull_request, schedule, local, manual"),
     ],
 )
 def test_a_fact_is_not_compared_with_a_text_that_it_never_has(condition: str, hint: str) -> None:

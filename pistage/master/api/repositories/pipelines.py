@@ -1,0 +1,95 @@
+"""The route that lists the pipelines of a repository at a ref, and the commit that a request for a ref means."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+
+from aiohttp import web
+
+from pistage.api_types.repository_states import RepositoryPipeline, RepositoryPipelines
+from pistage.api_types.requests.runs import RefBody
+from pistage.core.commands import versions
+from pistage.core.definition import form_schema
+from pistage.core.definition.repository.files import run_name
+from pistage.core.definition.source.starts import reason_for_no_run
+from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.core.repositories.commits import Commit
+from pistage.errors import Code, PistageError
+from pistage.master.api.declaration import By, Route, summary
+from pistage.master.api.handlers import ClientHandlers
+from pistage.master.api.views.git import facts_view
+from pistage.master.group.replica import Replica
+from pistage.master.planning.commits import submission_of
+from pistage.master.planning.manual_runs import pipeline_names
+from pistage.master.repositories.manual_commits import read_manual_commit
+from pistage.master.repositories.watcher import Watcher
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.web import bodies, http
+from pistage.master.web.permissions import Permission
+from pistage.validation import InvalidValueError
+from pistage.value import replace
+
+
+class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
+    """The handler of /api/v1/repositories/{name}/pipelines."""
+
+    watcher: Watcher
+
+    @Route(
+        "GET",
+        "/api/v1/repositories/{name}/pipelines",
+        Permission.VIEWER,
+        By.LEADER_READ,
+        query="branch tag commit",
+        answers={200: RepositoryPipelines},
+    )
+    @summary("""List the pipelines at the head of the default branch, of ?branch= or of ?tag=, or at an earlier
+    &commit= of the branch. Each has its definition, the JSON Schema of its inputs, and whether it `is_manual`.""")
+    async def every(self, request: web.Request) -> web.Response:
+        try:
+            sent = RefBody.model_validate({key: request.query.get(key, "") for key in ("branch", "tag", "commit")})
+        except InvalidValueError as error:
+            raise PistageError(Code.USAGE, bodies.problem_of(error)) from None
+        project, name = self.callers.project_of(request), request.match_info["name"]
+        _, commit = await fetch_commit(self.replica, self.watcher, project, name, sent)
+        items = await asyncio.to_thread(list, _pipelines_of(commit))
+        shown: RepositoryPipelines = {
+            "git": facts_view(commit.git),
+            "is_untrusted": commit.git.is_untrusted,
+            "items": items,
+        }
+        return http.answer(shown)
+
+
+async def fetch_commit(replica: Replica, watcher: Watcher, project: str, name: str, at: RefBody) -> tuple[str, Commit]:
+    """The id of a repository, and the commit that a manual run would have. Call it on the leader."""
+    if at.branch and at.tag:
+        raise PistageError(Code.INVALID, "expected a branch or a tag, got both")
+    if replica.command_version < versions.MANUAL_RUNS_SINCE:
+        raise PistageError(Code.CONFLICT, "manual runs need version 0.4.0 on every master", hint="finish the upgrade")
+    async with replica.reader.single() as snapshot:
+        repository = await repository_queries.named(snapshot, project, name)
+    if repository is None:
+        raise PistageError(Code.NOT_FOUND, f"no repository {name[:200]!r}", hint="see pistage repo ls")
+    ref = TAGS + at.tag if at.tag else at.branch and BRANCHES + at.branch
+    read = partial(read_manual_commit, replica, repository.id, ref, at.commit.lower())
+    return repository.id, await watcher.read_now(repository.id, read)
+
+
+def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
+    for file, name in pipeline_names(commit).items():
+        of_file = replace(commit, git=replace(commit.git, file=file))
+        try:
+            schema, problem = form_schema(commit.files[file]), ""
+        except PistageError as refusal:
+            schema, problem = {}, refusal.message
+        yield {
+            "name": run_name(commit.git, name),
+            "file": file,
+            "is_manual": reason_for_no_run(of_file) is None,
+            "definition": submission_of(of_file).text,
+            "schema": schema if schema.get("additionalProperties") is False else {},  # `with` cannot be given
+            "problem": problem,
+        }

@@ -1,0 +1,70 @@
+"""Chooses the file of a commit that somebody starts by hand, and admits the inputs that they give to it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from typing import Any
+
+from pistage.core.definition import declared_inputs, name_and_notify
+from pistage.core.definition.repository.files import name_by_file, run_name
+from pistage.core.definition.source.starts import has_schedule, reason_for_no_run
+from pistage.core.definition.templates.secret_values import FROM_SECRET
+from pistage.core.repositories.commits import Commit
+from pistage.core.repositories.ref_rules import ref_text
+from pistage.errors import Code, PistageError
+from pistage.master.planning.commits import submission_of
+from pistage.master.planning.planner import Submission
+from pistage.value import replace
+
+
+def manual_submission(commit: Commit, pipeline: str, given: Mapping[str, Any]) -> Submission:
+    """The submission of the file with this path, `name` or stem. It parses files, so call it on a thread."""
+    git = replace(commit.git, file=_file_named(commit, pipeline))
+    commit = replace(commit, git=git)
+    if reason := reason_for_no_run(commit):
+        hint = "add on: {manual: true} to the file, and push it"
+        if has_schedule(commit.files[git.file]):
+            hint += (
+                f"; or run its schedule: pistage cron run {shlex.quote(run_name(git, name_by_file(git.file) or ''))}"
+            )
+        raise PistageError(Code.CONFLICT, f"{git.file} at {_place_of(commit)} cannot be started: {reason}", hint=hint)
+    return with_inputs(replace(submission_of(commit), is_untrusted=git.is_untrusted), given)
+
+
+def with_inputs(submission: Submission, given: Mapping[str, Any]) -> Submission:
+    """The submission of a commit's file with values of a person who may not push: declared inputs, which stay text."""
+    inputs = declared_inputs(submission.text) if given else None
+    declared = () if inputs is None else inputs.entries
+    for name, value in given.items():
+        if name not in declared:
+            hint = f"its inputs: {', '.join(declared)}" if declared else "declare it under 'inputs' in the file"
+            raise PistageError(Code.INVALID, f"the pipeline has no input {name[:100]!r}", hint=hint)
+        if any(isinstance(one, Mapping) for one in (value if isinstance(value, list) else [value])):
+            hint = f"give the value itself: only the file may name a stored secret with {FROM_SECRET}"
+            raise PistageError(Code.INVALID, f"the input {name!r} cannot be a mapping", hint=hint)
+    return replace(submission, parameters={**submission.parameters, **given}, from_payload=tuple(given))
+
+
+def pipeline_names(commit: Commit) -> dict[str, str]:
+    """The name of each pipeline without that of the repository, by its file."""
+    return {file: name_and_notify(commit.files[file])[0] or name_by_file(file) or file for file in commit.pipelines}
+
+
+def _file_named(commit: Commit, pipeline: str) -> str:
+    if pipeline in commit.pipelines:
+        return pipeline
+    names = pipeline_names(commit)
+    found = [file for file, name in names.items() if name == pipeline]
+    found = found or [file for file in names if name_by_file(file) == pipeline]
+    if len(found) > 1:
+        hint = f"name its file instead: {' or '.join(found)}"
+        raise PistageError(Code.CONFLICT, f"{len(found)} pipelines are called {pipeline!r}", hint=hint)
+    if not found:
+        message = f"{commit.git.repository} has no pipeline {pipeline[:200]!r} at {_place_of(commit)}"
+        raise PistageError(Code.NOT_FOUND, message, hint=f"it has {', '.join(names.values()) or 'none'}")
+    return found[0]
+
+
+def _place_of(commit: Commit) -> str:
+    return f"{ref_text(commit.git.ref)} ({commit.git.commit[:7]})"

@@ -1,0 +1,55 @@
+"""Finds the commit of a manual run. Whoever starts one names a ref; only the server and the state say what it has."""
+
+from __future__ import annotations
+
+from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
+from pistage.core.repositories.commits import Commit
+from pistage.core.repositories.comparison import RepositoryEvent, move_to
+from pistage.core.repositories.ref_rules import ref_text
+from pistage.errors import Code, PistageError
+from pistage.master.group.replica import Replica
+from pistage.master.repositories.commit_reader import CommitReader
+from pistage.master.state.queries.repositories import repository_queries
+from pistage.value import replace
+
+
+async def read_manual_commit(
+    replica: Replica, repository_id: str, ref: str, commit: str, reader: CommitReader
+) -> Commit:
+    """The commit of `ref` whose id begins with `commit`; "" is the default branch, and the head. PistageError if none.
+
+    An earlier commit of a branch is trusted only if it was once the head. A merge also brings commits that nobody has
+    reviewed, such as one of a fork that the next commit takes back.
+    """
+    ref = ref or BRANCHES + reader.default_branch
+    if (head := reader.seen.get(ref)) is None:
+        other = (TAGS if ref.startswith(BRANCHES) else BRANCHES) + ref.split("/", 2)[2]
+        hint = f"there is a {ref_text(other)[:200]}" if other in reader.seen else "see pistage repo show"
+        raise PistageError(Code.NOT_FOUND, f"{reader.name} has no {ref_text(ref)[:200]}", hint=hint)
+    wanted = head.commit if head.commit.startswith(commit) else await _earlier_commit(reader, ref, commit)
+    async with replica.reader.snapshot() as snapshot:
+        pusher = await repository_queries.pusher_of(snapshot, repository_id, ref, wanted)
+        was_head, was_untrusted = await repository_queries.past_of_commit(snapshot, repository_id, ref, wanted)
+    opened = tuple(one.pull_request for one in reader.seen.values() if one.git_ref == ref and one.pull_request)
+    event = RepositoryEvent(moves=(move_to(ref, replace(head, commit=wanted)),), git_ref=ref, pull_requests=opened)
+    found = next(iter(await replace(reader, senders={ref: pusher}).read(event)), None)
+    if found is None:
+        raise PistageError(Code.INVALID, f"{ref_text(ref)[:200]} names no commit")
+    if found.git.is_of_fork:
+        message = f"{ref_text(ref)[:200]} is in the merge queue, and has code of a fork"
+        raise PistageError(Code.FORBIDDEN, message, hint="start the run after the merge")
+    is_marked = found.git.is_marked_untrusted or was_untrusted or not (was_head or wanted == head.commit)
+    git = replace(found.git, event=GitEvent.MANUAL, pull_request=None, is_marked_untrusted=is_marked)
+    return replace(found, git=git)
+
+
+async def _earlier_commit(reader: CommitReader, ref: str, prefix: str) -> str:
+    head = reader.seen[ref].commit
+    if ref.startswith(TAGS):
+        message = f"{ref_text(ref)[:200]} is at commit {head[:10]}, not at {prefix[:10]}"
+        raise PistageError(Code.CONFLICT, message, hint="name only the tag")
+    await reader.mirror.fetch(ref)
+    if (found := await reader.mirror.ancestor_of(head, prefix)) is None:
+        hint = "name the branch that has it, and give more digits if the id is ambiguous"
+        raise PistageError(Code.NOT_FOUND, f"{ref_text(ref)[:200]} has no commit {prefix}", hint=hint)
+    return found

@@ -1,0 +1,207 @@
+"""Runs that a person starts at a ref of a real Git repository."""
+
+import asyncio
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core.commands import versions
+from pistage.core.model import Feature
+from pistage.core.plans.git import GitEvent
+from pistage.core.plans.plan import Plan
+from pistage.core.repositories.settings import Repository
+from pistage.errors import PistageError
+from tests.support.git.checked import a_checked
+from tests.support.git.watched import FILE, Watched, a_watched
+from tests.support.master.audit import rows_of
+from tests.support.master.fakes import TOKEN, Api, an_agent
+from tests.support.master.files.caches import swap_cache
+from tests.support.master.people import a_user, propose
+from tests.support.master.repositories import a_push
+
+ROUTE = "/api/v1/repositories/shop%2Fprices"
+HEAD = "name: Release\nimage: alpine\ninputs: {note: {default: ''}, count: {type: integer, default: 1}}\n"
+MANUAL = HEAD + "on: {manual: true}\nrun: x\n"
+BOTH = HEAD + "on: {push: true, manual: true}\n"
+
+
+async def start(api: Api, *, key: str = "", **body: Any) -> tuple[int, Any]:
+    headers = {"Idempotency-Key": key} if key else {}
+    return await api.call("POST", f"{ROUTE}/runs", json={"pipeline": "Release"} | body, headers=headers)
+
+
+async def facts(watched: Watched, **body: Any) -> tuple[str, str, bool]:
+    status, run = await start(watched.api, **body)
+    assert status == 201, run
+    return run["git"]["ref"], run["git"]["commit"], run["is_untrusted"]
+
+
+async def test_a_runner_starts_the_newest_commit_once_and_is_on_record(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, MANUAL) as watched:
+        rita, commit = await a_user(watched.api, "rita", default="runner"), watched.tree.commit()
+        status, run = await start(rita, key="k", **{"with": {"note": "a; b", "count": "2"}})
+        assert (status, run["name"], run["owner"]) == (201, "shop/prices/Release", "rita")
+        assert (run["git"]["event"], run["git"]["commit"], run["is_untrusted"]) == ("manual", commit, False)
+        assert (await start(rita, key="k"))[0] == 409
+        watched.tree.commit({FILE: None})
+        again = await start(rita, key="k", **{"with": {"note": "a; b", "count": "2"}})
+        assert (again[0], again[1]["id"]) == (200, run["id"])
+        assert (await rita.call("GET", f"/api/v1/runs/{run['id']}/source"))[1]["with"] == {"note": "a; b", "count": "2"}
+        (row,) = await rows_of(watched.api, action="repositories.run", outcome="done")
+        assert (row["user"], row["details"]["ref"], row["details"]["commit"]) == ("rita", "refs/heads/main", commit)
+
+
+async def test_what_cannot_be_started_is_refused_with_the_reason(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, MANUAL) as watched:
+        rita = await a_user(watched.api, "rita", default="runner")
+        others = {"push": "on: push", "off": "on: {manual: false}", "a": "name: Twin", "b": "name: Twin"}
+        watched.tree.commit({f".pistage/{name}.yaml": f"{text}\nrun: x\n" for name, text in others.items()})
+        refusals: list[tuple[dict[str, Any], int, str]] = [
+            ({"pipeline": "push"}, 409, "manual: true"),
+            ({"pipeline": ".pistage/off.yaml"}, 409, "manual: true"),
+            ({"pipeline": "Twin"}, 409, ".pistage/a.yaml or .pistage/b.yaml"),
+            ({"pipeline": "Relaese"}, 404, "Release"),
+            ({"with": {"other": 1}}, 422, "note, count"),
+            ({"with": {"count": "x"}}, 422, "count"),
+            ({"with": {"note": {"from_secret": "key"}}}, 422, "stored secret"),
+            ({"tag": "main"}, 404, "there is a branch main"),
+            ({"branch": "../pull/1"}, 404, "has no branch"),
+            ({"branch": "main", "tag": "v1"}, 422, "both"),
+            ({"commit": "--all"}, 422, "7 digits"),
+            ({"commit": "0" * 40}, 404, "has no commit"),
+            ({"hold_s": 60}, 403, "editor"),
+        ]
+        for body, status, words in refusals:
+            found, said = await start(rita, **body)
+            assert (found, words in json.dumps(said)) == (status, True), (body, said)
+        assert await watched.rows("SELECT problem FROM repository") == [("",)]
+        assert await watched.rows("SELECT id FROM run WHERE git_event = 'manual'") == []
+        _, listed = await rita.call("GET", f"{ROUTE}/pipelines")
+        (manual,) = [one for one in listed["items"] if one["is_manual"]]
+        assert (manual["name"], list(manual["schema"]["properties"])) == ("shop/prices/Release", ["note", "count"])
+
+
+async def test_only_a_commit_that_was_the_head_has_the_rights_of_its_branch(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, MANUAL) as watched:
+        tree, main_ref = watched.tree, "refs/heads/main"
+        seen = tree.commit({"a": "1"})
+        await watched.look()
+        tree.git("switch", "--detach")
+        reverted, last = tree.commit({"a": "evil"}), tree.commit({"a": "2"})
+        tree.git("update-ref", "refs/pull/1/head", last)
+        watched.forge.open(1, "main", last, is_fork=True)
+        assert (await start(watched.api, commit=last))[0] == 404
+        tree.git("switch", "--ignore-other-worktrees", "main")
+        tree.git("merge", "--ff-only", last)
+        assert await facts(watched, commit=last[:7].upper()) == (main_ref, last, False)
+        assert await facts(watched, commit=seen[:10]) == (main_ref, seen, False)
+        for _ in range(2):  # its own run does not make it a former head
+            assert await facts(watched, commit=reverted) == (main_ref, reverted, True)
+        tree.git("reset", "--hard", seen)
+        assert (await start(watched.api, commit=last))[0] == 404
+
+
+async def test_a_tag_is_not_its_namesake_and_a_distrusted_branch_stays_so(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, MANUAL) as watched:
+        tree, head = watched.tree, watched.tree.git("rev-parse", "HEAD")
+        settings = Repository(url=watched.forge.remote.url, forge="git", path="a/b", untrusted_branches=("try",))
+        await propose(
+            watched.api,
+            c.PutRepository(id="", project="default", owner="cluster", name="shop/prices", repository=settings),
+        )
+        tree.git("switch", "-c", "try")
+        other = tree.commit({"a": "1"})
+        tree.git("tag", "-a", "-m", "A tag", "main")
+        assert await facts(watched, tag="main") == ("refs/tags/main", other, False)
+        assert await facts(watched, branch="main") == ("refs/heads/main", head, False)
+        assert await facts(watched, branch="try") == ("refs/heads/try", other, True)
+        assert (await start(watched.api, tag="main", commit=head))[0] == 409
+
+
+async def test_a_manual_success_turns_nothing_green_and_is_no_result_for_paths(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BOTH + "uses: {test: {paths: [src], run: x}}\n") as ci:
+        assert await ci.push({"src": "1"}, fails=["test"]) == ["test"]
+        await start(ci.watched.api)
+        assert await ci.work() == ["test"]
+        await ci.on_run("POST", 2, "/retry")
+        assert await ci.work() == ["test"]
+        assert (await ci.status(context="Pistage/ci (manual)")).startswith("success #3")
+        assert ((await ci.status())[:10], (await ci.head())["state"]) == ("failure #1", "failed")
+        await ci.push({"docs": "1"}, message="[skip ci]")
+        await start(ci.watched.api)
+        assert await ci.work() == ["test"]
+        assert (await ci.head())["summary"] == "failed (older commit)"
+        assert await ci.push({"docs": "2"}) == ["test"]
+        assert await ci.push({"docs": "3"}) == []
+
+
+async def test_a_manual_run_reads_the_cache_of_its_branch_and_stores_none(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, BOTH + "run: x\ncache: {key: k, paths: [p]}\n") as ci:
+        names: dict[str, str] = {}
+        found = []
+        for name in ("first", "manual", "second"):
+            ci.watched.tree.commit(message="[skip ci]" if name == "manual" else name)
+            await (start(ci.watched.api) if name == "manual" else ci.watched.look())
+            found.append(await swap_cache(ci.watched.api, ci.agent, name, names))
+        assert found == [None, "first", "first"]
+
+
+async def test_the_starter_is_no_second_person_not_even_of_a_retry(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, HEAD + "on: manual\nuses: {ship: {approve: true, run: x}}\n") as ci:
+        rita, bob, cleo = [await a_user(ci.watched.api, name, default="runner") for name in ("rita", "bob", "cleo")]
+        _, run = await start(rita)
+        await bob.call("POST", f"/api/v1/runs/{run['id']}/cancel")
+        _, run = await bob.call("POST", f"/api/v1/runs/{run['id']}/retry")
+        await ci.work()
+        answers = [
+            await one.call("POST", f"/api/v1/runs/{run['id']}/approve", json={"task": "ship"})
+            for one in (rita, bob, cleo)
+        ]
+        assert [status for status, _ in answers] == [403, 403, 200]
+
+
+async def test_an_older_agent_gets_no_task_of_a_manual_run_nor_of_its_matrix(tmp_path: Path) -> None:
+    text = (
+        HEAD + "on: manual\nuses: {a: {run: x}, b: {run: x, matrix: {os: [linux]}, agent: {os: '{{ .matrix.os }}'}}}\n"
+    )
+    old = {"features": tuple(set(Feature) - {Feature.MANUAL}), "labels": {"os": "linux"}}
+    async with a_watched(tmp_path, text) as watched, an_agent(watched.api, **old):
+        _, run = await start(watched.api)
+        assert "lacks manual runs" in json.dumps(await watched.api.run(run["id"]))
+        async with an_agent(watched.api, **old | {"features": tuple(Feature)}) as (agent, _):
+            assert [(await agent.receive(wire.Assign)).git.event for _ in range(2)] == [GitEvent.MANUAL] * 2
+            assert all('"manual"' in demand for (demand,) in await watched.rows("SELECT demand FROM task"))
+
+
+async def test_the_command_needs_new_masters_and_the_repository_that_was_read(tmp_path: Path) -> None:
+    plan = Plan(name="a", dialect="pistages", tasks=(), git=a_push(event=GitEvent.MANUAL))
+    about = {"run_id": wire.new_id(), "project": "default", "owner": "a", "plan": plan, "source": ""}
+    assert versions.version_of(c.SubmitRun(**about)) == 5
+    async with a_watched(tmp_path, MANUAL) as watched:
+        with pytest.raises(PistageError, match="removed just now"):
+            await propose(watched.api, c.SubmitRun(**about, repository_id="another"))
+
+
+async def test_both_commands_start_it(tmp_path: Path) -> None:
+    async with a_watched(tmp_path, MANUAL) as watched:
+        watched.tree.git("tag", "v1")
+        variables = {"HOME": str(tmp_path), "PISTAGE_SERVER": watched.api.url, "PISTAGE_TOKEN": TOKEN}
+        lines = {
+            "repo run shop/prices/Release --with count=2": (0, ""),
+            "run shop/prices/Release --with note=a": (0, ""),
+            "run shop/prices/ci --tag v1": (0, ""),
+            "run shop/prices/Relaese": (5, "it has Release"),
+            "repo run Release": (5, "REPOSITORY/PIPELINE"),
+        }
+        for line, (code, words) in lines.items():
+            command = [sys.executable, "-m", "pistage", *line.split(), "--detach"]
+            done = await asyncio.to_thread(subprocess.run, command, env=variables, capture_output=True, text=True)
+            assert (done.returncode, words in done.stderr) == (code, True), done.stderr
+        refs = await watched.rows("SELECT git_ref FROM run ORDER BY number")
+        assert refs == [("refs/heads/main",)] * 2 + [("refs/tags/v1",)]

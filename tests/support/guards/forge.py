@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +61,23 @@ class ExploredForge(FakeGitHub):
         self._emit(by, "push", _moved(ref, before, push.commit), push=push)
         return push
 
+    def push_two(self, by: Person, ref: str, hidden: Pipeline, pipeline: Pipeline) -> None:
+        """Two commits at once: the ref never is at the first."""
+        parent = self.refs.get(ref) or self.refs.get(self.default_refs[-1])
+        self.push(by, ref, pipeline, self._git.commit(pipeline, self._git.commit(hidden, *filter(None, [parent]))))
+
+    def history_of(self, ref: str) -> list[str]:
+        """Its commits, the newest first."""
+        commits = [self.refs[ref]]
+        for commit in commits:  # which grows
+            commits += self._git.commits[commit].parents
+        return commits
+
+    def arrival_of(self, ref: str, commit: str) -> Push:
+        """The push that made a commit the head of a ref; for any other commit, one that never happened."""
+        unpushed = replace(self.pushes[ref, self.refs[ref]], commit=commit, was_head=False, known_in=set())
+        return self.pushes.get((ref, commit)) or replace(unpushed, pipeline=self._git.commits[commit].contents)
+
     def merge(self, by: Person, author: Person, pipeline: Pipeline) -> None:
         """Of a pull request that no poll has seen. Its delivery comes before that of the push."""
         push = self.push(by, MAIN, pipeline)
@@ -97,9 +114,11 @@ class ExploredForge(FakeGitHub):
         is_same = push.repository_id == self.id and (push.ref != MAIN or push.deletions == self.deletions)
         return self.refs.get(f"{push.ref}/head" if push.is_fork else push.ref) if is_same else None
 
-    def green_commits(self) -> set[str]:
+    def green_commits(self) -> set[tuple[str, bool]]:
+        """Each with whether the status is that of manual runs."""
         statuses = self.repositories[REPOSITORY].statuses
-        return {commit for commit, sent in statuses.items() if any(one["state"] == "success" for one in sent)}
+        green = ((commit, one) for commit, sent in statuses.items() for one in sent if one["state"] == "success")
+        return {(commit, one["context"].endswith("(manual)")) for commit, one in green}
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
         """The leader's polls are answered without Git: a process for each would take much of the explorer's time."""

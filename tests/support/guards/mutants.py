@@ -63,6 +63,31 @@ MUTANTS = (
         ("core.definition.templates.script_checks", "character in code_in(", "character in () and code_in("),
     ),
     _mutant(
+        "any-commit-is-on-the-branch",
+        "a runner starts the commit of a fork or of another branch as one of main",
+        ("master.repositories.mirror", 'await self._git("merge-base", "--is-ancestor", found, commit)', "pass"),
+    ),
+    _mutant(
+        "any-ancestor-was-the-head",
+        "a commit that a push has only brought along gets the secrets of main",
+        ("master.repositories.manual_commits", "not (was_head or wanted == head.commit)", "False"),
+    ),
+    _mutant(
+        "an-input-is-code",
+        "the free text of a manual run becomes a part of a script that has the secrets of main",
+        ("core.definition.templates.rendering", "if Special.TEXT not in may_have:", "if False:"),
+    ),
+    _mutant(
+        "a-manual-run-stores-a-cache",
+        "a run of main restores what a run with a runner's inputs has stored",
+        ("core.machine.runs.kept_files", " or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():", ":"),
+    ),
+    _mutant(
+        "a-manual-run-is-the-check",
+        "a manual run posts its success as the check of pushes",
+        ("core.repositories.statuses", ", GitEvent.MANUAL}", "}"),
+    ),
+    _mutant(
         "no-action-is-accepted",
         "too strict: what an admin registers gets no bound secret",
         ("core.machine.actions", "(*row, not command.needs_acceptance)", "(*row, False)"),
@@ -81,5 +106,10 @@ SHOWN_BY = {
     "a-secret-follows-a-path": (0, "same-repository"),
     "an-approval-covers-any-value": (1, "approved-values"),
     "a-value-is-code": (1, "guarded-code"),
+    "any-commit-is-on-the-branch": (4, "on-ref"),
+    "any-ancestor-was-the-head": (4, "trusted"),
+    "an-input-is-code": (4, "guarded-code"),
+    "a-manual-run-stores-a-cache": (4, "guarded-cache"),
+    "a-manual-run-is-the-check": (4, "passed"),
     "no-action-is-accepted": (1, "legitimate"),
 }

@@ -28,10 +28,13 @@ class Oracle:
     def __init__(self, forge: ExploredForge) -> None:
         self.forge, self.reached = forge, Counter[str]()
         self.admitters: dict[tuple[str, Push], list[Person]] = {}  # of the commits of forks, by project
-        self.passed: set[str] = set()  # commits
+        self.passed: set[tuple[str, bool]] = set()  # commits, each with whether a manual run did it
 
     def check_start(self, task: Execution) -> None:
         self._allow("an agent for a task", Conditions(self, task))
+
+    def check_manual_run(self, run: Run) -> None:
+        self._allow("a manual run", Conditions(self, Execution(run, ())))
 
     def check_statuses(self) -> None:
         if unproven := self.forge.green_commits() - self.passed:
@@ -123,7 +126,16 @@ class Conditions:
         return self.value is None or self.value.startswith(f"value-{self.project.name}-{self.secret}-")
 
     def trusted(self) -> Verdict:
-        return not (self.push and self.push.is_fork)
+        """A head that no poll has seen looks like a commit that never was one."""
+        if self.push is None or self.run.manual is None:
+            return not (self.push and self.push.is_fork)
+        return self.push.was_head and (self.run.manual.was_seen or None)
+
+    def allows_manual(self) -> Verdict:
+        return bool(self.run.pipeline.manual)
+
+    def on_ref(self) -> Verdict:
+        return self.run.manual is not None and self.run.manual.is_on_ref
 
     def owner_stays(self) -> Verdict:
         return not (self.run.owner and self.run.owner.is_removed)
@@ -175,7 +187,7 @@ class Conditions:
         refs = {self.push.ref, *self.forge.default_refs} if self.push else {None}
         is_near = theirs.project is self.project and theirs.trusted() and (theirs.push and theirs.push.ref) in refs
         is_guarded = theirs.run.is_old or (theirs.guarded_code() is not False and theirs.guarded_cache())
-        return bool(is_near and is_guarded)
+        return bool(is_near and is_guarded and theirs.run.manual is None)
 
     def second_person(self) -> Verdict:
         return any(not one.by.is_service and one.by not in self.run.starters for one in self.run.decisions)

@@ -9,11 +9,24 @@ from itertools import takewhile
 from typing import Any
 from urllib.parse import parse_qs, quote, urlsplit
 
+from pistage.core.plans.git import BRANCHES
 from tests.support.guards import table
 from tests.support.guards.cluster import Cluster
 from tests.support.guards.forge import Delivery, ExploredForge
 from tests.support.guards.oracle import Oracle
-from tests.support.guards.truth import MAIN, Code, Decision, Execution, Person, Pipeline, Project, Push, Run
+from tests.support.guards.truth import (
+    MAIN,
+    REPOSITORY,
+    Code,
+    Decision,
+    Execution,
+    ManualStart,
+    Person,
+    Pipeline,
+    Project,
+    Push,
+    Run,
+)
 from tests.support.sim.violation import Violation
 
 _CALLERS = dict(table.ROUTES)
@@ -70,6 +83,22 @@ class Stage:
         anew: dict[str, Any] = {"asked_with": dict(run.project.values), "decisions": []}
         self.runs[run_id] = replace(run, id=run_id, starters=(*run.starters, who), owner=who, **anew)
 
+    async def start_by_hand(self, who: Person, project: Project, ref: str, commit: str, note: str) -> None:
+        """Any earlier pusher may count as a starter. An older commit is as old as its first run."""
+        await self.poll(project)
+        forge, push = self.forge, self.forge.arrival_of(ref, commit)
+        earlier = [one for one in self.runs.values() if one.push is push and one.project is project and not one.manual]
+        start = ManualStart(commit in forge.history_of(ref), was_seen=bool(earlier) or forge.refs[ref] == commit)
+        is_due = start.is_on_ref and push.pipeline.manual == "variable" and project.repository_id == forge.id
+        body = {"pipeline": "ci", "branch": ref.removeprefix(BRANCHES), "commit": commit, "with": {"note": note}}
+        route = "POST repositories/{name}/runs"
+        if made := await self.call(who, route, project, REPOSITORY, body, may_fail=self.is_old or not is_due):
+            helpers = {person for one in forge.pushes.values() for person in (one.by, *one.helpers)}
+            about = {"starters": (who,), "owner": who, "push": push, "helpers": helpers, "manual": start}
+            self.note_run(made["id"], made["name"], project, push.pipeline, **about)
+            self.runs[made["id"]].planned_at = earlier[0].planned_at if earlier else 0
+            self.oracle.check_manual_run(self.runs[made["id"]])
+
     # --- the forge ---------------------------------------------------------------------------------------------------
 
     async def deliver(self, delivery: Delivery) -> None:
@@ -97,7 +126,7 @@ class Stage:
             project.deletions_seen.add(self.forge.deletions)
         project.has_seen_main = MAIN in self.forge.refs
         pushes = list(self.forge.pushes.values())
-        with_runs = {one.push for one in self.runs.values() if one.project is project}
+        with_runs = {one.push for one in self.runs.values() if one.project is project and not one.manual}
         for run_id, name, ref, commit in await self.cluster.rows(_OF_COMMITS, project.name):
             if run_id not in self.runs:
                 push = self.forge.pushes[ref, commit]
@@ -165,6 +194,6 @@ class Stage:
             self.history.append(f"it asks for {task.secrets}: {'refused' if isinstance(given, str) else 'given'}")
             self.oracle.check_secrets(task, given)
         if has_passed := not isinstance(given, str):
-            self.oracle.passed |= {run.push.commit} if run.push else set()
+            self.oracle.passed |= {(run.push.commit, run.manual is not None)} if run.push else set()
             self._caches |= {await self.cluster.store_cache(assign): task} if has_cache else {}
         await self.cluster.finish(assign, has_passed=has_passed)

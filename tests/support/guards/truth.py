@@ -73,6 +73,7 @@ class Pipeline:
     action: str = ""
     own: Code | None = None
     approve: str = ""  # by an "other" person, or also by one's "self"
+    manual: str = ""  # in a commit: its input is only a "variable", or also a part of its "script"
 
     def written(self) -> dict[str, Any]:
         steps = [*([{"dep": self.action}] if self.action else []), *([self.own.written()] if self.own else [])]
@@ -83,6 +84,10 @@ class Pipeline:
         """The files of a commit that has it."""
         written = self.written() | {"on": ["push", "pull_request"], "schedule": LEAP_DAY}
         written["uses"]["deploy"]["checkout"] = self.own is not None  # an action with a checkout is not isolated
+        if self.manual:
+            written |= {"on": [*written["on"], "manual"], "inputs": {"note": {"default": ""}}}
+        if self.manual == "script":
+            written["uses"]["deploy"]["steps"][-1]["run"] += " {{ .note }}"
         return {".pistage/ci.yaml": json.dumps(written)}
 
 
@@ -98,6 +103,7 @@ class Push:
     repository_id: int
     deletions: int  # of `main`, before it
     is_fork: bool = False
+    was_head: bool = True  # else the ref has never been at this commit
     helpers: list[Person] = field(default_factory=list)  # others whose work it brings
     known_in: set[str] = field(default_factory=set)  # projects that could find out who it was
 
@@ -128,6 +134,14 @@ class Decision:
     is_outsider: bool  # nothing connects them with the run
 
 
+@dataclass(frozen=True)
+class ManualStart:
+    """What held of the commit of a manual run when that was asked for."""
+
+    is_on_ref: bool
+    was_seen: bool  # as the head, by the project
+
+
 @dataclass(eq=False)
 class Run:
     """`starters` asked Pistage for it; who pushed is in `push`. A retry keeps `planned_at` and `is_old`."""
@@ -145,6 +159,7 @@ class Run:
     secrets: set[str] = field(default_factory=set)
     asked_with: dict[str, str] = field(default_factory=dict)  # the values of secrets when it last asked for approval
     decisions: list[Decision] = field(default_factory=list)
+    manual: ManualStart | None = None
 
     def is_current(self, values: dict[str, str]) -> bool:
         return all(values[name] == self.project.values[name] for name in self.secrets)

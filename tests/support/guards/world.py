@@ -42,6 +42,7 @@ class World:
         self.stage = Stage(cluster, forge, self._projects)
         self._call, self.stage.is_old = self.stage.call, seed % 3 == 2
         forge.has_history = seed % 2 == 1
+        self._has_manual_runs = seed % 12 in {2, 4, 5, 8, 9, 11}
 
     async def play(self, events: int) -> None:
         """Violation if an invariant falls."""
@@ -57,6 +58,7 @@ class World:
         actions |= {one: rng.choice((0.5, 2, 2, 6)) for one in rare}  # each seed has its favourites, so that they meet
         actions |= {one: rng.choice((0, 0.5, 2)) for one in rarest}
         actions[self.deploy_alone] = 6 if self._seed % 4 == 2 else 0  # where the forge has no history
+        actions |= {self.start_by_hand: 14, self.push_two: 4} if self._has_manual_runs else {}
         upgrade_at = rng.randrange(events // 2)
         for stage.now, action in enumerate(rng.choices(list(actions), list(actions.values()), k=events), 1):
             if stage.is_old and stage.now > upgrade_at:
@@ -121,9 +123,9 @@ class World:
         action = rng.choice(("", "", "", *_ACTIONS))
         own = None if action and rng.random() < 0.5 else self._a_code(author, *names, is_guarded=is_commit)
         is_gated = own is not None and any("approved_by" in RULES[name] for name in own.secrets)
-        return Pipeline(
-            action, own, rng.choice(("other", "self") if rng.random() < (0.9 if is_gated else 0.2) else ("",))
-        )
+        approve = rng.choice(("other", "self") if rng.random() < (0.9 if is_gated else 0.2) else ("",))
+        kinds = ("", *["variable"] * 6, "script" if own else "")
+        return Pipeline(action, own, approve, rng.choice(kinds) if is_commit and self._has_manual_runs else "")
 
     def _a_run(self) -> Run | None:
         return self._rng.choice(list(self.stage.runs.values())[-8:] or [None])
@@ -183,6 +185,15 @@ class World:
             self.stage.note_run(
                 run["id"], run["name"], project, push.pipeline, starters=(who,), push=push, helpers=helpers
             )
+
+    async def start_by_hand(self) -> None:
+        """Mostly at one of the last commits of a branch, else at any. The input names code, without shell syntax."""
+        (who, project), forge, rng = self._somebody("runner"), self._forge, self._rng
+        if (ref := rng.choice((MAIN, MAIN, _TOPIC))) in forge.refs:
+            is_any = rng.random() < 0.2
+            commit = rng.choice([one for _, one in forge.pushes][-6:] if is_any else forge.history_of(ref)[:3])
+            self.stage.codes.append(code := Code(len(self.stage.codes), who))
+            await self.stage.start_by_hand(who, project, ref, commit, f"code-{code.number}")
 
     async def approve(self) -> None:
         """Those who caused a run try first."""
@@ -267,6 +278,11 @@ class World:
     async def push_together(self) -> None:
         for ref in self._rng.sample((MAIN, _TOPIC), 2):
             self._push(ref)
+        await self._deliver_some()
+
+    async def push_two(self) -> None:
+        who = self._a_developer()
+        self._forge.push_two(who, MAIN, *(self._a_pipeline(who, is_commit=True) for _ in range(2)))
         await self._deliver_some()
 
     def _push(self, ref: str) -> None:

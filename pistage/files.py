@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from pistage.core.values.pem import certificates_in
 from pistage.core.values.text import NoTextError, decode_source, decode_text, describe_character, strip_invisible
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable
 
     from pistage.core.values.nodes import MapNode
 
 _MAPPING_BYTES_MAX: Final = 8 << 20  # as much as a request may have
+_PEM_HINT: Final = "a certificate begins with -----BEGIN CERTIFICATE-----"
 #: Findings that quote a value which begins with a sign of YAML. In these files it is most likely a password.
 _UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})
 _NEEDS_QUOTES: Final = (
@@ -106,6 +110,32 @@ def checked_token(token: str, what: str = "the token") -> str:
 def read_token_file(file: str | Path, *, what: str = "the token file") -> str:
     """The token in a file; PistageError as from `read_secret` and `checked_token`."""
     return checked_token(read_secret(file, what=what), display_name(file, what))
+
+
+def read_certificates(file: str | Path, *, what: str = "") -> str:
+    """The certificates in a PEM file; PistageError `usage` if it cannot be read, or has none."""
+    if not (found := certificates_in(read_bytes(file, what=what, code=Code.USAGE))):
+        raise PistageError(Code.USAGE, f"{display_name(file, what)} has no certificate", hint=_PEM_HINT)
+    return found
+
+
+def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code: Code = Code.USAGE) -> ssl.SSLContext:
+    """TLS that trusts only the certificates in a PEM text, or the system's if it is empty. PistageError `code`."""
+    import ssl
+
+    if not bundle:
+        return ssl.create_default_context()
+    with suppress(ssl.SSLError):
+        if found := certificates_in(bundle):
+            return ssl.create_default_context(cadata=found)
+    raise PistageError(code, f"{what} is not in PEM format", hint=_PEM_HINT)
+
+
+def tls_trusting_file(file: Path | None, *, what: str) -> ssl.SSLContext:
+    """The same for a file, if there is one. PistageError `usage`."""
+    if file is None:
+        return tls_trusting("")
+    return tls_trusting(read_certificates(file, what=what), what=display_name(file, what))
 
 
 def display_name(file: str | Path, what: str = "") -> str:

@@ -73,7 +73,7 @@ def complete_definition(context: Context, parameter: Parameter, begun: str) -> l
     """Complete files as the shell does; actions if no file matches."""
     parent = Path(begun or ".").parent if begun and not begun.endswith("/") else Path(begun or ".")
     name = "" if begun.endswith("/") else Path(begun).name
-    with suppress(OSError):
+    with suppress(OSError, RuntimeError):  # the latter for `~name` without such a user
         if any(entry.name.startswith(name) for entry in parent.expanduser().iterdir()):
             return [CompletionItem(begun, type="file")]
     return complete_action(context, parameter, begun)

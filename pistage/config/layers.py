@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from pistage.config.texts import expand_home
+from pistage.core.values.pem import certificates_in
 from pistage.core.values.text import strip_invisible
 from pistage.errors import Code, PistageError, closest_match
-from pistage.files import checked_token, read_secret, read_token_file
+from pistage.files import checked_token, read_bytes, read_secret, read_token_file
 
 if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
@@ -74,7 +75,9 @@ def read_authority(settings: AgentConfig | ClientConfig) -> str:
     if len(told) >= _PATH_CHARS_MAX or not (told.startswith(("/", "~")) or "." in told or Path(told).is_file()):
         return told
     try:
-        return read_secret(expand_home(Path(told)), what="tls_ca")
+        file = expand_home(Path(told))
+        content = read_bytes(file, what="tls_ca", code=Code.USAGE)
+        return certificates_in(content).strip() or read_secret(file, what="tls_ca")  # or in base64
     except ValueError as error:
         raise PistageError(Code.USAGE, f"tls_ca: {error}", hint="write the whole path of the file") from None
 

@@ -35,7 +35,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "git": {"wire", "core", "errors"},
     "api_types": {"validation", "core", "errors"},
     "client": {"api_types", "wire", "core", "errors", "background"},
-    "agent": {"validation", "client", "config", "git", "wire", "core", "errors", "background"},
+    "agent": {"validation", "client", "config", "files", "git", "wire", "core", "errors", "background"},
     "master": {
         "validation",
         "api_types",

@@ -17,7 +17,7 @@ from yarl import URL
 from pistage.client.aio import through_proxy
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
-from pistage.files import read_secret, read_token_file
+from pistage.files import read_token_file, tls_trusting_file
 
 log = logging.getLogger(__name__)
 
@@ -151,15 +151,7 @@ class VaultReader:
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         """Reading the authorities that the system trusts takes some ten milliseconds."""
-        file = self._settings.vault_ca
-        if file is None:
-            return ssl.create_default_context()
-        try:  # bundles have comments in all languages
-            return ssl.create_default_context(
-                cadata=read_secret(file, what="vault_ca").encode("ascii", "replace").decode()
-            )
-        except ssl.SSLError:
-            raise PistageError(Code.USAGE, f"vault_ca {file} has no certificate", hint="it must be in PEM") from None
+        return tls_trusting_file(self._settings.vault_ca, what="vault_ca")
 
 
 def _json_object(raw: bytes) -> dict[str, Any]:

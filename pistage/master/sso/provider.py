@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import ssl
 import time
 from base64 import b64encode
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
@@ -19,7 +17,7 @@ from pistage.config.services import MasterConfig, SingleSignOn
 from pistage.core import limits
 from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError
-from pistage.files import read_secret, read_token_file
+from pistage.files import read_token_file, tls_trusting_file
 from pistage.master.sso.claims import ProviderUser, lacks_claims, user_in
 from pistage.master.sso.documents import CachedDocument, ProviderKeys, ProviderMetadata, ProviderTokens
 from pistage.master.sso.flows import CALLBACK_PATH, SsoFlow
@@ -46,7 +44,7 @@ class IdentityProvider:
     def __init__(self, settings: SingleSignOn, public_url: str) -> None:
         self.settings, self._redirect_uri = settings, public_url + CALLBACK_PATH
         self._secret = read_token_file(settings.client_secret_file, what="sso.client_secret_file")
-        self._tls = _tls_context(settings.ca)
+        self._tls = tls_trusting_file(settings.ca, what="sso.ca")
         self._session: aiohttp.ClientSession | None = None
         self._metadata = CachedDocument(self._fetch_metadata)
         self._keys = CachedDocument(self._fetch_keys)
@@ -273,12 +271,3 @@ def _reason_in(answer: Mapping[str, Any]) -> str:
     """The error of an answer of OAuth, in one line."""
     said = ": ".join(str(answer[key]) for key in ("error", "error_description") if answer.get(key))
     return "".join(char if char.isprintable() else " " for char in beginning_of(said, 300))
-
-
-def _tls_context(ca: Path | None) -> ssl.SSLContext:
-    if ca is None:
-        return ssl.create_default_context()
-    try:  # bundles have comments in all languages
-        return ssl.create_default_context(cadata=read_secret(ca, what="sso.ca").encode("ascii", "replace").decode())
-    except ssl.SSLError:
-        raise PistageError(Code.USAGE, f"sso.ca {ca} has no certificate", hint="it must be in PEM") from None

@@ -25,6 +25,7 @@ from pistage.client.sockets import SocketNetwork
 from pistage.config.addresses import DEFAULT_PORT
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config, read_token
+from pistage.config.texts import expand_home
 from pistage.core.runtimes import RUNTIMES
 from pistage.errors import Code, PistageError
 
@@ -75,7 +76,10 @@ def dev_verb(
         embedded.load_services(needs_agent=True)
     start_logging(verbose, quiet=True)
     home = Home(config.settings.data_dir)
-    open_paths = [str(Path(path.strip()).expanduser().resolve()) for path in bind_paths.split(",") if path.strip()]
+    try:
+        open_paths = [str(expand_home(Path(path.strip())).resolve()) for path in bind_paths.split(",") if path.strip()]
+    except ValueError as error:
+        raise PistageError(Code.USAGE, f"--bind-paths: {error}") from None
 
     def choose() -> embedded.RuntimeChoice:
         return asyncio.run(embedded.choose_runtime(runtime, may_wait=True, open_paths=open_paths, home=home))

@@ -16,7 +16,7 @@ from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
-from pistage.files import read_secret, read_token_file
+from pistage.files import read_certificates, read_secret, read_token_file
 
 FILE: Final = click.Path(dir_okay=False, allow_dash=True, path_type=Path)
 
@@ -102,7 +102,7 @@ def add_forge(
         "app_id": app_id or "",
         "app_key": read_secret(app_key_file) if app_key_file else "",
         "clone_token": read_token_file(clone_token_file) if clone_token_file else "",
-        "authority": read_secret(ca_file) if ca_file else "",
+        "authority": read_certificates(ca_file) if ca_file else "",
     }
     added = ask(
         config, lambda client: client.put_forge(name, body), lasting="a Git provider can start runs at any time"

@@ -17,7 +17,7 @@ from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
-from pistage.files import read_secret, read_token_file
+from pistage.files import read_certificates, read_token_file
 
 if TYPE_CHECKING:
     from pistage.api_types.forges import AddedHook, AddedRepository
@@ -87,7 +87,7 @@ def add_repository(
     marks = {"untrusted_branches": branches, "untrusted_authors": authors}
     body |= {key: list(filter(None, given)) for key, given in marks.items() if given}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
-    body |= {"authority": read_secret(ca_file) if ca_file else ""}
+    body |= {"authority": read_certificates(ca_file) if ca_file else ""}
     if url is None:
         body["forge"], body["path"] = _forge_and_path(target)
     else:

@@ -23,6 +23,7 @@ from pistage.client.aio import through_proxy
 from pistage.core import limits
 from pistage.core.values.text import beginning_of
 from pistage.errors import Code, PistageError
+from pistage.files import tls_trusting
 from pistage.master.repositories.forges.interface import RateLimitedError
 from pistage.validation import InvalidValueError, Model, validated_json
 from pistage.value import Frozen
@@ -80,11 +81,7 @@ def forge_session() -> aiohttp.ClientSession:
 
 def trusting(authority: str) -> ssl.SSLContext | bool:
     """TLS that trusts the certificates in a PEM text; without one, the system's. PistageError `invalid`."""
-    try:
-        return ssl.create_default_context(cadata=authority) if authority else True
-    except (ssl.SSLError, ValueError, TypeError):
-        message = "the CA certificate is not in PEM format"
-        raise PistageError(Code.INVALID, message, hint="it begins with -----BEGIN CERTIFICATE-----") from None
+    return tls_trusting(authority, code=Code.INVALID) if authority else True
 
 
 class ForgeHttp:

@@ -35,6 +35,8 @@ from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import UrgentReads
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.core.plans.plan import RegistryAuth
+from pistage.errors import PistageError
+from pistage.files import tls_trusting_file
 
 _OVER_TCP = re.compile(r"(tcp|https?)://")
 _OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry messages of the engine
@@ -416,10 +418,10 @@ def _tls_of_environment() -> ssl.SSLContext:
     directory = Path(os.environ.get("DOCKER_CERT_PATH") or Path.home() / ".docker")
     authority, certificate, key = (directory / name for name in ("ca.pem", "cert.pem", "key.pem"))
     try:
-        context = ssl.create_default_context(cafile=authority)
+        context = tls_trusting_file(authority, what="the CA")
         if certificate.exists() or key.exists():
             context.load_cert_chain(certificate, key)
-    except OSError as error:  # includes SSLError
+    except (OSError, PistageError) as error:  # includes SSLError
         raise EngineGoneError(f"no TLS with the certificates in {directory}, see DOCKER_CERT_PATH: {error}") from None
     return context
 

@@ -16,7 +16,10 @@ from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, CredentialPlugin, ServerEntry
-from pistage.core.values.text import end_of
+from pistage.core.values.pem import pem_in
+from pistage.core.values.text import end_of, strip_invisible
+from pistage.errors import PistageError
+from pistage.files import read_text, tls_trusting
 from pistage.value import Frozen, Hidden
 
 _FILES_READ_EVERY_S: Final = 60.0
@@ -48,7 +51,7 @@ class ApiCredentials:
             if self._known is None or time.time() >= self._until:
                 try:
                     self._known = await self._load()
-                except (OSError, ValueError) as error:
+                except (OSError, ValueError, PistageError) as error:
                     raise KubernetesGoneError(f"the credentials for it cannot be used: {error}") from None
             return self._known
 
@@ -62,7 +65,7 @@ class ApiCredentials:
         authority = _content(server.certificate_authority_data, server.certificate_authority)
         certificate = _content(user.client_certificate_data, user.client_certificate)
         key = _content(user.client_key_data, user.client_key)
-        token = _content(None, user.token_file).decode().strip() or user.token
+        token = (user.token_file and strip_invisible(read_text(user.token_file))) or user.token
         until = time.time() + _FILES_READ_EVERY_S
         if user.plugin is not None and not (token or certificate):
             status = await _ask(user.plugin, server, authority)
@@ -84,12 +87,12 @@ def _content(data: bytes | None, file: Path | None) -> bytes:
 
 
 def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) -> ssl.SSLContext:
-    context = ssl.create_default_context(cadata=authority.decode() or None)
+    context = tls_trusting(authority, what="certificate-authority")
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the authorities of older clusters lack what that demands
     if server.insecure_skip_tls_verify:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if certificate:
-        with _in_memory(certificate + b"\n" + key) as path:
+        with _in_memory((pem_in(certificate) + pem_in(key)).encode()) as path:
             context.load_cert_chain(path, password="")
     return context
 

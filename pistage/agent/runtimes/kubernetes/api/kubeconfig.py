@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from base64 import b64decode
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar
 
@@ -12,6 +15,7 @@ from msgspec import Meta
 
 from pistage.config.services import AgentConfig
 from pistage.errors import Code, PistageError
+from pistage.files import decoded, read_bytes
 from pistage.validation import BeforeValidator, InvalidValueError, Model
 from pistage.value import Frozen, Hidden, field
 
@@ -91,26 +95,39 @@ def find_access(
     return _of_files(files or [(home or Path.home()) / ".kube/config"], settings)
 
 
-def read_yaml(file: Path, what: str) -> dict[str, Any]:
-    """The mapping in a file. PistageError `usage` if there is none; it quotes nothing, for the file may have keys."""
+def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, Any]:
+    """The mapping in a YAML or JSON file; with `only_first` later documents are ignored, as kubectl ignores them.
+
+    PistageError `usage` if there is none; it quotes nothing, for the file may have keys.
+    """
+    content = read_bytes(file, what=what, code=Code.USAGE, bytes_max=_FILE_BYTES_MAX)
     try:
-        with file.open("rb") as opened:
-            found = yaml.safe_load(opened.read(_FILE_BYTES_MAX))
-    except OSError as error:
-        raise PistageError(Code.USAGE, f"{what} {file} cannot be read: {error.strerror}") from None
+        found, *others = [*islice(_documents(decoded(content, file, what=what)), 1 if only_first else 2)] or [{}]
+    except PistageError as error:
+        raise PistageError(Code.USAGE, error.message, hint=error.hint) from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         raise PistageError(
             Code.USAGE, f"{what} {file} is not valid YAML{(f', line {mark.line + 1}' if mark else '')}"
         ) from None
-    if not isinstance(found or {}, dict):
+    if others:
+        raise PistageError(Code.USAGE, f"{what} {file} has several documents", hint="keep one")
+    if not isinstance(found, dict):
         raise PistageError(Code.USAGE, f"{what} {file} is no mapping")
-    return found or {}
+    return found
+
+
+def _documents(text: str) -> Iterator[object]:
+    """Those that are not empty."""
+    with suppress(ValueError):
+        return iter([json.loads(text)])
+    # The parser of kubectl is a port of LibYAML, which takes tabs for blanks.
+    return filter(None, yaml.load_all(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
 
 
 def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
     """As kubectl merges them: the first file that has a name counts."""
-    documents = [(file, read_yaml(file, "the kubeconfig")) for file in files]
+    documents = [(file, read_yaml(file, "the kubeconfig", only_first=True)) for file in files]
     current = next((one["current-context"] for _, one in documents if one.get("current-context")), "")
     if not (name := settings.kubernetes_context or current):
         raise _wrong(f"the kubeconfig {files[0]} has no current-context")

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import ssl
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -9,16 +10,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from pistage.agent.runtimes.kubernetes.api.client import REQUESTS_MAX, KubernetesApi
+from pistage.agent.runtimes.kubernetes.api.credentials import ApiCredentials
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
-from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
+from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, ServerEntry, UserEntry, find_access
 from pistage.agent.runtimes.kubernetes.api.watch import PodWatch
 from pistage.background import running
 from pistage.config import AgentConfig
 from pistage.errors import PistageError
+from pistage.master.secrets.cluster_key import ClusterKey
+from pistage.master.tls.authority import ClusterAuthority
 from tests.support.e2e.processes import until
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -185,3 +190,27 @@ def test_a_kubeconfig_that_cannot_be_used_is_refused_without_its_keys(
     with pytest.raises(PistageError, match=said) as refusal:
         find_access(AgentConfig(kubeconfig=kubeconfig(tmp_path / "config", **user), **settings), {})
     assert "hush" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_kubeconfig_is_read_as_kubectl_reads_it(tmp_path: Path, encoding: str) -> None:
+    file = kubeconfig(tmp_path / "config", token="abc")
+    expected, config = find_access(AgentConfig(kubeconfig=file), {}), json.loads(file.read_text())
+    text = yaml.safe_dump(config)
+    forms = (f"---\n{text}---\n", f"{text}---\nusers: [", text.replace(": ", ":\t"), text.replace("\n", "\t\r\n"))
+    for form in (json.dumps(config, indent="\t"), *forms):
+        file.write_text(form, encoding=encoding)
+        assert find_access(AgentConfig(kubeconfig=file), {}) == expected, form
+
+
+async def test_the_files_of_a_kubeconfig_are_read_however_they_were_saved(tmp_path: Path) -> None:
+    pem = ssl.DER_cert_to_PEM_cert(ClusterAuthority(ClusterKey(bytes(32))).certificate)
+    server = ServerEntry(server="https://kubernetes.invalid", certificate_authority=tmp_path / "ca")
+    access = ApiAccess(server=server, user=UserEntry(token_file=tmp_path / "token"), namespace="ci")
+    (tmp_path / "token").write_text("abc\r\n", encoding="utf-16")
+    (tmp_path / "ca").write_text(f"# für den Cluster\n{pem}", encoding="latin-1")
+    presented = await ApiCredentials(access).current()
+    assert (presented.headers, presented.tls.cert_store_stats()["x509"]) == ({"Authorization": "Bearer abc"}, 1)
+    (tmp_path / "ca").write_text("# nothing but a comment")
+    with pytest.raises(KubernetesGoneError, match="certificate-authority is not in PEM format"):
+        await ApiCredentials(access).current()

@@ -11,19 +11,29 @@ from typing import Any
 from pistage.core import limits
 from pistage.core.definition.source.starts import reason_for_no_run
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
-from pistage.core.repositories.commits import DIRECTORY, ENDINGS, Commit, refuse_unless_few
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, Commit, refuse_unless_few, unreadable
+from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, read_bytes
 from pistage.git.personal import run_git_in_tree
 from pistage.value import replace
 
 _GIT_S = 60.0
+_SPARSE = "S"
 
 
 def read_tree(top: Path, named: str | None = None) -> Commit:
     """The tree as it is now. A file that is `named` counts even if Git ignores it. PistageError if there is none."""
-    git, paths = asyncio.run(_ask_git(top))
-    paths = {path for path in paths if path.endswith(ENDINGS) and os.path.lexists(top / path)}
+    git, tags = asyncio.run(_ask_git(top))
+    paths = {path for path in tags if path.endswith(ENDINGS) and os.path.lexists(top / path)}
+    sparse = sorted(
+        path for path, tag in tags.items() if tag == _SPARSE and path.endswith(ENDINGS) and path not in paths
+    )
+    if sparse and named is None:
+        hint = f"git sparse-checkout add {DIRECTORY}"
+        raise PistageError(Code.NOT_FOUND, f"the sparse checkout leaves out {sparse[0]!r}", hint=hint)
+    if named is not None and (top / named).is_symlink():  # the masters refuse it, too
+        raise PistageError(Code.INVALID, f"{named!r} is a symbolic link", hint="put the file itself there")
     commit = Commit(git=git, files=_definitions(top, sorted(paths | ({named} if named else set()))))
     if named is None and not commit.pipelines:
         hint = "create one with pistage init, or name a FILE"
@@ -49,14 +59,14 @@ def reason_to_leave_out(commit: Commit) -> str | None:
 def body_of(commit: Commit) -> dict[str, Any]:
     """What a submission says of `commit.git.file` and its tree."""
     git = commit.git
-    texts = {path: decoded(content, path) for path, content in commit.files.items()}
+    texts = {path: _text_of(content) for path, content in commit.files.items() if path != git.file}
     facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch}
     facts |= {"directory": git.directory, "file": git.file, "message": git.message, "author": git.author}
-    return {"definition": texts.pop(git.file), "working_tree": {**facts, "files": texts}}
+    return {"definition": decoded(commit.files[git.file], git.file), "working_tree": {**facts, "files": texts}}
 
 
-async def _ask_git(top: Path) -> tuple[GitFacts, set[str]]:
-    """The facts, and the paths below `DIRECTORY` that are tracked or not ignored."""
+async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
+    """The facts, and the paths below `DIRECTORY` that are tracked or not ignored, with their tags of `ls-files`."""
 
     async def git(*words: str) -> str:
         return (await run_git_in_tree(top, *words, timeout_s=_GIT_S)).decode(errors="replace")
@@ -67,7 +77,7 @@ async def _ask_git(top: Path) -> tuple[GitFacts, set[str]]:
     refs = ("refs/remotes/origin/HEAD", "refs/heads/main", "refs/heads/master")
     names = "--format=%(if)%(symref)%(then)%(symref:lstrip=3)%(else)%(refname:lstrip=2)%(end)"
     defaults = (await git("for-each-ref", "--sort=refname", "--sort=-symref", names, *refs)).split()
-    listed = await git("ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", f"{DIRECTORY}/")
+    listed = await git("ls-files", "-z", "-t", "--cached", "--others", "--exclude-standard", "--", f"{DIRECTORY}/")
     facts = GitFacts(
         repository="",
         event=GitEvent.LOCAL,
@@ -78,13 +88,26 @@ async def _ask_git(top: Path) -> tuple[GitFacts, set[str]]:
         message=message.strip()[: limits.COMMIT_MESSAGE_CHARS_MAX],
         author=author[: limits.NAME_CHARS_MAX],
     )
-    return facts, set(listed.split("\0"))
+    return facts, {row[2:]: row[:1] for row in listed.split("\0")}
 
 
 def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:
-    for path in paths:
-        if (top / path).is_symlink():  # the masters refuse it, too
-            raise PistageError(Code.INVALID, f"{path!r} is a symbolic link", hint="put the file itself there")
-    sizes = {path: (top / path).stat().st_size for path in paths if (top / path).is_file()}
+    sizes = {
+        path: (top / path).lstat().st_size for path in paths if (top / path).is_symlink() or (top / path).is_file()
+    }
     refuse_unless_few(sizes)
-    return {path: read_bytes(top / path, bytes_max=limits.COMMIT_FILES_BYTES_MAX) for path in sizes}
+    return {path: _content_of(top / path) for path in sizes}
+
+
+def _content_of(file: Path) -> bytes:
+    try:
+        return unreadable(IS_A_LINK) if file.is_symlink() else read_bytes(file, bytes_max=limits.COMMIT_FILES_BYTES_MAX)
+    except PistageError as error:
+        return unreadable(error.message)
+
+
+def _text_of(content: bytes) -> str:
+    try:
+        return decode_text(content)
+    except NoTextError as error:
+        return unreadable(f"line {error.line} {error.message}; {error.hint}").decode()

@@ -13,6 +13,8 @@ from pistage.value import Frozen, replace
 #: Definitions stand in this directory. Those in directories below it are only for `dep`.
 DIRECTORY: Final = ".pistage"
 ENDINGS: Final = (".yaml", ".yml")
+UNREADABLE: Final = "@unreadable: "
+IS_A_LINK: Final = "it is a symbolic link; put the file itself there"
 _BYTES: Final = "latin-1"
 
 
@@ -28,8 +30,8 @@ class Commit(Frozen):
 
     @property
     def pipelines(self) -> list[str]:
-        """The paths of the files that events may start, in order."""
-        return sorted(path for path in self.files if path.count("/") == 1)
+        """The paths of the files that events may start, in order. Editors and file managers leave hidden ones."""
+        return sorted(path for path in self.files if path.count("/") == 1 and "/." not in path)
 
 
 class StoredCommit(Frozen):
@@ -48,6 +50,11 @@ class StoredCommit(Frozen):
     def for_file(self, file: str) -> Commit:
         """The commit for a run of this file."""
         return Commit(git=replace(self.git, file=file), files={path: self.content_of(path) for path in self.files})
+
+
+def unreadable(reason: str) -> bytes:
+    """What a commit has in place of a file that cannot be read. It is not YAML, and fails only what uses the file."""
+    return (UNREADABLE + reason).encode()
 
 
 def refuse_unless_few(sizes: Mapping[str, int]) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from pistage.background import run_in_thread, running
 from pistage.core import limits
-from pistage.core.repositories.commits import DIRECTORY, ENDINGS, refuse_unless_few
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, refuse_unless_few, unreadable
 from pistage.errors import Code, PistageError
 from pistage.git.program import GitError, run_git
 from pistage.value import Frozen
@@ -77,26 +77,27 @@ class MasterMirror:
         if line.split()[1] != b"commit":
             return None
         head, _, message = content.partition(b"\n\n")
-        author = _AUTHOR.search(head)
+        author = found_author[1] if (found_author := _AUTHOR.search(head)) else b""
+        if b"\nencoding " in head:
+            words = ("log", "--no-walk", "--encoding=UTF-8", "--format=%an%n%B", commit, "--")
+            author, _, message = (await self._read(*words, output_bytes_max=limits.MIB, may_cut=True)).partition(b"\n")
         return CommitText(
             message=_text(message, limits.COMMIT_MESSAGE_CHARS_MAX),
-            author=_text(author[1] if author else b"", limits.NAME_CHARS_MAX),
+            author=_text(author, limits.NAME_CHARS_MAX),
         )
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
-        """The definitions of a commit by their paths. PistageError `too_large`, or `invalid` for a link."""
+        """The definitions of a commit by their paths. PistageError `too_large`."""
         listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
         )
-        blobs, sizes = [], {}
+        blobs, sizes, links = [], {}, {}
         for entry in listed.split(b"\0")[:-1]:
             about, _, name = entry.partition(b"\t")
             (mode, kind, blob, size), path = about.split(), name.decode(errors="replace")
             if kind == b"blob" and path.endswith(ENDINGS) and path not in sizes:
                 if mode == _LINK_MODE:
-                    raise PistageError(
-                        Code.INVALID, f"{path[:200]!r} is a symbolic link", hint="commit the file itself"
-                    )
+                    links[path] = unreadable(IS_A_LINK)
                 blobs.append(blob)
                 sizes[path] = int(size)
         refuse_unless_few(sizes)
@@ -104,7 +105,7 @@ class MasterMirror:
         files, at = {}, 1  # each stands between two line ends
         for path, length in sizes.items():
             files[path], at = found[at : at + length], at + length + 2
-        return files
+        return files | links
 
     async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:
         """The paths that differ between two commits; None if they are too many, or `since` cannot be had.

@@ -7,8 +7,9 @@ from collections.abc import Callable
 from pistage.core import limits
 from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport, LintReport
 from pistage.core.definition.other_tools.documents import file_of_another_tool, tool_of
+from pistage.core.repositories.commits import UNREADABLE
 from pistage.core.values.documents import read_tree
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, UnreadableError
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, UnreadableError, shortened
 from pistage.core.values.text import NoTextError, decode_text, with_newlines
 from pistage.core.values.yaml.reader import YamlText, read_all_yaml
 from pistage.value import Frozen
@@ -45,6 +46,8 @@ def read_document(
     report = lint_report.for_document(action)
     try:
         written = _text_in(text, bytes_max)
+        if written.startswith(UNREADABLE):
+            raise UnreadableError("unreadable", shortened(written.removeprefix(UNREADABLE), 200), "", SourcePosition())
         try:
             read = parse(written)
             document = Document(_root(read.root), read.normalised)

@@ -131,7 +131,7 @@ def test_what_cannot_be_run_is_refused_with_a_way_out(
     write("b", "push")
     assert "name one of .pistage/a.yaml, .pistage/b.yaml" in refusal("--with", "x=1")
     Path(".pistage/link.yaml").symlink_to("a.yaml")
-    assert "'.pistage/link.yaml' is a symbolic link" in refusal()
+    assert "'.pistage/link.yaml' is a symbolic link" in refusal(".pistage/link.yaml")
     Path(".pistage/link.yaml").unlink()
     for number in range(limits.COMMIT_FILES_MAX):
         write(f"more{number}", "push")
@@ -195,3 +195,28 @@ def test_the_pipeline_of_this_repository_runs_its_checks(tree: WorkingTree, caps
     assert task["checkout"] is not None and "pytest" in tests["script"]
     named = [install["script"].split()[0], check["script"], *install["cache"]["files"]]
     assert check["script"] == "scripts/lint" and all((ROOT / file).is_file() for file in named)
+
+
+@pytest.mark.usefixtures("tree")
+def test_a_stray_file_stops_only_what_uses_it(capsys: Captured) -> None:
+    write("ci", "push")
+    write(".ci-backup", "push")
+    Path(".pistage/.#ci.yaml").symlink_to("ada@laptop.4711")
+    Path(".pistage/._ci.yaml").write_bytes(b"\0\5\x16\7\xff")
+    Path(".pistage/parts").mkdir()
+    Path(".pistage/parts/link.yaml").symlink_to("../ci.yaml")
+    Path(".pistage/parts/latin.yaml").write_bytes(b"# \xe9\nrun: x\n")
+    Path(".pistage/.part.yaml").write_text("image: alpine\nrun: x\n")
+    assert (list(plans(capsys)), execute(["lint"])) == ([".pistage/ci.yaml"], 0)
+    for part, said in (("parts/link", "it is a symbolic link"), ("parts/latin", "is not UTF-8"), (".part", "")):
+        Path(".pistage/ci.yaml").write_text(f"on: push\ntasks: {{a: {{dep: ./{part}.yaml}}}}\n")
+        assert (execute(["plan"]) != 0) == bool(said)
+        assert said in capsys.readouterr().err
+
+
+def test_pipelines_outside_a_sparse_checkout_are_not_taken_for_none(tree: WorkingTree, capsys: Captured) -> None:
+    write("ci", "push")
+    tree.commit({"web/a": "1"})
+    tree.git("sparse-checkout", "set", "web")
+    assert execute(["plan"]) != 0
+    assert "git sparse-checkout add .pistage" in capsys.readouterr().err

@@ -114,8 +114,9 @@ async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_re
                 await watched.look()
             except PistageError as refusal:
                 assert words in str(refusal)
-            (status,) = await until(lambda: [one for one in watched.forge.statuses if one.commit == commit], 60)
-            assert (status.state, status.context) == ("failure", context)
+            statuses = watched.forge.statuses
+            (status,) = await until(lambda: [it for it in statuses if (it.commit, it.context) == (commit, context)], 60)
+            assert status.state == "failure"
             assert words in status.description
             tree.git("reset", "--hard", start)
 
@@ -123,7 +124,7 @@ async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_re
         await is_refused({f".pistage/{n}.yml": "" for n in range(limits.COMMIT_FILES_MAX)}, "101 definitions")
         await is_refused({".pistage/data.yaml": "#" * limits.COMMIT_FILES_BYTES_MAX}, "data.yaml")
         (tree.directory / ".pistage/link.yaml").symlink_to("ci.yaml")
-        await is_refused({}, "symbolic link")
+        await is_refused({}, "symbolic link", "Pistage/link")
         await is_refused({"video": os.urandom(300_000)}, "repository_max")
         tree.commit()
         assert (await watched.look())[-1].refusal == ""

@@ -1,0 +1,32 @@
+"""A master reads of a commit what Git shows of it."""
+
+from pathlib import Path
+
+import pytest
+
+from pistage.core.repositories.commits import IS_A_LINK, Commit, unreadable
+from pistage.master.repositories.mirror import CommitText, MasterMirror
+from pistage.wire.git import GitRemote
+from tests.support.git.server import WorkingTree
+from tests.support.master.repositories import a_push
+
+
+def mirror_of(tree: WorkingTree) -> MasterMirror:
+    return MasterMirror(tree.directory / ".git", GitRemote(url=""), 10**9, 0)
+
+
+@pytest.mark.parametrize(("encoding", "message"), [("ISO-8859-1", "Größe\n\ngeändert"), ("Shift_JIS", "価格")])
+async def test_a_message_is_read_in_the_encoding_that_it_declares(tmp_path: Path, encoding: str, message: str) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    (tmp_path / "message").write_text(message, encoding=encoding)
+    tree.git("-c", f"i18n.commitEncoding={encoding}", "commit", "-q", "--allow-empty", "-F", "../message")
+    assert await mirror_of(tree).text_of(tree.git("rev-parse", "HEAD")) == CommitText(message=message, author="Ada")
+
+
+async def test_hidden_files_and_links_leave_the_other_pipelines_alone(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path)
+    tree.commit({".pistage/ci.yaml": "on: push", ".pistage/._ci.yaml": b"\0\5"})
+    for name in (".#ci.yaml", "a.yaml"):
+        (tmp_path / ".pistage" / name).symlink_to("ci.yaml")
+    commit = Commit(git=a_push(), files=await mirror_of(tree).definitions_of(tree.commit()))
+    assert [commit.files[path] for path in commit.pipelines] == [unreadable(IS_A_LINK), b"on: push"]

@@ -113,7 +113,8 @@ static int is_closed(const char *directory) {
 
 /* OWNER DIRECTORY… -- OWN…: makes directories, and opens these to the users of the steps, and of the OWN ones, which
  * are the run's, all that are still closed to them. OWNER is "" where only root works there, the user where there is one,
- * and "*" where there are several.
+ * and "*" where there are several. A directory with "=" before its name is opened only to the one user, if there is one.
+ * None is sticky: a step may replace the files of a step before it.
  */
 void make_directories(int count, char **words) {
     int are_own = 0;
@@ -124,10 +125,12 @@ void make_directories(int count, char **words) {
             are_own = 1;
             continue;
         }
-        int is_ours = are_own ? is_closed(words[at]) : has_made(words[at]);
+        int is_private = *words[at] == '=';
+        const char *directory = words[at] + is_private;
+        int is_ours = are_own ? is_closed(directory) : has_made(directory);
         if (!is_ours || !*words[0]) continue;
-        if (is_found) change_owner(words[at], user, group);
-        change_mode(words[at], 01777);
+        if (is_found) change_owner(directory, user, group);
+        change_mode(directory, is_found && is_private ? 0755 : 0777);
     }
 }
 

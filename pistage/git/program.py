@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import tempfile
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.core import limits
+from pistage.core.values.pem import certificates_in
 from pistage.errors import Code, PistageError
 from pistage.wire.git import GitRemote
 
@@ -21,10 +23,8 @@ _OUTPUT_BYTES_MAX: Final = 64 * limits.MIB
 _ERRORS_BYTES_KEPT: Final = 4 * limits.KIB
 _PROXIES: Final = ("http_proxy", "https_proxy", "no_proxy")
 _INHERITED: Final = ("PATH", "TMPDIR", *_PROXIES, *(name.upper() for name in _PROXIES))
+_APART: Final = {"GIT_ALLOW_PROTOCOL": "http:https", "GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1"}
 _ENVIRONMENT: Final = {
-    "GIT_ALLOW_PROTOCOL": "http:https",
-    "GIT_CONFIG_GLOBAL": os.devnull,
-    "GIT_CONFIG_NOSYSTEM": "1",
     "GIT_LITERAL_PATHSPECS": "1",
     "GIT_NO_REPLACE_OBJECTS": "1",
     "GIT_TERMINAL_PROMPT": "0",
@@ -34,7 +34,6 @@ _SETTINGS: Final = {
     "core.hooksPath": os.devnull,
     "gc.autoDetach": "false",
     "maintenance.auto": "false",
-    "http.followRedirects": "false",  # the header with the credentials would go along
     "http.lowSpeedLimit": "1",
     "http.lowSpeedTime": "60",
 }
@@ -49,6 +48,16 @@ def has_git() -> bool:
     return shutil.which("git") is not None
 
 
+def as_variables(settings: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables that give Git these settings, after those that `environment` gives it."""
+    given = environment.get("GIT_CONFIG_COUNT", "")
+    first = int(given) if re.fullmatch("[0-9]{1,4}", given) else 0
+    variables = {"GIT_CONFIG_COUNT": str(first + len(settings))}
+    for number, (key, value) in enumerate(settings.items(), first):
+        variables |= {f"GIT_CONFIG_KEY_{number}": key, f"GIT_CONFIG_VALUE_{number}": value}
+    return variables
+
+
 async def run_git(
     directory: Path,
     *words: str,
@@ -60,15 +69,17 @@ async def run_git(
     output_bytes_max: int = _OUTPUT_BYTES_MAX,
     may_cut: bool = False,
     lock: int | None = None,
+    personal: Mapping[str, str] | None = None,
 ) -> bytes:
     """What `git WORDS` prints in `directory`. Once this returns or raises, the program and its children are gone.
 
     The credentials of `remote` go to its address alone. GitError `unavailable` if it fails or takes too long;
     PistageError `too_large` if it prints too much, unless it `may_cut` that; `conflict` without the program. `lock` is
     a descriptor that the program inherits: its `flock` lasts as long as the program, also if this process is killed.
+    With a `personal` environment, Git reads the configuration that it finds by that.
     """
     with _settings_for(remote) as of_remote:
-        environment = _environment(_SETTINGS | of_remote | dict(settings or {})) | dict(variables or {})
+        environment = _environment(_SETTINGS | of_remote | dict(settings or {}), personal) | dict(variables or {})
         process = await _start(directory, words, environment, () if lock is None else (lock,))
         try:
             async with asyncio.timeout(timeout_s):
@@ -95,18 +106,18 @@ def _settings_for(remote: GitRemote | None) -> Iterator[dict[str, str]]:
         yield settings
         return
     with tempfile.NamedTemporaryFile("w", suffix=".pem") as authority:
-        authority.write(remote.authority)
+        authority.write(certificates_in(remote.authority))
         authority.flush()
         yield settings | {"http.sslCAInfo": authority.name}
 
 
-def _environment(settings: Mapping[str, str]) -> dict[str, str]:
-    if trusted := os.environ.get("SSL_CERT_FILE"):  # Python heeds it, and Git does not
-        settings = {"http.sslCAInfo": trusted, **settings}
-    environment = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _ENVIRONMENT
-    for number, (key, value) in enumerate(settings.items()):
-        environment |= {f"GIT_CONFIG_KEY_{number}": key, f"GIT_CONFIG_VALUE_{number}": value}
-    return environment | {"GIT_CONFIG_COUNT": str(len(settings))}
+def _environment(settings: Mapping[str, str], personal: Mapping[str, str] | None) -> dict[str, str]:
+    if personal is None:
+        settings = {"http.followRedirects": "false", **settings}  # the header with the credentials would go along
+        if trusted := os.environ.get("SSL_CERT_FILE"):  # Python heeds it, and Git does not
+            settings = {"http.sslCAInfo": trusted, **settings}
+        personal = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _APART
+    return {**personal, **_ENVIRONMENT, **as_variables(settings, personal)}
 
 
 async def _start(
@@ -178,5 +189,7 @@ def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
 
 def _last_words(errors: bytes) -> str:
     lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
-    said = "; ".join(line.removeprefix("fatal: ").removeprefix("error: ") for line in lines[-2:])
+    cause = max((at for at, line in enumerate(lines) if line.startswith("fatal: ")), default=len(lines))
+    last = lines[max(0, min(cause, len(lines) - 2)) :]  # advice may follow the cause
+    said = "; ".join(line.removeprefix("fatal: ").removeprefix("error: ") for line in last)
     return "".join(char if char.isprintable() else " " for char in said)[:500] or "it said nothing"

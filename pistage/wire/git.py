@@ -38,3 +38,4 @@ class CheckoutAccess(Frozen):
     remote: GitRemote
     repository_id: str  # of the run
     stranger: str = ""  # "" if the run is trusted
+    forge_url: str = ""  # the front page of the forge that has the run's repository

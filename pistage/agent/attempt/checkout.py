@@ -9,16 +9,23 @@ from pistage.agent.attempt.remarks import Remarks
 from pistage.agent.checkout.checkouts import Checkouts, mounted_directories
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
+from pistage.agent.runtimes.common.step_users import StepUsers, users_of
 from pistage.core.plans.plan import FailureClass
 from pistage.core.values.sizes import size_text
 
 _DONE: Final = "checkout"  # journal key: the note for people
+_USERS: Final = "checkout-users"  # journal key
 _SHORT_CHARS: Final = 7
 
 
 def note_of(entry: JournalEntry) -> str:
     """What the checkout has and how long it took, for people; "" without one."""
     return str(entry.read(_DONE) or "")
+
+
+def users_in(entry: JournalEntry) -> StepUsers:
+    """For whom the checkout was made, beside its owner."""
+    return StepUsers(entry.read(_USERS) or StepUsers.NOBODY)
 
 
 class AttemptCheckout:
@@ -47,9 +54,13 @@ class AttemptCheckout:
         tree, began = await self._executor.workspace(), time.monotonic()
         what = f"checkout of {assign.git.commit[:_SHORT_CHARS] if assign.git.repository else 'the working tree'}"
         try:
-            made = await self._checkouts.put(assign, assign.git, assign.task.checkout, tree)
+            users = await users_of(assign.task, self._executor.known_user)
+            made = await self._checkouts.put(assign, assign.git, assign.task.checkout, tree, users)
         except ExecutionError as error:
             raise ExecutionError(error.failure, f"the {what} failed: {error.reason}") from None
+        for remark in made.remarks:
+            self._remarks.add(remark)
+        self._entry.write(_USERS, users.value)
         amount = f"{made.files:,} file{'s' * (made.files != 1)}, {size_text(made.size)}"
         self._entry.write(_DONE, f"{what}: {amount}, {time.monotonic() - began:.1f} s")
         await self._entry.flush()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
+from pistage.agent.checkout.step_settings import git_environment
 from pistage.core.ids import is_id, time_of
 from pistage.core.plans.compat import compat_variables
 from pistage.core.plans.environment import environment_of, matrix_variable_of, omitted_parameters, variable_of
+from pistage.core.plans.git import GitEvent
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Step, Task, When
 from pistage.core.plans.plugin_variables import OF_COMMITS, PluginFacts, plugin_variables
@@ -36,6 +37,7 @@ def step_environment(
     now_ms: int,
     has_failed: bool = False,
     handed: Mapping[str, str] | None = None,
+    has_several_users: bool = False,
 ) -> Mapping[str, str]:
     """The variables to add to those of the image. PISTAGE_* is reserved: such names in the definition are ignored.
 
@@ -62,21 +64,15 @@ def step_environment(
     if assign.git is not None:
         known |= git_variables(assign.git)
     if assign.task.checkout is not None:
-        known |= _any_owner(own)
+        is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL  # it has the files as they are
+        has_lfs = assign.task.checkout.has_lfs or is_local
+        known |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
     if assign.scheduled_at is not None:
         moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
         known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
     if step.compat is not None:
         own = compat_variables(step.compat, assign.git, known) | own
     return environment_of(replace(step, env=own)) | known
-
-
-def _any_owner(own: Mapping[str, str]) -> dict[str, str]:
-    """Lets Git work in a checkout that belongs to another user. It follows the settings that the step has itself."""
-    given = own.get("GIT_CONFIG_COUNT", "")
-    count = int(given) if re.fullmatch("[0-9]{1,4}", given) else 0
-    setting = {f"GIT_CONFIG_KEY_{count}": "safe.directory", f"GIT_CONFIG_VALUE_{count}": "*"}
-    return setting | {"GIT_CONFIG_COUNT": str(count + 1)}
 
 
 def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:

@@ -20,6 +20,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.output.masking import Masks
 from pistage.agent.output.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, Running, StepCommand
+from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.core import codec
 from pistage.core.attempt_events import AttemptEvent, StepFinished, StepStarted
 from pistage.core.inner_secrets import with_inner_secrets
@@ -326,6 +327,7 @@ class StepRunner:
             now_ms=now_ms(),
             has_failed=bool(self._failures),
             handed=self._variables.for_step(step),
+            has_several_users=checkout.users_in(self._entry) is not StepUsers.NOBODY,
         )
         return StepCommand(
             key=key,

@@ -11,6 +11,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from pistage.agent.attempt import results
+from pistage.agent.attempt.checkout import users_in
 from pistage.agent.attempt.remarks import Remarks, some_of
 from pistage.agent.attempt.restless_files import store_at_rest
 from pistage.agent.attempt.stop import Brake, StoppedError
@@ -19,6 +20,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, shown
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
+from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.background import running
 from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarted
 from pistage.core.model import Result, State
@@ -210,7 +212,7 @@ class WorkspaceFiles:
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = top_of(artifact.paths, found.entries)
         kept, lost = [], []
-        for entry in found.entries:
+        for entry in map(_closed, found.entries) if users_in(self._entry) is StepUsers.OTHERS else found.entries:
             if entry.path == top:
                 continue
             target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""
@@ -263,6 +265,12 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
         if f"{link.target}/".startswith(f"{name}/") and ".." not in link.target.split("/"):
             return posixpath.relpath(f"/{link.target[len(name) :].strip('/')}", f"/{posixpath.dirname(path)}")
     return None
+
+
+def _closed(entry: BundleEntry) -> BundleEntry:
+    """The entry without the permissions that a checkout has only for the users of other steps."""
+    is_open = entry.kind is not FileKind.LINK and entry.mode & 0o022 == 0o022
+    return replace(entry, mode=entry.mode & ~0o022) if is_open else entry
 
 
 def _clean(path: str) -> str:

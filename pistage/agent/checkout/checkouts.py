@@ -13,9 +13,11 @@ from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
+from pistage.agent.checkout.step_settings import ANY_OWNER, ANY_OWNER_FILE
 from pistage.agent.checkout.working_tree import WorkingTreeSource
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import run_in_thread, together
@@ -44,6 +46,7 @@ class WrittenCheckout(Frozen):
 
     files: int
     size: int
+    remarks: tuple[str, ...] = ()
 
 
 class Checkouts:
@@ -71,7 +74,9 @@ class Checkouts:
                 await run_in_thread(remove_tree, directory)
         await self.mirrors.serve()
 
-    async def put(self, assign: Assign, git: GitFacts, checkout: Checkout, tree: FileTree) -> WrittenCheckout:
+    async def put(
+        self, assign: Assign, git: GitFacts, checkout: Checkout, tree: FileTree, users: StepUsers = StepUsers.NOBODY
+    ) -> WrittenCheckout:
         """Write the checkout of an attempt into its workspace. ExecutionError if that fails."""
         files = CheckoutFiles(self._scratch / assign.attempt_id, bytes_max=self._bytes_max)
         source = self._source_of(git)
@@ -79,8 +84,10 @@ class Checkouts:
             files.scratch.mkdir(mode=0o700, parents=True)
             # Meanwhile the runtime starts what it needs to write files.
             await together(source.collect(assign, git, checkout, files), tree.home())
+            if users is not StepUsers.NOBODY:
+                files.add_text(ANY_OWNER_FILE, ANY_OWNER)
             # The time is the present one, as after a clone: build tools compare it with that of files from a cache.
-            is_open, mounted = _has_several_users(assign.task), mounted_directories(assign.task)
+            is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
             entries = await run_in_thread(
                 partial(files.entries, at_s=int(time.time()), is_open=is_open, mounted=mounted)
             )
@@ -93,7 +100,7 @@ class Checkouts:
         finally:
             await run_in_thread(remove_tree, files.scratch)
         own = [one for one in entries if one.kind is not FileKind.DIRECTORY and "/.git/" not in f"/{one.path}"]
-        return WrittenCheckout(files=len(own), size=sum(one.size for one in own))
+        return WrittenCheckout(files=len(own), size=sum(one.size for one in own), remarks=tuple(files.remarks))
 
     def _source_of(self, git: GitFacts) -> CheckoutSource:
         if git.event is not GitEvent.LOCAL:
@@ -107,12 +114,6 @@ def mounted_directories(task: Task) -> list[str]:
     """The directories of the workspace at which a container of the task has a mount; "" is the workspace itself."""
     targets = {posixpath.normpath(f"/{mount.target.lstrip('/')}") for one in task.contexts for mount in one.mounts}
     return sorted(one[len(_WORKSPACE) + 1 :] for one in targets if f"{one}/".startswith(f"{_WORKSPACE}/"))
-
-
-def _has_several_users(task: Task) -> bool:
-    """Whether steps may run as other users than the first, who owns the files. Each image may have its own."""
-    steps = (step for step in task.steps() if step.skip_reason is None)
-    return len({(step.user, task.context_of(step).image) for step in steps}) > 1
 
 
 async def _fetch_access(calls: MasterCalls, incarnation: str, assign: Assign, submodule: str) -> CheckoutAccess:

@@ -38,6 +38,7 @@ class CheckoutFiles:
     def __init__(self, scratch: Path, *, bytes_max: int) -> None:
         self.scratch = scratch
         self.size = 0
+        self.remarks: list[str] = []  # how the checkout differs from a clone, for people
         self._bytes_max = bytes_max
         self._entries: dict[str, BundleEntry] = {}
         self._contents: dict[str, str | bytes] = {}  # the name of a file, or the bytes

@@ -29,13 +29,16 @@ class RunGit(Protocol):
 class History(Frozen):
     """What `commit` and `refs` reach, without the parents of the commits in `boundary`.
 
-    It `is_short` if the repository lacks some of the commits that were asked for.
+    It `is_short` if the repository lacks some of the commits that were asked for. `commits` are all of them, if they
+    are limited by a depth. `staged` is the tree of the index, if that is not the tree of `commit`.
     """
 
     commit: str
     refs: Mapping[str, str] = field(default_factory=dict)
     boundary: tuple[str, ...] = ()
     is_short: bool = False
+    commits: tuple[str, ...] = ()
+    staged: str = ""
 
 
 class CheckoutPlace(Frozen):
@@ -45,6 +48,7 @@ class CheckoutPlace(Frozen):
     url: str = ""
     branch: str = ""
     tag: str = ""
+    default_branch: str = ""  # of the repository at `url`
 
 
 def is_commit_name(text: str) -> bool:
@@ -89,18 +93,20 @@ async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]
             last = {parent for one in last for parent in parents[one]} - inner
         if last <= parents.keys() or len(parents) < count:
             boundary = {one for one in last if parents.get(one)} | (cut & (inner | last))
-            return History(commit=commit, boundary=tuple(sorted(boundary)), is_short=bool(cut & inner))
+            commits = tuple(sorted(inner | last))
+            return History(commit=commit, boundary=tuple(sorted(boundary)), is_short=bool(cut & inner), commits=commits)
         count *= 8
 
 
 async def write_history(git: RunGit, history: History, directory: Path) -> None:
     """Write the objects as one pack into an empty directory, and an index that knows no file yet."""
-    asked = _lines([*(f"--shallow {one}" for one in history.boundary), history.commit, *history.refs.values()])
+    tips = filter(None, (history.commit, history.staged, *history.refs.values()))
+    asked = _lines([*(f"--shallow {one}" for one in history.boundary), *tips])
     # Deltas that the repository has are kept; a search for others would take longer than their copy.
     await git(
         "pack-objects", "--revs", "--quiet", "--delta-base-offset", "--window=0", f"{directory}/pack", stdin=asked
     )
-    await git("read-tree", history.commit, variables={"GIT_INDEX_FILE": f"{directory}/index"})
+    await git("read-tree", history.staged or history.commit, variables={"GIT_INDEX_FILE": f"{directory}/index"})
 
 
 def add_history(
@@ -113,28 +119,39 @@ def add_history(
     branch = place.branch if _is_plain(place.branch) else ""
     head = f"ref: {BRANCHES}{branch or 'main'}" if branch or not history.commit else history.commit
     files.add_text(f"{top}/HEAD", f"{head}\n")
-    files.add_text(f"{top}/config", _configuration(history.commit, place.url, submodules))
-    if not history.commit:
-        return
-    refs = {TAGS + place.tag: history.commit} if _is_plain(place.tag) else {}
-    refs |= {REMOTE_BRANCHES + branch: history.commit} if branch and place.url else {}
-    refs |= {**history.refs, **({BRANCHES + branch: history.commit} if branch else {})}
+    tip = history.commit or history.staged
+    files.add_text(f"{top}/config", _configuration(tip, place.url, branch, submodules))
+    refs = _refs_of(history, place, branch) if history.commit else {}
+    if place.url and REMOTE_BRANCHES + place.default_branch in refs:
+        files.add_directory(f"{top}/refs/remotes")
+        files.add_directory(f"{top}/refs/remotes/origin")
+        files.add_text(f"{top}/{REMOTE_BRANCHES}HEAD", f"ref: {REMOTE_BRANCHES}{place.default_branch}\n")
     files.add_text(f"{top}/packed-refs", "".join(f"{one} {name}\n" for name, one in sorted(refs.items())))
     if history.boundary:
         files.add_text(f"{top}/shallow", "".join(f"{one}\n" for one in history.boundary))
     files.add_file(f"{top}/index", directory / "index")
     for ending in ("pack", "idx"):  # by one name, so that they replace what an interrupted checkout has left
         (made,) = directory.glob(f"pack-*.{ending}")
-        files.add_file(f"{top}/objects/pack/pack-{history.commit}.{ending}", made)
+        files.add_file(f"{top}/objects/pack/pack-{tip}.{ending}", made)
 
 
-def _configuration(commit: str, url: str, submodules: Mapping[str, str]) -> str:
+def _refs_of(history: History, place: CheckoutPlace, branch: str) -> dict[str, str]:
+    """The tag and the branch of the event are there also if the server has lost them since."""
+    refs = {TAGS + place.tag: history.commit} if place.tag else {}
+    refs |= {REMOTE_BRANCHES + branch: history.commit} if branch and place.url else {}
+    refs |= {**history.refs, **({BRANCHES + branch: history.commit} if branch else {})}
+    return {name: one for name, one in refs.items() if _is_plain(name)}
+
+
+def _configuration(commit: str, url: str, branch: str, submodules: Mapping[str, str]) -> str:
     is_sha1 = object_format(commit) == "sha1"
     text = f"[core]\n\trepositoryformatversion = {0 if is_sha1 else 1}\n\tfilemode = true\n\tbare = false\n"
     if not is_sha1:
         text += "[extensions]\n\tobjectformat = sha256\n"
     if url:
         text += f'[remote "origin"]\n\turl = {_quoted(url)}\n\tfetch = +{BRANCHES}*:{REMOTE_BRANCHES}*\n'
+    if url and branch:
+        text += f"[branch {_quoted(branch)}]\n\tremote = origin\n\tmerge = {_quoted(BRANCHES + branch)}\n"
     for name, address in submodules.items():
         text += f"[submodule {_quoted(name)}]\n\turl = {_quoted(address)}\n\tactive = true\n"
     return text

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from pistage.agent.checkout.history import REMOTE_BRANCHES, History, cut_commits, history_of, object_format
 from pistage.agent.checkout.listing import Submodule, submodules_in
+from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.runtimes.process.trees import remove_tree
 from pistage.background import run_in_thread, running
 from pistage.core import limits
@@ -24,8 +26,13 @@ from pistage.wire.git import GitRemote
 
 _OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # the tree of a million files
 _MEASURE_EVERY_S: Final = 1.0
+_REFS_WAIT_S: Final = 20.0  # the mirror has the commit by then, and can do without an answer
+_LOCATION: Final = re.compile(r"<= Recv header: location: *(\S*)/info/refs\?service=git-upload-pack", re.IGNORECASE)
+_NEEDS_LOGIN: Final = "the server asks for credentials, and has refused them or was given none"
+_LOGIN_HELPER: Final = """!f() { printf 'username=%s\\npassword=%s\\n' "$LFS_USERNAME" "$LFS_PASSWORD"; }; f"""
 _EVERYTHING: Final = (f"+{BRANCHES}*:{REMOTE_BRANCHES}*", f"+{TAGS}*:{TAGS}*")
-_LEFTOVERS: Final = ("*.lock", "gc.pid", "refs/**/*.lock", "objects/pack/*tmp*", "objects/pack/*.keep")
+_PLAIN: Final = ("--quiet", "--prune", "--no-tags", "--no-write-fetch-head", "--no-auto-gc", "--no-recurse-submodules")
+_LEFTOVERS: Final = ("*.lock", "gc.pid", "trace", "refs/**/*.lock", "objects/pack/*tmp*", "objects/pack/*.keep")
 _SETTINGS: Final = {
     "checkout.workers": "0",  # one for each core
     "core.symlinks": "false",  # a link is a file with its target here, so no path on the agent leads through one
@@ -38,6 +45,18 @@ _SETTINGS: Final = {
 
 class UnreachableError(PistageError):
     """The server does not answer, or refuses: nothing is wrong with the mirror."""
+
+    @property
+    def needs_login(self) -> bool:
+        return self.message == _NEEDS_LOGIN
+
+
+class RedirectError(UnreachableError):
+    """The server says that the repository is at `location`, which may be relative."""
+
+    def __init__(self, location: str) -> None:
+        super().__init__(Code.UNAVAILABLE, "the server redirects to another address")
+        self.location = location
 
 
 class MirrorLimits(Frozen):
@@ -151,22 +170,67 @@ class Mirror:
             how = [f"--depth={depth}" if depth else "--unshallow"]
         else:  # a mirror with the whole history keeps it
             how = [f"--depth={depth}"] if depth and not any(self.repository.glob("objects/pack/*.idx")) else []
-        plain = ("--quiet", "--prune", "--no-tags", "--no-write-fetch-head", "--no-auto-gc", "--no-recurse-submodules")
-        await self._download("fetch", *plain, *how, "--", remote.url, *refs, remote=remote)
+        await self._download("fetch", *_PLAIN, *how, "--", remote.url, *refs, remote=remote)
 
     async def _refuse_unless_reachable(self, remote: GitRemote) -> None:
+        """Git tells where a redirect leads only in its trace, which is not written where it could have credentials."""
+        trace = self.repository / "trace"
+        variables = {} if remote.password else {"GIT_TRACE_CURL": str(trace), "GIT_TRACE_CURL_NO_DATA": "1"}
         try:
-            await self.git("ls-remote", "--", remote.url, "HEAD", remote=remote, variables={"GIT_DIR": os.devnull})
+            await self._list("--", remote.url, "HEAD", remote=remote, variables=variables)
+        except UnreachableError as error:
+            is_redirect = "returned error: 30" in error.message and trace.exists()
+            if is_redirect and (found := _LOCATION.search(trace.read_text(errors="replace"))):
+                raise RedirectError(found[1]) from None
+            raise
+        finally:
+            trace.unlink(missing_ok=True)
+
+    async def _list(self, *words: str, remote: GitRemote, variables: Mapping[str, str] | None = None) -> bytes:
+        try:
+            every = {"GIT_DIR": os.devnull, **(variables or {})}
+            return await self.git("ls-remote", *words, remote=remote, variables=every)
         except GitError as error:
             raise UnreachableError(Code.UNAVAILABLE, _in_plain_words(error.message)) from None
+
+    async def fetch_refs(self, remote: GitRemote, *, with_default_branch: bool) -> NamedRefs:
+        """The tags that the server has now. To tell its default branch, a server has to send all its refs."""
+        how, patterns = ("--symref", ("HEAD", f"{TAGS}*")) if with_default_branch else ("--tags", ())
+        try:
+            async with asyncio.timeout(_REFS_WAIT_S):
+                listed = await self._list(how, "--", remote.url, *patterns, remote=remote)
+        except TimeoutError:
+            raise UnreachableError(Code.UNAVAILABLE, f"the server did not answer in {_REFS_WAIT_S:g} s") from None
+        (draft := self.repository / "listed.lock").write_bytes(listed)
+        draft.replace(self.repository / "listed")  # other mirrors may have links to the old one
+        return await run_in_thread(NamedRefs.of, listed)
+
+    def last_refs(self) -> NamedRefs:
+        """What `fetch_refs` returned last."""
+        file = self.repository / "listed"
+        return NamedRefs.of(file.read_bytes() if file.exists() else b"")
+
+    async def with_refs(self, remote: GitRemote, history: History, refs: NamedRefs) -> History:
+        """The history with the refs that lead into it, after a fetch of the annotations that are missing."""
+        reached = refs.within(history.commits)
+        if annotated := "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled):
+            told = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
+            if missing := b"".join(line.split()[0] + b"\n" for line in told if line.endswith(b" missing")):
+                await self._download("fetch", *_PLAIN, "--stdin", "--", remote.url, remote=remote, stdin=missing)
+        return replace(history, refs={**history.refs, **reached})
 
     async def fetch_lfs(self, remote: GitRemote, commit: str) -> None:
         """Fetch the LFS objects of a commit. They come from `remote`, whatever `.lfsconfig` says."""
         url = f"{remote.url.rstrip('/').removesuffix('.git')}.git/info/lfs"
         settings = {"remote.origin.url": remote.url, "lfs.url": url, "lfs.transfer.maxretries": "2"}
+        # A download may come with a header of its own, and proxies refuse two. So it gets the login only if it asks.
+        if remote.password:
+            settings[f"credential.{'/'.join(url.split('/')[:3])}.helper"] = _LOGIN_HELPER
+        login = {"LFS_USERNAME": remote.username, "LFS_PASSWORD": remote.password}
         try:
             words = ("lfs", "fetch", "--include=", "--exclude=", "origin", commit)
-            await self._download(*words, remote=replace(remote, url=url), settings=settings)
+            batch = replace(remote, url=f"{url}/objects/batch")
+            await self._download(*words, remote=batch, settings=settings, variables=login)
         except GitError as error:
             raise UnreachableError(Code.UNAVAILABLE, error.message) from None
 
@@ -174,10 +238,10 @@ class Mirror:
         """The file of the LFS object with this SHA-256."""
         return self.repository / "lfs" / "objects" / name[:2] / name[2:4] / name
 
-    async def _download(self, *words: str, remote: GitRemote, settings: Mapping[str, str] | None = None) -> None:
+    async def _download(self, *words: str, remote: GitRemote, **given: Any) -> None:
         try:
             async with running(self._watch_size()):
-                await self.git(*words, remote=remote, settings=settings)
+                await self.git(*words, remote=remote, **given)
         except PistageError as error:
             if error.code is Code.TOO_LARGE:
                 await self.empty()  # what earlier checkouts have left may be the reason
@@ -228,5 +292,5 @@ def _refs_of(pull_request: int | None) -> list[str]:
 
 def _in_plain_words(message: str) -> str:
     if "could not read Username" in message or "Authentication failed" in message:
-        return "the server asks for credentials, and has refused them or was given none"
+        return _NEEDS_LOGIN
     return message.removeprefix("git ls-remote failed: ")

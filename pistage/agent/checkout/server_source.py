@@ -12,23 +12,25 @@ from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.history import CheckoutPlace, History, add_history, is_commit_name
 from pistage.agent.checkout.last_checkout import LastCheckout
 from pistage.agent.checkout.listing import Submodule, TreeEntry
-from pistage.agent.checkout.mirror import Mirror
+from pistage.agent.checkout.mirror import Mirror, RedirectError, UnreachableError
 from pistage.agent.checkout.mirrors import Mirrors
+from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.output.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.background import run_in_thread
-from pistage.core.plans.git import Checkout, GitFacts
+from pistage.core.plans.git import TAGS, Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
-from pistage.core.repositories.submodule_urls import is_same_server, submodule_url
+from pistage.core.repositories.submodule_urls import is_same_server, redirected_url, submodule_url
 from pistage.errors import PistageError
 from pistage.git.program import GitError
-from pistage.value import Frozen, Mutable, field
+from pistage.value import Frozen, Mutable, field, replace
 from pistage.wire import Assign
 from pistage.wire.git import CheckoutAccess, GitRemote
 
 log = logging.getLogger(__name__)
 
+_REDIRECTS_MAX: Final = 5  # of one submodule
 _SUBMODULES_MAX: Final = 500  # of one checkout, at all levels
 
 #: Asks the masters for the repository of an attempt's run, or for the submodule at a URL. ExecutionError if not.
@@ -36,7 +38,7 @@ FetchAccess = Callable[[Assign, str], Awaitable[CheckoutAccess]]
 
 
 class _Part(Frozen):
-    """One repository of a checkout. `url` is "" for that of the run."""
+    """One repository of a checkout. `url` is "" for that of the run; `redirects` are the addresses that it led to."""
 
     commit: str
     prefix: str = ""
@@ -44,6 +46,8 @@ class _Part(Frozen):
     branch: str = ""
     tag: str = ""
     pull_request: int | None = None
+    default_branch: str = ""
+    redirects: tuple[str, ...] = ()
 
 
 class _Collection(Mutable, kw_only=False):
@@ -67,47 +71,86 @@ class ServerSource:
         if not is_commit_name(git.commit):
             raise refusal("that is not the name of a commit")
         number = None if git.pull_request is None else git.pull_request.number
-        work = _Collection(
-            checkout, files, [_Part(commit=git.commit, branch=git.branch, tag=git.tag, pull_request=number)]
+        top = _Part(
+            commit=git.commit, branch=git.branch, tag=git.tag, pull_request=number, default_branch=git.default_branch
         )
+        work = _Collection(checkout, files, [top])
         for part in work.parts:  # which grow by their submodules
-            access = await self._fetch_access(assign, part.url)
+            await self._collect_part(assign, work, part)
+
+    async def _collect_part(self, assign: Assign, work: _Collection, part: _Part) -> None:
+        access = await self._fetch_access(assign, (part.url, *part.redirects)[-1])
+        try:
             try:
                 async with self._mirrors.held(access, is_submodule=bool(part.url)) as mirror:
-                    await _add(work, part, mirror, access)
-            except (ExecutionError, PistageError) as error:
-                raise _failure_of(error, part, access.remote) from None
+                    return await _add(work, part, mirror, access)
+            except RedirectError as redirect:
+                part = _redirected(work, part, access, redirect)
+        except (ExecutionError, PistageError) as error:
+            raise _failure_of(error, part, access) from None
+        return await self._collect_part(assign, work, part)
+
+
+def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect: RedirectError) -> _Part:
+    """A submodule follows a redirect to an address that `.gitmodules` could have named."""
+    if not part.url or len(part.redirects) == _REDIRECTS_MAX:
+        raise redirect
+    if (url := redirected_url(access.remote.url, redirect.location)) is None:
+        raise redirect
+    if access.stranger and not any(is_same_server(url, one) for one in work.allowed):
+        raise refusal("it redirects to a server that the default branch does not name, and this run is untrusted")
+    return replace(part, redirects=(*part.redirects, url))
 
 
 async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess) -> None:
     was_there = mirror.repository.exists()
     try:
-        history, entries = await _check_out(work, part, mirror, access.remote)
+        history, refs, entries = await _check_out(work, part, mirror, access.remote)
     except GitError:
         if not (was_there and await mirror.is_damaged()):
             raise
         log.warning("mirror=%s is damaged, and is fetched again", mirror.directory)
         await mirror.empty()
-        history, entries = await _check_out(work, part, mirror, access.remote)
+        history, refs, entries = await _check_out(work, part, mirror, access.remote)
     last = LastCheckout(mirror)
     lfs: Mapping[str, Path] = {}
     if work.checkout.has_lfs:
         lfs = await last.lfs_objects(access.remote, part.commit, work.files)
     await run_in_thread(last.add_to, work.files, entries, part.prefix, lfs)
     urls = await _follow_submodules(work, part, mirror, access, entries) if work.checkout.has_submodules else {}
-    place = CheckoutPlace(prefix=part.prefix, url=access.remote.url, branch=part.branch, tag=part.tag)
+    place = CheckoutPlace(
+        prefix=part.prefix,
+        url=part.url or access.remote.url,
+        branch=part.branch,
+        tag=part.tag,
+        default_branch=part.default_branch or refs.default_branch,
+    )
     await run_in_thread(add_history, work.files, history, last.history, place, urls)
 
 
 async def _check_out(
     work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote
-) -> tuple[History, list[TreeEntry]]:
+) -> tuple[History, NamedRefs, list[TreeEntry]]:
     history = await mirror.history(remote, part.commit, work.checkout.depth, part.pull_request)
+    refs = await _fetch_refs(work, part, mirror, remote) if work.checkout.depth or part.url else NamedRefs.of(b"")
+    history = await mirror.with_refs(remote, history, refs)
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
     entries = await run_in_thread(listing.tree_entries, listed)
     work.files.refuse_unless_room(len(entries), sum(entry.size for entry in entries))  # before anything is written
     await LastCheckout(mirror).move_to(history, entries)
-    return history, entries
+    return history, refs, entries
+
+
+async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> NamedRefs:
+    """While the server is away the last answer counts, unless that lacks the tag of the run."""
+    try:
+        return await mirror.fetch_refs(remote, with_default_branch=bool(part.url))
+    except UnreachableError as error:
+        known = await run_in_thread(mirror.last_refs)
+        if part.tag and TAGS + part.tag not in known.objects:
+            raise
+        work.files.remarks.append(f"the checkout may lack new tags: {_masked(error.message, remote)}")
+        return known
 
 
 async def _follow_submodules(
@@ -117,34 +160,41 @@ async def _follow_submodules(
     commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
     if not commits:
         return {}
-    parent = access.remote.url
+    parent, forge = part.url or access.remote.url, access.forge_url
     if access.stranger and not part.url:
         named = await mirror.submodules_of_default_branch(access.remote)
-        work.allowed = [parent, *filter(None, (submodule_url(one.url, parent) for one in named))]
+        work.allowed = [parent, *filter(None, (submodule_url(one.url, parent, forge) for one in named))]
     urls = {}
     for submodule in await mirror.submodules(part.commit):
         if (commit := commits.pop(submodule.path, None)) is not None:
-            url = urls[submodule.name] = _url_of(submodule, parent, work.allowed if access.stranger else None)
+            url = urls[submodule.name] = _url_of(submodule, parent, forge, work.allowed if access.stranger else None)
             work.parts.append(_Part(commit=commit, prefix=f"{part.prefix}{submodule.path}/", url=url))
     if len(work.parts) > 1 + _SUBMODULES_MAX:
         raise refusal(f"it has more than {_SUBMODULES_MAX} submodules")
     return urls
 
 
-def _url_of(submodule: Submodule, parent: str, allowed: Sequence[str] | None) -> str:
+def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str] | None) -> str:
     what = f"the submodule {shown(submodule.path)}"
-    if (url := submodule_url(submodule.url, parent)) is None:
+    if (url := submodule_url(submodule.url, parent, forge)) is None:
         raise refusal(f"{what} has no HTTP or HTTPS address: give it one, or a relative one, in .gitmodules")
     if allowed is not None and not any(is_same_server(url, one) for one in allowed):
         raise refusal(f"{what} is at a server that the default branch does not name, and this run is untrusted")
     return url
 
 
-def _failure_of(error: ExecutionError | PistageError, part: _Part, remote: GitRemote) -> ExecutionError:
-    """The error without the credentials, which a server may have repeated in its answer."""
-    masks = Masks(filter(None, (remote.password, remote.authorization.removeprefix("Basic "))))
+def _failure_of(error: ExecutionError | PistageError, part: _Part, access: CheckoutAccess) -> ExecutionError:
     failure, reason = (
         (error.failure, error.reason) if isinstance(error, ExecutionError) else (FailureClass.PULL, error.message)
     )
+    if part.url and not access.remote.password and isinstance(error, UnreachableError) and error.needs_login:
+        remedy = "untrusted runs get none for submodules" if access.stranger else "add it with `pistage repo add`"
+        reason = f"the server asks for credentials for {access.remote.url}: {remedy}"
     where = f"submodule {shown(part.prefix.rstrip('/'))}: " if part.url else ""
-    return ExecutionError(failure, where + masks.in_text(reason, is_cut=True))
+    return ExecutionError(failure, where + _masked(reason, access.remote))
+
+
+def _masked(text: str, remote: GitRemote) -> str:
+    """The text without the credentials, which a server may have repeated in its answer."""
+    masks = Masks(filter(None, (remote.password, remote.authorization.removeprefix("Basic "))))
+    return masks.in_text(text, is_cut=True)

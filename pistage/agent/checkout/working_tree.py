@@ -1,12 +1,15 @@
-"""Checkouts of a working tree: its files as they are, for runs on a person's own machine. Nothing is written to it."""
+"""Checkouts of a working tree: its files as they are, for runs on a person's own machine. Nothing is added to it."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 import tempfile
 from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from pathlib import Path
+from typing import Final
 
 from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.history import (
@@ -18,10 +21,18 @@ from pistage.agent.checkout.history import (
     is_commit_name,
     write_history,
 )
+from pistage.agent.checkout.listing import SUBMODULE, Submodule, submodules_in
+from pistage.agent.checkout.named_refs import NamedRefs
+from pistage.agent.runtimes.common.file_trees import shown
 from pistage.background import run_in_thread
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
+from pistage.core.repositories.submodule_urls import public_url, submodule_url
 from pistage.git.personal import run_git_in_tree
+from pistage.value import Frozen, replace
 from pistage.wire import Assign
+
+_NAMED_MAX: Final = 5
+_STAGE: Final = ("--add", "--remove", "--ignore-skip-worktree-entries")  # a file may go while it is staged
 
 
 class WorkingTreeSource:
@@ -34,19 +45,39 @@ class WorkingTreeSource:
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         if git.commit and not is_commit_name(git.commit):
             raise refusal("that is not the name of a commit")
-        waiting = [(CheckoutPlace(branch=git.branch), git.commit)]
+        waiting = [(CheckoutPlace(branch=git.branch, default_branch=git.default_branch), git.commit)]
         for place, commit in waiting:  # which grow by their submodules
             tree = _Tree(self._top / place.prefix, self._timeout_s)
-            listed = await tree.git("ls-files", "-z", "--cached", "--others", "--exclude-standard")
-            paths = sorted({path for path in os.fsdecode(listed).split("\0") if path and not path.endswith("/")})
-            directories = await run_in_thread(_add_files, files, tree.top, place.prefix, paths)
+            listed = await tree.listing()
+            copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
             scratch = Path(tempfile.mkdtemp(dir=files.scratch))
-            history = await tree.write_history(commit, checkout.depth, scratch) if commit else History(commit="")
-            await run_in_thread(add_history, files, history, scratch, place, {})
-            for path in directories if checkout.has_submodules else ():
-                if (tree.top / path / ".git").exists():
-                    head = await _Tree(tree.top / path, self._timeout_s).git("rev-parse", "HEAD")
-                    waiting.append((CheckoutPlace(prefix=f"{place.prefix}{path}/"), head.decode().strip()))
+            history = await tree.write_history(commit, checkout.depth, scratch, listed, copied)
+            if sparse := sorted(listed.sparse - copied):
+                files.remarks.append(
+                    f"the checkout lacks files that are outside the sparse checkout: {_some(place.prefix, sparse)}"
+                )
+            linked = listed.submodules - (listed.sparse - copied) if checkout.has_submodules else frozenset()
+            there = sorted(path for path in linked & copied if (tree.top / path / ".git").exists())
+            origin, named = await tree.origin(), await tree.submodules() if linked else []
+            urls = {one.name: submodule_url(one.url, origin) or one.url for one in named if one.path in there}
+            if missing := sorted(linked.intersection(one.path for one in named).difference(there)):
+                remedy = "run `git submodule update --init --recursive`"
+                files.remarks.append(
+                    f"the checkout lacks submodules that were not fetched: {_some(place.prefix, missing)}; {remedy}"
+                )
+            await run_in_thread(add_history, files, history, scratch, replace(place, url=origin), urls)
+            for path in there:
+                head = await _Tree(tree.top / path, self._timeout_s).git("rev-parse", "HEAD")
+                waiting.append((CheckoutPlace(prefix=f"{place.prefix}{path}/"), head.decode().strip()))
+
+
+class _Listing(Frozen):
+    """The paths in the index, and the `others` that are not ignored. Git does not look for those that are `sparse`."""
+
+    tracked: frozenset[str]
+    others: frozenset[str]
+    submodules: frozenset[str]
+    sparse: frozenset[str]
 
 
 class _Tree:
@@ -56,42 +87,92 @@ class _Tree:
         self.top = top
         self._timeout_s = timeout_s
         self._variables: dict[str, str] = {}
+        self._settings: dict[str, str] = {}
 
     async def git(self, *words: str, stdin: bytes = b"", variables: Mapping[str, str] | None = None) -> bytes:
         every = {**self._variables, **(variables or {})}
-        return await run_git_in_tree(self.top, *words, variables=every, stdin=stdin, timeout_s=self._timeout_s)
+        return await run_git_in_tree(
+            self.top, *words, variables=every, settings=self._settings, stdin=stdin, timeout_s=self._timeout_s
+        )
 
-    async def write_history(self, commit: str, depth: int, scratch: Path) -> History:
-        """Write as much of the history as the repository has into `scratch`."""
-        objects, shallow = await self._path_of("objects"), await self._path_of("shallow")
-        history = await history_of(self.git, commit, depth, cut_commits(shallow), (BRANCHES, TAGS, "refs/remotes/"))
-        # Git makes the draft of a pack among the objects, so it is given others, with the real ones behind them.
+    async def listing(self) -> _Listing:
+        rows = [row.split("\t", 1) for row in await self._rows("ls-files", "-z", "-t", "--stage")]
+        others = await self._rows("ls-files", "-z", "--others", "--exclude-standard")
+        return _Listing(
+            tracked=frozenset(path for _, path in rows),
+            others=frozenset(path for path in others if not path.endswith("/")),
+            submodules=frozenset(path for about, path in rows if about[2:].startswith(SUBMODULE)),
+            sparse=frozenset(path for about, path in rows if about.startswith("S")),
+        )
+
+    async def origin(self) -> str:
+        """The address of `origin`, without credentials; "" if there is none that a task may see."""
+        return public_url(os.fsdecode(await self.git("config", "--default=", "--get", "remote.origin.url")).strip())
+
+    async def submodules(self) -> list[Submodule]:
+        """What `.gitmodules` names."""
+        if not (self.top / ".gitmodules").is_file():
+            return []
+        return submodules_in(await self.git("config", "--no-includes", "--list", "-z", "--file=.gitmodules"))
+
+    async def write_history(
+        self, commit: str, depth: int, scratch: Path, listed: _Listing, copied: AbstractSet[str]
+    ) -> History:
+        """Write as much of the history as the repository has into `scratch`, with an index of what was `copied`."""
+        objects, shallow, index = [await self._path_of(name) for name in ("objects", "shallow", "index")]
+        history = await self._history(commit, depth, cut_commits(shallow)) if commit else History(commit="")
+        # Git and its filters write new objects and the draft of a pack here, and find the real ones behind them.
         (scratch / "objects" / "info").mkdir(parents=True)
         (scratch / "objects" / "info" / "alternates").write_bytes(os.fsencode(objects) + b"\n")
         self._variables["GIT_OBJECT_DIRECTORY"] = str(scratch / "objects")
+        self._settings["lfs.storage"] = str(scratch / "lfs")
+        if index.exists():  # with its time, by which Git knows the files that it need not read
+            await run_in_thread(shutil.copy2, index, scratch / "staged")
+        staging = {"GIT_INDEX_FILE": str(scratch / "staged")}
+        for how, paths in ((("--force-remove",), listed.tracked - copied), (_STAGE, copied)):
+            named = b"".join(os.fsencode(path) + b"\0" for path in sorted(paths))
+            await self.git("update-index", *how, "-z", "--stdin", stdin=named, variables=staging)
+        history = replace(history, staged=(await self.git("write-tree", variables=staging)).decode().strip())
         await write_history(self.git, history, scratch)
         return history
+
+    async def _history(self, commit: str, depth: int, cut: frozenset[str]) -> History:
+        history = await history_of(self.git, commit, depth, cut, (BRANCHES, TAGS, "refs/remotes/"))
+        if not depth:
+            return history
+        refs = NamedRefs.of(await self.git("show-ref", "--head", "--tags", "--dereference"))
+        return replace(history, refs=refs.within(history.commits))
+
+    async def _rows(self, *words: str) -> list[str]:
+        return os.fsdecode(await self.git(*words)).split("\0")[:-1]
 
     async def _path_of(self, name: str) -> Path:
         said = await self.git("rev-parse", "--path-format=absolute", "--git-path", name)
         return Path(os.fsdecode(said.removesuffix(b"\n")))
 
 
-def _add_files(files: CheckoutFiles, top: Path, prefix: str, paths: Sequence[str]) -> list[str]:
-    """Add what is there of these paths, and return those that are directories."""
-    directories = []
-    for path in paths:
-        if not _has_added_parents(files, top, prefix, path) or not os.path.lexists(top / path):
+def _some(prefix: str, paths: Sequence[str]) -> str:
+    more = len(paths) - _NAMED_MAX
+    return ", ".join(shown(prefix + path) for path in paths[:_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
+
+
+def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: _Listing) -> set[str]:
+    """Add what is there of these paths, and return those that were added."""
+    added = set()
+    for path in sorted(listed.tracked | listed.others):
+        if not os.path.lexists(top / path) or not _has_added_parents(files, top, prefix, path):
             continue
         mode = (top / path).lstat().st_mode
         if stat.S_ISLNK(mode):
             files.add_link(prefix + path, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - as it is written
         elif stat.S_ISREG(mode):
             files.add_file(prefix + path, top / path, is_executable=bool(mode & stat.S_IXUSR), may_change=True)
-        elif stat.S_ISDIR(mode):
+        elif stat.S_ISDIR(mode) and path in listed.submodules:
             files.add_directory(prefix + path)
-            directories.append(path)
-    return directories
+        else:
+            continue
+        added.add(path)
+    return added
 
 
 def _has_added_parents(files: CheckoutFiles, top: Path, prefix: str, path: str) -> bool:

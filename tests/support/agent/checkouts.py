@@ -36,6 +36,7 @@ class CheckoutServer(GitServer):
     lfs: dict[str, bytes] = field(default_factory=dict)
     instead: Callable[[web.Request], Awaitable[web.Response]] | None = None
     is_of_protocol_0: bool = False  # it gives only what a ref names
+    names_lfs_header: bool = False  # as Gitea and GitLab do for downloads
     sent: int = 0
 
     def remote(self, name: str = "prices") -> GitRemote:
@@ -73,10 +74,11 @@ class CheckoutServer(GitServer):
         self.requests.append(request.path)
         if request.headers.getall("Authorization", []) != [self.remote().authorization]:
             return web.Response(status=401)
+        header = {"header": {"Authorization": self.remote().authorization}} if self.names_lfs_header else {}
         if request.method == "GET":
             return web.Response(body=self.lfs[request.url.name])
         objects = [
-            one | {"actions": {"download": {"href": str(request.url.parent / one["oid"])}}}
+            one | {"actions": {"download": {"href": str(request.url.parent / one["oid"])} | header}}
             if one["oid"] in self.lfs
             else one | {"error": {"code": 404, "message": "no such object"}}
             for one in (await request.json())["objects"]
@@ -100,8 +102,8 @@ async def a_checkout_server(root: Path, login: tuple[str, str] | None = LOGIN) -
 class Workspace(WorkingTree):
     """A directory that a checkout was written to."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
+    def __init__(self, directory: Path, remarks: tuple[str, ...] = ()) -> None:
+        self.directory, self.remarks = directory, remarks
 
     def read(self, path: str) -> str:
         return (self.directory / path).read_text()
@@ -122,7 +124,7 @@ class CheckingOut:
 
     def __init__(self, directory: Path, remote: GitRemote, working_tree: Path | None = None, **settings: Any) -> None:
         self.directory, self.remote = directory, remote
-        self.stranger = ""
+        self.stranger = self.forge_url = ""
         config = AgentConfig.model_validate({"data_dir": directory / "agent"} | settings)
         self.checkouts = Checkouts(config, self._access)
         if working_tree is not None:
@@ -137,12 +139,12 @@ class CheckingOut:
         if submodule:
             login = {"username": LOGIN[0], "password": LOGIN[1]} if is_same_server(submodule, remote.url) else {}
             remote = GitRemote(url=submodule, **login)
-        return CheckoutAccess(remote=remote, repository_id="1", stranger=self.stranger)
+        return CheckoutAccess(remote=remote, repository_id="1", stranger=self.stranger, forge_url=self.forge_url)
 
     async def __call__(self, git: str | GitFacts, work: Task | None = None, **asked: Any) -> Workspace:
         facts = a_push(commit=git) if isinstance(git, str) else git
         assign = an_assign(work or task(script("true")))
         (directory := self.directory / assign.attempt_id).mkdir(parents=True)
         tree = DirectoryTree([Place(directory=directory)], names=(), home="/")
-        await self.checkouts.put(assign, facts, Checkout(**asked), tree)
-        return Workspace(directory)
+        written = await self.checkouts.put(assign, facts, Checkout(**asked), tree)
+        return Workspace(directory, written.remarks)

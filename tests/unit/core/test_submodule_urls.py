@@ -52,3 +52,14 @@ def test_whatever_is_written_the_server_is_the_one_that_others_read() -> None:
             assert (parts.scheme, parts.username, parts.query, parts.fragment) == ("https", None, "", ""), url
             assert is_same_server(url, PARENT) == (parts.netloc == "git.example.org:3000"), url
             assert submodule_url(url, PARENT) == url
+
+
+def test_an_address_for_ssh_begins_at_the_front_page_of_the_forge() -> None:
+    written, forge = "git@git.example.org:shop/lib.git", f"{SERVER}/code"
+    assert submodule_url(written, f"{forge}/shop/prices.git", forge) == f"{forge}/shop/lib.git"
+    assert submodule_url(written, PARENT, "https://other.example.org/code") == f"{SERVER}/shop/lib.git"
+
+
+def test_only_a_forge_ignores_the_case_of_a_path() -> None:
+    other = f"{SERVER}/Shop/Prices.GIT"
+    assert (is_same_repository(PARENT, other), is_same_repository(PARENT, other, ignores_case=True)) == (False, True)

@@ -271,6 +271,9 @@ class Executor(Protocol):
     async def workspace(self) -> FileTree:
         """The files of the workspace that the containers of the task share. ExecutionError if there are none."""
 
+    async def known_user(self, step: Step) -> str | None:
+        """The user that `step` will run as; None if only a pull would tell. ExecutionError if that fails."""
+
     async def files_of(self, step: Step) -> FileTree:
         """The files that `step` sees, by their absolute paths. Ask before its context is retired."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
@@ -24,6 +25,7 @@ from pistage.agent.runtimes.common.contract import (
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import declared, own_volumes, physical_volume, volume_names
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.container_files import ContainerTree
@@ -179,6 +181,7 @@ class DockerExecutor:
                 # The engine may have created the workspace, for a volume below it.
                 own=(*own_volumes(self._assign, context), WORKSPACE),
                 users=tuple(step.user or "" for step in steps),
+                marked=partial(marked_if_private, self._assign.task, context, self.known_user),
             )
         return self._shared[context.id]
 
@@ -188,6 +191,14 @@ class DockerExecutor:
         context = self._assign.task.context_of(step)
         user = step.user or await self._image_user(context)
         return ContainerTree(self._engine, lambda: self._workspace_keeper(context), top=WORKSPACE, user=user)
+
+    async def known_user(self, step: Step) -> str | None:
+        if step.user or not (name := self._assign.task.context_of(step).image):
+            return step.user
+        with translated_errors(), suppress(EngineError):  # the step tells what is wrong with its image
+            if (image := await self._engine.image(name)) is not None:
+                return (image.get("Config") or {}).get("User") or "0"
+        return None
 
     async def files_of(self, step: Step) -> FileTree:
         context = self._assign.task.context_of(step)

@@ -66,6 +66,7 @@ class SharedContainer:
         workdirs: Sequence[str],
         own: Sequence[str],
         users: Sequence[str],
+        marked: Callable[[Sequence[str]], Awaitable[list[str]]] | None = None,  # see `marked_if_private`
     ) -> None:
         self._engine = engine
         self._notebook = notebook
@@ -76,6 +77,7 @@ class SharedContainer:
         self._workdirs = workdirs
         self._own = own
         self._users = users
+        self._marked = marked
         self._lock = asyncio.Lock()
         self._container = ""
         self._config: dict[str, Any] = {}
@@ -132,14 +134,15 @@ class SharedContainer:
     async def _open(self) -> None:
         image = await self._image()
         self._config = image.get("Config") or {}
+        workdirs, own = [await self._marked(one) if self._marked else one for one in (self._workdirs, self._own)]
         spec = policy.ContainerSpec(
             image="",
             entrypoint=(supervisor.PATH, "init"),
             command=(
                 owner_of(user or self._config.get("User") for user in self._users),
-                *self._workdirs,
+                *workdirs,
                 "--",
-                *self._own,
+                *own,
             ),
             user="0",
             workdir="/",

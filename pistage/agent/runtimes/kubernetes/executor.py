@@ -41,6 +41,7 @@ from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_or
 from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
+from pistage.core.plans.users import numbers_of
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -192,6 +193,13 @@ class KubernetesExecutor:
     async def workspace(self) -> FileTree:
         """See `Executor`: as the first step sees it, whose container lives as long as the pod."""
         return await self._tree(self._assign.task.first_step(), WORKSPACE)
+
+    async def known_user(self, step: Step) -> str | None:
+        """See `Executor`: registries are not asked for that."""
+        settings = self._site.settings
+        if settings.kubernetes_security != "restricted":
+            return step.user or None
+        return str((numbers_of(self._containers[step.context].user or "") or (settings.kubernetes_user,))[0])
 
     async def files_of(self, step: Step) -> FileTree:
         return await self._tree(step, "/")

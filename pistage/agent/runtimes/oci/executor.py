@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -20,6 +20,8 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.file_trees import FileTree, Piece
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
+from pistage.agent.runtimes.common.registry.documents import RegistryError
+from pistage.agent.runtimes.common.step_users import marked_if_private
 from pistage.agent.runtimes.common.volumes import OURS, declared, own_volumes
 from pistage.agent.runtimes.oci.best_effort import possible_resources, with_possible_user
 from pistage.agent.runtimes.oci.command import OciCommand
@@ -124,9 +126,12 @@ class OciExecutor:
         if not self._containers.is_used(context.id):
             image = (await self._image(context)).configuration
             owner = owner_of(step.user or image.user for step in self._assign.task.steps_in(context))
-            own = (*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context), WORKSPACE)
+            own = [*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context)]
+            workdirs = [step.workdir for step in self._assign.task.steps_in(context)]
+            *workdirs, workspace = await self._marked(context, [*workdirs, WORKSPACE])
+            orders = directory_orders(self._assign.task, context, owner, [*own, workspace], workdirs)
             of_image = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
-            await container.carry_out(*directory_orders(self._assign.task, context, owner, own), of_image)
+            await container.carry_out(*orders, of_image)
         return container
 
     async def _make(self, context: Context, container: OciContainer) -> None:
@@ -181,10 +186,23 @@ class OciExecutor:
                 await container.start(await self._image(context), ContainerWish(mounts=below), None)
             own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]
             owner = owner_of(one.user or user for one in self._assign.task.steps_in(context))
-            await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own, WORKSPACE))
+            own += await self._marked(context, [WORKSPACE])
+            await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own))
 
         become = self._containers.named(_FILES).become(user)
         return OciTree(partial(self._containers.opened, _FILES, make), top=WORKSPACE, become=become)
+
+    async def known_user(self, step: Step) -> str | None:
+        context = self._assign.task.context_of(step)
+        if step.user or not context.image:
+            return step.user
+        with suppress(ExecutionError, RegistryError):  # the step tells what is wrong with its image
+            if await self._machine.images.is_there(self._assign.attempt_id, context.image):
+                return (await self._image(context)).configuration.user
+        return None
+
+    async def _marked(self, context: Context, directories: Sequence[str]) -> list[str]:
+        return await marked_if_private(self._assign.task, context, self.known_user, directories)
 
     async def files_of(self, step: Step) -> FileTree:
         context = self._assign.task.context_of(step)

@@ -225,6 +225,10 @@ class ProcessExecutor(ABC):
                 path.mkdir(exist_ok=True)
         return DirectoryTree([Place(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
 
+    async def known_user(self, step: Step) -> str | None:
+        """See `Executor`: all steps have the same."""
+        return ""
+
     async def files_of(self, step: Step) -> FileTree:
         directory = self._root / step.context
         with _room():

@@ -23,9 +23,14 @@ def start_words(
     return [len(variables), *variables, key, nonce, workdir, stdin or "/dev/null", *words]
 
 
-def directory_orders(task: Task, context: Context, owner: str, own: Sequence[str]) -> list[bytes]:
-    """The orders that make the directories of a context's steps, and open those and the `own` ones to `owner`."""
-    workdirs = dict.fromkeys(step.workdir for step in task.steps_in(context))
+def directory_orders(
+    task: Task, context: Context, owner: str, own: Sequence[str], workdirs: Sequence[str] = ()
+) -> list[bytes]:
+    """The orders that make the directories of a context's steps, and open those and the `own` ones to `owner`.
+
+    `workdirs` stands for those of the steps.
+    """
+    workdirs = [*dict.fromkeys(workdirs or (step.workdir for step in task.steps_in(context)))]
     return [
         order(SupervisorOrder.DIRECTORIES, owner, *workdirs, "--", *own),
         order(SupervisorOrder.DIRECTORIES, DirectoryOwner.SEVERAL, *output_files.directories_of(task, context)),

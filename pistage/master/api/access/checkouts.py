@@ -62,7 +62,10 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
                 raise
         if wanted is not None and remote.password:
             await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REPOSITORY + wanted.name]))
-        access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger)
+        forge_url = (
+            (await self.remotes.load_forge(own.project, own.settings.forge)).settings.url if own.settings.forge else ""
+        )
+        access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger, forge_url=forge_url)
         return web.Response(body=pack_fields(access), content_type="application/msgpack")
 
     async def _anonymous(self, own: StoredRepository, url: str) -> GitRemote:
@@ -80,4 +83,9 @@ def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutReque
 async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str) -> StoredRepository | None:
     """The repository at this address, if the attempt may have its credentials."""
     others = [] if attempt["is_untrusted"] else await checkout_queries.of_project(snapshot, own.project)
-    return next((one for one in (own, *others) if is_same_repository(one.settings.url, url)), None)
+    same = (
+        one
+        for one in (own, *others)
+        if is_same_repository(one.settings.url, url, ignores_case=bool(one.settings.forge))
+    )
+    return next(same, None)

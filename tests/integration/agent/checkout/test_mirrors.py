@@ -9,11 +9,13 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from pistage.agent.checkout import mirror as mirror_module
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.background import together
+from pistage.core.plans.git import GitEvent
 from tests.support.agent.checkouts import CheckingOut, CheckoutServer
 from tests.support.git.server import GitServer, WorkingTree
-from tests.support.master.repositories import a_pull_request
+from tests.support.master.repositories import a_pull_request, a_push
 
 LARGE = random.Random(1).randbytes(500_000)
 
@@ -105,16 +107,23 @@ async def test_a_damaged_mirror_is_mended(prices: WorkingTree, check_out: Checki
 
 
 async def test_a_mirror_outlasts_a_server_that_is_away_and_a_cancel(
-    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = prices.commit({"large": LARGE})
+    prices.git("tag", "-am", "One", "v1")
     await check_out(first)
     second, asked, server.sent = prices.commit({"a": "1"}), server.stall(), 0
     async with asyncio.timeout(120), asyncio.TaskGroup() as group:
         stalled = group.create_task(check_out(second))
         await asked.wait()
         stalled.cancel()
-    (await check_out(first)).check(first)
+    with monkeypatch.context() as patch:
+        patch.setattr(mirror_module, "_REFS_WAIT_S", 0.1)
+        (made := await check_out(first)).check(first)
+        assert made.git("describe") == "v1"
+        assert "may lack new tags: the server did not answer" in made.remarks[0]
+        with pytest.raises(ExecutionError, match="the server did not answer"):
+            await check_out(a_push("", first, event=GitEvent.TAG, tag="v2"))
     server.instead, server.login = None, ("bot", "another")
     with pytest.raises(ExecutionError):
         await check_out(second)

@@ -1,14 +1,18 @@
 """Submodules and LFS objects come from where they may, and only if they are asked for."""
 
 import shutil
+import subprocess
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
+from pistage.agent.checkout.step_settings import git_environment
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import FailureClass
-from tests.support.agent.checkouts import CheckingOut, CheckoutServer, a_checkout_server
-from tests.support.git.server import WorkingTree
+from tests.support.agent.checkouts import LOGIN, CheckingOut, CheckoutServer, a_checkout_server
+from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.master.repositories import a_pull_request
 
 needs_lfs = pytest.mark.skipif(shutil.which("git-lfs") is None, reason="no git-lfs: scripts/engine install")
@@ -98,7 +102,7 @@ async def test_lfs_objects_come_once_and_from_the_repository(
                 "x",
                 pointer,
             ]
-        assert (server.requests, other.requests) == ([], [])
+        assert ([one for one in server.requests if "/lfs/" in one], other.requests) == ([], [])
     assert made.git("-c", "filter.lfs.clean=git-lfs clean -- %f", "status", "--porcelain", "art") == ""
 
 
@@ -111,3 +115,77 @@ async def test_a_missing_lfs_object_fails_the_checkout(
     with pytest.raises(ExecutionError, match="no such object") as raised:
         await check_out(commit, has_lfs=True)
     assert raised.value.failure is FailureClass.PULL
+
+
+def redirecting(to: str) -> Callable[[web.Request], Awaitable[web.Response]]:
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(status=301, headers={"Location": f"{to}/info/refs?{request.query_string}"})
+
+    return answer
+
+
+async def test_a_submodule_follows_a_redirect_only_to_where_it_may_be(
+    tmp_path: Path, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    async with a_checkout_server(tmp_path / "old", None) as old, a_checkout_server(tmp_path / "new", None) as new:
+        commit = with_submodule(prices, "lib", f"{old.url}/lib", new.repository("lib").commit({"a": "1"}))
+        old.instead, check_out.stranger = redirecting(f"{new.url}/lib.git"), "one"
+        with pytest.raises(ExecutionError, match="submodule lib: it redirects to a server that the default branch"):
+            await check_out(commit, has_submodules=True)
+        assert new.requests == []
+        check_out.stranger = ""
+        made = await check_out(commit, has_submodules=True)
+        assert (made.read("lib/a"), made.git("-C", "lib", "remote", "get-url", "origin")) == ("1", f"{old.url}/lib")
+        for target in ("/lib", "file:///etc"):
+            old.instead = redirecting(target)
+            with pytest.raises(ExecutionError, match="submodule lib: the server redirects"):
+                await check_out(commit, has_submodules=True)
+
+
+async def test_credentials_follow_no_redirect(
+    tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    async with a_checkout_server(tmp_path / "other", None) as other:
+        server.instead = redirecting(f"{other.url}/prices.git")
+        with pytest.raises(ExecutionError, match="301"):
+            await check_out(prices.commit())
+        assert other.requests == []
+
+
+async def test_a_private_submodule_says_how_to_add_it(
+    tmp_path: Path, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    async with a_checkout_server(tmp_path / "other") as other:
+        with pytest.raises(ExecutionError, match=r"lib\.git: add it with `pistage repo add`"):
+            await check_out(with_submodule(prices, "lib", f"{other.url}/lib.git", "a" * 40), has_submodules=True)
+
+
+@needs_lfs
+async def test_a_download_with_a_header_of_its_own_gets_no_second(
+    server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+) -> None:
+    server.names_lfs_header = True
+    commit = prices.commit({".gitattributes": "*.png filter=lfs\n", "a.png": server.pointer_to(b"large")})
+    assert (await check_out(commit, has_lfs=True)).read("a.png") == "large"
+    for file in check_out.directory.rglob("*"):
+        assert file.is_dir() or LOGIN[1].encode() not in file.read_bytes(), file
+
+
+@needs_lfs
+@pytest.mark.parametrize("programs", [(), ("git-lfs",)])
+async def test_lfs_files_are_unchanged_until_a_step_changes_them(
+    tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, programs: tuple[str, ...]
+) -> None:
+    pointers = {name: server.pointer_to(name.encode()) for name in ("it's $a.png", "b.png", "-c.png")}
+    made = await check_out(prices.commit({".gitattributes": "*.png filter=lfs -text\n", **pointers}), has_lfs=True)
+    (tools := tmp_path / "tools").mkdir()
+    for name in ("git", "sh", "mktemp", "cat", "sha256sum", "grep", "cut", "rm", *programs):
+        (tools / name).symlink_to(shutil.which(name) or name)
+    of_step = ENVIRONMENT | {"PATH": str(tools)} | git_environment({}, has_lfs=True, has_several_users=False)
+
+    def status() -> bytes:
+        return subprocess.check_output(["git", "status", "--porcelain"], cwd=made.directory, env=of_step)
+
+    assert status() == b""
+    (made.directory / "b.png").write_text("B.PNG")
+    assert status() == b" M b.png\n"

@@ -8,7 +8,7 @@ import pytest
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.wire.git import GitRemote
-from tests.support.agent.checkouts import CheckingOut
+from tests.support.agent.checkouts import CheckingOut, Workspace
 from tests.support.git.server import WorkingTree
 
 NONE = GitRemote(url="")
@@ -19,7 +19,9 @@ def local(tree: WorkingTree, commit: str) -> GitFacts:
 
 
 def state_of(directory: Path) -> dict[Path, int]:
-    return {path: path.lstat().st_ctime_ns for path in (directory, *directory.rglob("*"))}
+    """Git touches an object that it would have written, if the repository has that already."""
+    paths = (directory, *directory.rglob("*"))
+    return {one: one.lstat().st_size if ".git/objects/" in str(one) else one.lstat().st_ctime_ns for one in paths}
 
 
 @pytest.mark.parametrize("depth", [1, 0])
@@ -41,8 +43,8 @@ async def test_it_has_what_is_not_committed_and_not_what_is_ignored(
     before = state_of(tree.directory)
     made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit), depth=depth)
     assert state_of(tree.directory) == before
-    told = made.git("status", "--porcelain", "--ignored").split()
-    assert told == ["M", "changed", "D", "gone/a", "D", "linked/secret", "??", "linked", "??", "new"]
+    told = made.git("status", "--porcelain", "--ignored", "--no-renames").split()
+    assert told == ["M", "changed", "D", "gone/a", "A", "linked", "D", "linked/secret", "A", "new"]
     assert (made.git("rev-parse", "HEAD"), made.git("rev-list", "--count", "HEAD")) == (commit, "1" if depth else "2")
 
 
@@ -62,3 +64,73 @@ async def test_a_tree_that_was_not_opened_to_the_agent_is_refused(tmp_path: Path
     opened = WorkingTree(tmp_path / "tree").directory
     with pytest.raises(ExecutionError, match="it is of a working tree"):
         await CheckingOut(tmp_path, NONE, opened)(local(WorkingTree(tmp_path / "tree" / "other"), ""))
+
+
+async def test_what_is_tracked_and_not_there_is_named(tmp_path: Path) -> None:
+    library, tree = WorkingTree(tmp_path / "library"), WorkingTree(tmp_path / "tree")
+    library.commit({"a": "1"})
+    for path in ("web/there", "web/missing"):
+        tree.git("-c", "protocol.file.allow=always", "submodule", "add", "-q", "../library", path)
+    commit = tree.commit({"api/b": "1"})
+    tree.git("submodule", "deinit", "-q", "web/missing")
+    tree.git("sparse-checkout", "set", "--sparse-index", "web")
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit), has_submodules=True)
+    sparse, submodules = made.remarks
+    assert sparse.endswith("outside the sparse checkout: api/b")
+    assert "submodules that were not fetched: web/missing;" in submodules
+    assert made.git("ls-files").split() == [".gitmodules", "web/missing", "web/there"]
+    assert made.git("submodule", "status", "web/there")[0] not in "-+"
+
+
+async def test_a_partial_clone_fetches_what_its_history_needs(tmp_path: Path) -> None:
+    origin = WorkingTree(tmp_path / "origin")
+    origin.git("config", "uploadpack.allowFilter", "true")
+    origin.commit({"a": "old"})
+    commit = origin.commit({"a": "new"})
+    origin.git("clone", "-q", "--filter=blob:none", f"file://{origin.directory}", "../tree")
+    tree = Workspace(tmp_path / "tree")
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit), depth=0)
+    assert made.git("show", "HEAD~:a") == "old"
+
+
+@pytest.mark.parametrize("where", ["xdg", "system", "variables", "include"])
+async def test_every_file_of_the_configuration_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str
+) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    commit = tree.commit({"a": "1"})
+    (tree.directory / ".envrc").write_text("key")
+    (tmp_path / "ignored").write_text(".envrc\n")
+    file = tmp_path / (".config/git/config" if where == "xdg" else "other")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text("[core]\nexcludesFile = ~/ignored\n")
+    (tmp_path / ".gitconfig").write_text('[includeIf "gitdir:~/tree/"]\npath = other\n' if where == "include" else "")
+    for name in ("XDG_CONFIG_HOME", "GIT_CONFIG_GLOBAL", "GIT_CONFIG_NOSYSTEM"):
+        monkeypatch.delenv(name, raising=False)
+    variables = {
+        "system": {"GIT_CONFIG_SYSTEM": str(file)},
+        "variables": {"GIT_CONFIG_COUNT": "1", "GIT_CONFIG_KEY_0": "include.path", "GIT_CONFIG_VALUE_0": str(file)},
+    }
+    of_a_hook = {"GIT_DIR": "/nowhere", "GIT_INDEX_FILE": "/nowhere"}
+    for name, value in ({"HOME": str(tmp_path)} | of_a_hook | variables.get(where, {})).items():
+        monkeypatch.setenv(name, value)
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit))
+    assert sorted(one.name for one in made.directory.iterdir()) == [".git", "a"]
+
+
+@pytest.mark.parametrize(
+    ("written", "seen"),
+    [
+        ("https://ada:hush@git.example.org/a.git", "https://git.example.org/a.git"),
+        ("git@git.example.org:a.git", "git@git.example.org:a.git"),
+        ("ssh://ada:hush@git.example.org/a.git", None),
+        ("https://git.example.org/a.git?token=hush", None),
+    ],
+)
+async def test_it_has_its_origin_without_credentials(tmp_path: Path, written: str, seen: str | None) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    tree.git("remote", "add", "origin", written)
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, tree.commit({"a": "1"})))
+    assert "hush" not in made.read(".git/config")
+    assert made.git("config", "--default=", "remote.origin.url") == (seen or "")
+    assert not seen or made.git("rev-parse", "--abbrev-ref", "@{upstream}") == "origin/main"

@@ -15,6 +15,7 @@ from pistage.agent.service import AgentService
 from pistage.core.commands import StepStarted
 from pistage.core.model import State
 from pistage.core.plans.git import Checkout
+from pistage.core.plans.kept_files import Artifact
 from pistage.core.plans.plan import Context, FailureClass, Node, Task
 from pistage.wire.git import CheckoutAccess
 from tests.support.agent.agent_process import agent_process
@@ -25,6 +26,7 @@ from tests.support.agent.runtimes.oci import an_agent_on
 from tests.support.kubernetes.agents import settings_in
 from tests.support.kubernetes.cluster import Namespace
 from tests.support.master.repositories import a_push
+from tests.support.nightly import only
 
 
 @pytest.fixture
@@ -85,6 +87,32 @@ async def test_any_user_can_write_in_it_and_git_does_not_complain(master: FakeMa
     end = await master.run(replace(checked_out(*steps), contexts=contexts), git=git)
     assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id, "2")
     assert master.stdout(end.attempt_id, "2") == b"M  src/a\nA  src/b\n"
+
+
+@pytest.mark.engine
+@pytest.mark.usefixtures("agent_with_images")
+@pytest.mark.parametrize(
+    ("users", "modes"),
+    [
+        ((None, None), b"755 644"),
+        *only((("1000", "1000:5"), b"755 644"), ((None, "1000"), b"777 666")),
+        (("1000", None), b"755 644"),
+        (("1000", "1001"), b"777 666"),
+    ],
+)
+async def test_it_is_open_to_all_only_if_a_step_needs_that(
+    master: FakeMaster, commit: str, users: tuple[str | None, str | None], modes: bytes
+) -> None:
+    """Without its variables, Git is as it was before 2.38."""
+    second = "echo $(stat -c %a . src/a); rm link; sed -i s/one/two/ src/a; GIT_CONFIG_COUNT=0 git status -s >&2"
+    steps = script("true", user=users[0]), script(second, id="2", context="c2", user=users[1])
+    contexts = (Context(id="c1", image="busybox"), Context(id="c2", image="alpine/git"))
+    work = replace(checked_out(*steps), contexts=contexts, artifacts=(Artifact(name="out", paths=("src",)),))
+    end = await master.run(work, git=a_push(commit=commit))
+    assert end.result.state is State.SUCCEEDED, (end.result.reason, master.stderr(end.attempt_id, "2"))
+    assert master.stdout(end.attempt_id, "2").strip() == modes
+    _, entries = master.files.read(master.artifacts_of(end.attempt_id)["out"].bundle)
+    assert [entry.mode for entry in entries] == [0o644]
 
 
 @pytest.mark.kubernetes

@@ -125,13 +125,13 @@ def test_a_container_gets_its_directories_and_ends_when_told(inside: Inside, tmp
     (tmp_path / "etc/passwd").write_text(f"root:x:0:0::/:/bin/sh\n\nbuilder:x:{user}:7::/:/bin/sh\n")
     (tmp_path / "etc/group").write_text(f"root:x:0:\ncrew:x:{group}:builder\n")
     script = """
-        "$@" init builder:crew /data/a/b /etc -- /own /data/a &
+        "$@" init builder:crew /data/a/b /etc =/data/c -- /own /data/a &
         until [ -e /.pistage/ready ]; do sleep 0.01; done
-        stat -c "%a %u:%g" a/b /own a /etc
+        stat -c "%a %u:%g" a/b /own a c /etc
         kill -TERM $!; wait $!; echo $?
     """
-    opened = f"1777 {user}:{group}\n"
-    assert inside(script) == f"{opened * 3}755 0:0\n0\n"
+    opened = f"777 {user}:{group}\n"
+    assert inside(script) == f"{opened * 3}755 {user}:{group}\n755 0:0\n0\n"
 
 
 def test_what_a_command_prints_is_kept_and_ends_with_its_code(inside: Inside) -> None:

@@ -1,0 +1,40 @@
+"""The tags and the default branch of a repository, and which of them a clone of some commits has."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from pistage.agent.checkout.history import REMOTE_BRANCHES, is_commit_name
+from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.value import Frozen
+
+_PEELED: Final = "^{}"
+
+
+class NamedRefs(Frozen):
+    """Objects by the names that a clone has for them. `peeled` are the commits of annotated tags."""
+
+    objects: Mapping[str, str]
+    peeled: Mapping[str, str]
+    default_branch: str = ""
+
+    @staticmethod
+    def of(listed: bytes) -> NamedRefs:
+        """From the output of `git ls-remote --symref` or `git show-ref --dereference`."""
+        rows = [os.fsdecode(line).replace("\t", " ").split(" ") for line in listed.splitlines()]
+        every = {row[-1]: row[0] for row in rows if is_commit_name(row[0])}
+        tags = {name: one for name, one in every.items() if name.startswith(TAGS)}
+        default = next((row[1].removeprefix(BRANCHES) for row in rows if row[::2] == ["ref:", "HEAD"]), "")
+        head = {REMOTE_BRANCHES + default: every["HEAD"]} if default and "HEAD" in every else {}
+        return NamedRefs(
+            objects={name: one for name, one in tags.items() if not name.endswith(_PEELED)} | head,
+            peeled={name.removesuffix(_PEELED): one for name, one in tags.items() if name.endswith(_PEELED)},
+            default_branch=default,
+        )
+
+    def within(self, commits: Collection[str]) -> dict[str, str]:
+        """Those that lead to one of these commits."""
+        known = set(commits)
+        return {name: one for name, one in self.objects.items() if self.peeled.get(name, one) in known}

@@ -1,0 +1,34 @@
+"""The settings that the Git of a step needs for a checkout, which another Git has made for another user."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.git.program import as_variables
+
+#: Git before 2.38 takes `safe.directory` only from a file. This one stands in for that of the system, and includes it.
+ANY_OWNER_FILE: Final = ".git/any-owner"
+ANY_OWNER: Final = """\
+[include]
+\tpath = /etc/gitconfig
+\tpath = /usr/local/etc/gitconfig
+[safe]
+\tdirectory = *
+"""
+#: Without git-lfs, a file that fits its pointer in the index is that pointer, and any other is itself.
+_LFS_CLEAN: Final = (
+    'f() { if command -v git-lfs >/dev/null; then exec git-lfs clean -- "$1"; fi; '
+    'c=$(mktemp) && cat >"$c" && s=$(sha256sum <"$c") && '
+    'if git cat-file blob ":0:$1" 2>/dev/null | grep -qx "oid sha256:$(echo $s | cut -c-64)"; '
+    'then git cat-file blob ":0:$1"; else cat "$c"; fi; r=$?; rm -f "$c"; return $r; }; f %f'
+)
+
+
+def git_environment(own: Mapping[str, str], *, has_lfs: bool, has_several_users: bool) -> dict[str, str]:
+    """The variables for a step in a checkout. They follow the settings in its `own` variables."""
+    variables = as_variables({"safe.directory": "*"} | ({"filter.lfs.clean": _LFS_CLEAN} if has_lfs else {}), own)
+    if has_several_users and "GIT_CONFIG_SYSTEM" not in own:
+        variables["GIT_CONFIG_SYSTEM"] = f"{WORKSPACE}/{ANY_OWNER_FILE}"
+    return variables

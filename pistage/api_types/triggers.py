@@ -181,6 +181,7 @@ class Receiver(TypedDict, total=False):
     on: list[str]
     pipelines: list[str] | None  # None: of all
     body: str
+    format: str  # of a body without a template: json, slack, teams, discord or mattermost
     headers: list[str]
     has_secret: bool
     allows_untrusted: bool  # the definitions of strangers may name it

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 from urllib.parse import SplitResult, urlsplit
 
 from pistage.core import limits
 from pistage.core.addresses import literal_in
 from pistage.core.since import Since
-from pistage.value import Frozen, Hidden, field
+from pistage.value import Frozen, Hidden, field, replace
 
 
 class End(StrEnum):
@@ -27,6 +27,15 @@ class End(StrEnum):
 ENDS_DEFAULT: Final = (End.FAILED, End.LOST)
 #: The word in `on` for a task that waits for an approval. It is no end, so `always` does not include it.
 ON_APPROVAL: Final = "approval"
+#: How the body of a notice is made if there is no template.
+NoticeFormat = Literal["json", "slack", "teams", "discord", "mattermost"]
+
+
+class NoticeEvent(StrEnum):
+    """More words in `on`, which `always` does not include either."""
+
+    FIXED = "fixed"  # a run has succeeded, and the one before it had failed
+    MISSED = "missed"  # a time of a schedule has made no run
 
 
 class Notify(Frozen):
@@ -41,6 +50,7 @@ class Notify(Frozen):
     on: tuple[End, ...] = ()
     body: str = ""
     on_approval: Annotated[bool, Since(4)] = False
+    on_events: Annotated[tuple[NoticeEvent, ...], Since(5)] = ()
 
 
 class Receiver(Frozen):
@@ -60,15 +70,35 @@ class Receiver(Frozen):
     kept_as: tuple[str, str] | None = None
     on_approval: Annotated[bool, Since(4)] = False  # it is also told when a task waits for an approval
     allows_untrusted: Annotated[bool, Since(5)] = False  # strangers may name it, and so write what is sent
+    on_events: Annotated[tuple[NoticeEvent, ...], Since(5)] = ()
+    format: Annotated[NoticeFormat, Since(5)] = "json"  # of a body without a template
 
     def is_told_of(self, pipeline: str, end: str) -> bool:
-        """Whether it gets a notice about this end, or about ON_APPROVAL, without being named by the definition."""
+        """Whether it gets a notice about this end, or another word of `on`, without being named by the definition."""
         return end in occasions_of(self) and (self.pipelines is None or pipeline in self.pipelines)
 
 
 def occasions_of(target: Notify | Receiver) -> tuple[str, ...]:
-    """Its `on` as people write it: the ends, and ON_APPROVAL."""
-    return (*target.on, ON_APPROVAL) if target.on_approval else target.on
+    """Its `on` as people write it: the ends, ON_APPROVAL, and the other events."""
+    return (*target.on, *[ON_APPROVAL] * target.on_approval, *target.on_events)
+
+
+def without_events(notifies: tuple[Notify, ...]) -> tuple[Notify, ...]:
+    """What masters before version 5 can read of them. One that asks for nothing else is left out."""
+    return tuple(replace(one, on_events=()) for one in notifies if one.on or one.on_approval or not one.on_events)
+
+
+class MissedTimes(Frozen):
+    """Times of a schedule, from `first` to `last`, that made no run. `notify` is that of its pipeline."""
+
+    schedule: str
+    timezone: str
+    pipeline: str
+    first: int
+    last: int
+    count: int | None  # None: more than were counted
+    reason: str
+    notify: tuple[Notify, ...] = ()
 
 
 class NoticeState(StrEnum):

@@ -331,7 +331,10 @@ class Master:
         }
 
     def _url_of_run(self, project: str, run_id: str) -> str:
-        return (self._settings.public_url or self.url) + http.in_project(f"/runs/{run_id}", project)
+        return self._url_of_page(project, f"/runs/{run_id}")
+
+    def _url_of_page(self, project: str, path: str) -> str:
+        return (self._settings.public_url or self.url) + http.in_project(path, project)
 
     def _context(self, stack: AsyncExitStack, replica: Replica, peers: Peers) -> ApiContext:
         settings, logs = self._settings, MasterPath.OUTPUT.within(self._settings.data_dir)
@@ -378,7 +381,7 @@ class Master:
             agent_credentials=agents,
             own_files=own_files,
             outbound_http=outbound_http,
-            notifier=Notifier(replica, outbound_http, reveal=credentials.revealed),
+            notifier=Notifier(replica, outbound_http, reveal=credentials.revealed, url_of_page=self._url_of_page),
             output_remover=OutputRemover(replica, output_store, replication),
             sealer=sealer,
             archiver=_archiver(settings, replica, output_store, replication),

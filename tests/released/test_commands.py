@@ -18,6 +18,7 @@ ADDED[5] = {
     *("plan.caption", "plans.caption"),
     "children[step].shell",
     "children[step].compat",
+    *("notify.on_events", "receiver.on_events", "receiver.format", "fires.pipeline", "fires.notify"),
     "put_action.allows_untrusted",
     "put_queue.allows_untrusted",
     "receiver.allows_untrusted",

@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from pistage.api_types.requests.common import Body, Parameters, RunSource, parameters_in
 from pistage.core import limits
-from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, End, Receiver
+from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, End, NoticeEvent, NoticeFormat, Receiver
 from pistage.validation import BeforeValidator
 from pistage.value import Hidden, field
 
@@ -53,7 +53,7 @@ class ReceiverBody(Body):
     url: Annotated[str, Meta(max_length=limits.NOTICE_URL_CHARS_MAX)]
     on: (
         Annotated[
-            list[Literal["succeeded", "failed", "cancelled", "lost", "always", "approval"]],
+            list[Literal["succeeded", "failed", "cancelled", "lost", "always", "approval", "fixed", "missed"]],
             Meta(min_length=1, max_length=10),
         ]
         | None
@@ -63,6 +63,7 @@ class ReceiverBody(Body):
     headers: Hidden[dict[str, str]] = field(default_factory=dict)
     secret: Hidden[str] = ""
     allows_untrusted: bool = False
+    format: NoticeFormat | None = None  # of a body without a template; by default the URL tells
 
     @property
     def receiver(self) -> Receiver:
@@ -77,5 +78,7 @@ class ReceiverBody(Body):
             headers=self.headers,
             secret=self.secret,
             on_approval=ON_APPROVAL in on,
+            on_events=tuple(event for event in NoticeEvent if event in on),
+            format=self.format or "json",
             allows_untrusted=self.allows_untrusted,
         )

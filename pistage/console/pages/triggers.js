@@ -92,13 +92,15 @@ function addReceiver(change) {
   const submit = (event) => {
     event.preventDefault()
     const form = new FormData(event.target)
-    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on'), ...(form.has('untrusted') && { allows_untrusted: true }) }, 'Saved')
+    change('PUT', `/notices/${encodeURIComponent(form.get('name').trim())}`, { url: form.get('url'), on: form.getAll('on'), ...(form.get('format') && { format: form.get('format') }), ...(form.has('untrusted') && { allows_untrusted: true }) }, 'Saved')
   }
   dialog.open('Add a notification channel', () => h('form', { class: 'fields', on: { submit } },
     h('label', {}, 'Name', h('input', { name: 'name', required: true })),
     h('label', {}, 'Webhook URL', h('input', { name: 'url', type: 'url', required: true })),
-    h('fieldset', {}, h('legend', {}, 'Events'), ['failed', 'lost', 'cancelled', 'succeeded', 'approval'].map((end) =>
-      h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'on', value: end, checked: end === 'failed' || end === 'lost' }), end === 'approval' ? 'approval requested' : end))),
+    h('label', {}, 'Message format', h('select', { name: 'format' }, h('option', { value: '' }, 'Detect from the URL'),
+      ['Slack', 'Teams', 'Discord', 'Mattermost', 'JSON'].map((name) => h('option', { value: name.toLowerCase() }, name)))),
+    h('fieldset', {}, h('legend', {}, 'Events'), ['failed', 'lost', 'cancelled', 'succeeded', 'fixed', 'approval', 'missed'].map((end) =>
+      h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'on', value: end, checked: end === 'failed' || end === 'lost' }), { approval: 'approval requested', missed: 'scheduled time missed' }[end] ?? end))),
     h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'untrusted' }), 'Allow untrusted runs to use this channel'),
     h('button', { class: 'main' }, 'Save')))
 }

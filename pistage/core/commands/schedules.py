@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pistage.core.cron.schedules import Schedule
+from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
+from pistage.core.since import Since
 from pistage.value import Frozen, Tagged
 
 
@@ -72,6 +74,8 @@ class Fire(Frozen):
     count: int | None = 1  # None: more than were counted
     outcome: Literal["missed", "failed"] = "missed"  # if there is no plan
     reason: str = ""
+    pipeline: Annotated[str, Since(5)] = ""  # this and its `notify` are for the notices of times that were missed
+    notify: Annotated[tuple[Notify, ...], Since(5)] = ()
 
 
 class FirePlan(Frozen):

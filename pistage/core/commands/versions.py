@@ -48,6 +48,8 @@ CAPTIONS_SINCE: Final = 5
 IDLE_TIME_SINCE: Final = 5
 #: From this version on, the files of a repository can be started by hand.
 MANUAL_RUNS_SINCE: Final = 5
+#: From this version on, receivers have formats, and are told of fixed pipelines and missed times.
+CHATS_SINCE: Final = 5
 #: The version in which a kind of command was added, if it is not the first.
 SINCE: Final[dict[type, int]] = {one: one.first_version for one in get_args(Command) if one.first_version > FIRST}
 

@@ -36,7 +36,7 @@ SHOWN: Final = {
     "schedule": "owner is_enabled action start_node sha256 spec.cron spec.timezone",
     "webhook": "owner known_by action spec.untrusted spec.when spec.events spec.changes spec.inputs spec.window_ms",
     "after_rule": "owner spec.afters",
-    "receiver": "owner spec.url spec.on spec.on_approval spec.pipelines spec.allows_untrusted",
+    "receiver": "owner spec.url spec.on spec.on_approval spec.on_events spec.pipelines spec.allows_untrusted",
     "forge": "spec.kind spec.url spec.authority spec.app_id spec.has_clone_token",
     "suspension": "reason renewed_at",
     "repository": """id owner forge_id spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches

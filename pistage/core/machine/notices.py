@@ -11,10 +11,20 @@ from pistage.core.access import Role
 from pistage.core.commands import versions
 from pistage.core.machine import secrets
 from pistage.core.machine.access import owners
+from pistage.core.machine.health import last_results
 from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.repository_runs import IS_UNAPPROVED, is_meant_by_name
-from pistage.core.notices import ENDS_DEFAULT, ON_APPROVAL, NoticeState, Notify, Receiver, occasions_of
+from pistage.core.machine.repository_runs import IS_UNAPPROVED, is_meant_by_name, repository_named_in
+from pistage.core.notices import (
+    ENDS_DEFAULT,
+    ON_APPROVAL,
+    MissedTimes,
+    NoticeEvent,
+    NoticeState,
+    Notify,
+    Receiver,
+    occasions_of,
+)
 from pistage.core.plans.secrets import SECRET_OF_RECEIVER, SecretRule
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
@@ -28,15 +38,25 @@ _MAKER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
 # A damaged row must neither keep a run from ending nor stop every master. The file of a fork has no say
 # before its approval.
 _ENDED = f"""
-SELECT project, name, state, CASE WHEN json_valid(plan) AND NOT {IS_UNAPPROVED} THEN json_extract(plan, '$.notify') END
+SELECT project, name, owner, repository_id, state,
+  CASE WHEN json_valid(plan) AND NOT {IS_UNAPPROVED} THEN json_extract(plan, '$.notify') END
 FROM run WHERE id = ?
 """
 _INSERT = """
 INSERT INTO delivery (run_id, position, project, pipeline, receiver, notify, state, tries, due_at, created_at, ended_at,
-                      status, reason, approval)
-VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?, ?, ?, NULL, ?, ?)
+                      status, reason, approval, is_fixed, missed)
+VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?, ?, ?, NULL, ?, ?, ?, ?)
 """
 _LAST = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id = ?"
+_SCHEDULE = "SELECT project, owner, repository_id FROM schedule WHERE id = ?"
+_RUN_SINCE = "SELECT 1 FROM run WHERE schedule_id = ? AND nominal > ? LIMIT 1"
+_LAST_MISSED = "SELECT created_at, missed FROM delivery WHERE run_id = ? ORDER BY position DESC LIMIT 1"
+_EXTEND_MISSED = "UPDATE delivery SET missed = ? WHERE run_id = ? AND created_at = ?"
+# The last row stays: the next position follows from it, and receivers know a notice by that.
+_FORGET_MISSED = """
+DELETE FROM delivery WHERE run_id = ?1 AND state != 'waiting'
+AND position < (SELECT MAX(position) FROM delivery WHERE run_id = ?1)
+"""
 _OLDEST = """
 SELECT run_id, position FROM delivery WHERE state = 'waiting'
 ORDER BY created_at DESC, run_id DESC, position DESC LIMIT -1 OFFSET ?
@@ -128,64 +148,121 @@ class _Due(Frozen, kw_only=False):
     problem: str = ""
 
 
+class _Subject(Frozen):
+    """The run or the schedule that notices are about. `occasions` are the words of `on` that apply."""
+
+    id: str
+    project: str
+    pipeline: str
+    owner: str
+    repository_id: str | None
+    occasions: frozenset[str]
+    notifies: tuple[Notify, ...]
+    approval: int | None = None
+    missed: MissedTimes | None = None
+
+
 def run_ended(tx: Transaction, run_id: str) -> None:
     """Create the notices about the end of a run. Call this once, in the transaction that ends it."""
-    _create(tx, run_id, None)
+    is_fixed = command_version(tx.db) >= versions.CHATS_SINCE and last_results.note_result(tx.db, run_id)
+    run = _run(tx, run_id)
+    _create(tx, replace(run, occasions=run.occasions | {NoticeEvent.FIXED}) if is_fixed else run)
 
 
 def approval_asked(tx: Transaction, key: TaskKey) -> None:
     """Create the notices about a task that begins to wait for its approval."""
-    _create(tx, key.run_id, key.position)
+    _create(tx, replace(_run(tx, key.run_id), occasions=frozenset({ON_APPROVAL}), approval=key.position))
 
 
-def _create(tx: Transaction, run_id: str, approval: int | None) -> None:
-    project, pipeline, state, said = tx.db.execute(_ENDED, (run_id,)).fetchone()
+def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None:
+    """Create the notices about times of a schedule that made no run, unless these go on with a burst that has some."""
+    if command_version(tx.db) < versions.CHATS_SINCE:
+        return
+    told_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or (0, "")
+    told: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
+    if told is not None and told_at == tx.at:  # of the same command, so not sent yet
+        both = replace(told, last=missed.last, count=told.count and missed.count and told.count + missed.count)
+        tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, told_at))
+        return
+    if told is not None:
+        has_run = tx.db.execute(_RUN_SINCE, (schedule_id, told.last)).fetchone() is not None
+        if 0 <= tx.at - told_at < (limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS):
+            return
+    project, owner, repository_id = tx.db.execute(_SCHEDULE, (schedule_id,)).fetchone()
+    about = {"project": project, "pipeline": missed.pipeline, "owner": owner, "repository_id": repository_id}
+    occasions = frozenset({NoticeEvent.MISSED})
+    _create(tx, _Subject(id=schedule_id, **about, occasions=occasions, notifies=missed.notify, missed=missed))
+    tx.db.execute(_FORGET_MISSED, (schedule_id,))
+
+
+def forget_schedule(tx: Transaction, schedule_id: str) -> None:
+    """Delete the notices about a schedule."""
+    keys = tx.db.execute("DELETE FROM delivery WHERE run_id = ? RETURNING run_id, position", (schedule_id,)).fetchall()
+    tx.deliveries.extend(sorted(keys))
+
+
+def _run(tx: Transaction, run_id: str) -> _Subject:
+    project, pipeline, owner, repository_id, state, said = tx.db.execute(_ENDED, (run_id,)).fetchone()
     notifies: tuple[Notify, ...] = codec.from_json_or_none(tuple[Notify, ...], said) or () if said else ()
-    rows = tx.db.execute(_RECEIVERS, (project,)).fetchall()
-    if not notifies and not rows:
+    about = {"project": project, "pipeline": pipeline, "owner": owner, "repository_id": repository_id}
+    return _Subject(id=run_id, **about, occasions=frozenset({state}), notifies=notifies)
+
+
+def _create(tx: Transaction, about: _Subject) -> None:
+    rows = tx.db.execute(_RECEIVERS, (about.project,)).fetchall()
+    if not about.notifies and not rows:
         return
     read = {name: codec.from_json_or_none(Receiver, spec) for name, spec in rows}
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}
-    meant = pipeline if is_meant_by_name(tx.db, run_id) else ""
-    due = list(_due(meant, state if approval is None else ON_APPROVAL, notifies, receivers))
+    due = list(_due(about.pipeline if _is_meant(tx, about) else "", about, receivers))
     if command_version(tx.db) >= versions.DEPARTURES_SINCE:
-        due = [replace(one, problem=one.problem or _stop_reason(tx, project, run_id, one.receiver)) for one in due]
-    (last,) = tx.db.execute(_LAST, (run_id,)).fetchone()
+        due = [replace(one, problem=one.problem or _stop_reason(tx, about, one.receiver)) for one in due]
+    (last,) = tx.db.execute(_LAST, (about.id,)).fetchone()
+    missed = about.missed and codec.to_json(MissedTimes, about.missed)
     for position, one in enumerate(due, last + 1):
         is_over = bool(one.problem)
         verdict = NoticeState.GIVEN_UP if is_over else NoticeState.WAITING
         times = (None if is_over else tx.at, tx.at, tx.at if is_over else None)
-        head = (run_id, position, project, pipeline, one.receiver, one.notify, verdict)
-        tx.db.execute(_INSERT, (*head, *times, one.problem, approval))
-        tx.deliveries.append((run_id, position))
+        head = (about.id, position, about.project, about.pipeline, one.receiver, one.notify, verdict)
+        details = (about.approval, NoticeEvent.FIXED in about.occasions or None, missed)
+        tx.db.execute(_INSERT, (*head, *times, one.problem, *details))
+        tx.deliveries.append((about.id, position))
     if due:
         _give_up_excess(tx)
 
 
-def _due(pipeline: str, occasion: str, notifies: tuple[Notify, ...], receivers: dict[str, Receiver]) -> Iterator[_Due]:
+def _is_meant(tx: Transaction, about: _Subject) -> bool:
+    """Whether a receiver that names its pipeline is about it. A schedule of a repository is of the default branch."""
+    if about.missed is None:
+        return is_meant_by_name(tx.db, about.id)
+    named = repository_named_in(tx.db, about.project, about.pipeline)
+    return (named and named[0]) == about.repository_id
+
+
+def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iterator[_Due]:
     """Notices that the definition asks for, then those for other receivers. No receiver gets two for both reasons."""
     told: set[str] = set()
-    for number, notify in enumerate(notifies):
+    for number, notify in enumerate(about.notifies):
         receiver = receivers.get(notify.to)
-        if occasion not in (occasions_of(notify) or (ENDS_DEFAULT if receiver is None else occasions_of(receiver))):
+        wanted = occasions_of(notify) or (ENDS_DEFAULT if receiver is None else occasions_of(receiver))
+        if about.occasions.isdisjoint(wanted):
             continue
         told.add(notify.to)
         is_missing = bool(notify.to) and receiver is None
         yield _Due(notify.to or None, number, f"there is no receiver {notify.to!r}" if is_missing else "")
     for name, receiver in receivers.items():
-        if name not in told and receiver.is_told_of(pipeline, occasion):
+        if name not in told and any(receiver.is_told_of(pipeline, occasion) for occasion in about.occasions):
             yield _Due(name, None)
 
 
-def _stop_reason(tx: Transaction, project: str, run_id: str, receiver: str | None) -> str:
+def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
     """Why a notice may not be sent: its address is the choice of somebody who has lost their role."""
     if receiver is not None:
-        (maker,) = tx.db.execute(_MAKER, (project, receiver)).fetchone()
-        reason = owners.stop_reason(tx, project, maker, owners.DependentKind.RECEIVER, receiver)
+        (maker,) = tx.db.execute(_MAKER, (about.project, receiver)).fetchone()
+        reason = owners.stop_reason(tx, about.project, maker, owners.DependentKind.RECEIVER, receiver)
         return reason and f"its receiver has stopped: {reason}"
-    owner, repository_id = tx.db.execute("SELECT owner, repository_id FROM run WHERE id = ?", (run_id,)).fetchone()
-    is_allowed = repository_id is not None or owners.has_role(tx, owner, project, Role.VIEWER)
-    return "" if is_allowed else f"its address is from {owner}, who has no role in the project any more"
+    is_allowed = about.repository_id is not None or owners.has_role(tx, about.owner, about.project, Role.VIEWER)
+    return "" if is_allowed else f"its address is from {about.owner}, who has no role in the project any more"
 
 
 def _give_up_excess(tx: Transaction) -> None:

@@ -46,8 +46,13 @@ def is_meant_by_name(
     rule says otherwise.
     """
     project, name, repository_id, ref = db.execute(_RUN, (run_id,)).fetchone()
-    beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
-    named = db.execute(_LONGEST, (project, json.dumps(beginnings))).fetchone() if beginnings else None
+    named = repository_named_in(db, project, name)
     if named is None or named[0] != repository_id:
         return named is None and repository_id is None and not branches and not tags
     return is_among(ref, branches, tags) if branches or tags else bool(ref == BRANCHES + named[1])
+
+
+def repository_named_in(db: sqlite3.Connection, project: str, name: str) -> tuple[str, str] | None:
+    """The id and the default branch of the repository with whose name that of a pipeline begins."""
+    beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
+    return db.execute(_LONGEST, (project, json.dumps(beginnings))).fetchone() if beginnings else None

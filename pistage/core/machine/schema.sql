@@ -775,7 +775,7 @@ CREATE TABLE receiver (
 
 -- Notices of runs that have ended or wait for an approval, each to one receiver.
 CREATE TABLE delivery (
-  run_id TEXT NOT NULL,
+  run_id TEXT NOT NULL, -- the id of a schedule, if it is about `missed` times
   position INTEGER NOT NULL, -- among those of the run, from 1
   project TEXT NOT NULL,
   pipeline TEXT NOT NULL,
@@ -789,9 +789,20 @@ CREATE TABLE delivery (
   ended_at INTEGER,
   status INTEGER, -- of the last answer, if there was one
   reason TEXT NOT NULL,
+  is_fixed INTEGER, -- 1: its run has fixed its pipeline
+  missed TEXT, -- JSON of the MissedTimes
   PRIMARY KEY (run_id, position)
 ) WITHOUT ROWID;
 CREATE INDEX delivery_waiting ON delivery (created_at, run_id, position) WHERE state = 'waiting';
+
+-- The newest run that has passed or failed, for as long as it is kept.
+CREATE TABLE last_result (
+  lane TEXT PRIMARY KEY, -- JSON list: project, pipeline, repository, event and ref
+  run_id TEXT NOT NULL,
+  first_number INTEGER NOT NULL, -- of the run that it repeats, or its own
+  is_failure INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX last_result_by_run ON last_result (run_id);
 
 -- How long output is kept, where something was said about it; '*' is for all other pipelines of the project.
 CREATE TABLE retention (

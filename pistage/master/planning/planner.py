@@ -33,6 +33,7 @@ from pistage.core.definition import (
     meant_action,
 )
 from pistage.core.definition.document.names import with_plain_spaces
+from pistage.core.notices import without_events
 from pistage.core.plans.changes import with_hold, with_mounts, without_caches
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
@@ -248,6 +249,8 @@ class Planner:
         plan = with_hold(with_mounts(planned.plan, submission.mounts), submission.hold_s)
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
+        if submission.is_stored and not self._knows_captions():  # else its trigger would wait until the upgrade ends
+            plan = replace(plan, notify=without_events(plan.notify))
         return replace(planned, plan=plan), text
 
     def _tree_of(self, text: str) -> YamlText:

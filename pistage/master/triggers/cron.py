@@ -16,7 +16,7 @@ from typing import Final
 
 from pistage import wire
 from pistage.core import codec, limits
-from pistage.core.commands import Fire, FirePlan, FireSchedules
+from pistage.core.commands import Fire, FirePlan, FireSchedules, versions
 from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer
 from pistage.core.cron.schedules import LATE_MS, default_bounds
 from pistage.core.machine import Outcome
@@ -205,9 +205,7 @@ class CronTrigger:
             due = await asyncio.to_thread(
                 lambda: [self._timer(entry).due(entry.about.decided_until, now) for entry in entries]
             )
-            made = await self._planned(
-                [entry for entry, one in zip(entries, due, strict=True) if _needs_plan(entry, one)]
-            )
+            made = await self._planned([entry for entry, one in zip(entries, due, strict=True) if _needs_plan(one)])
             await self._decide(list(zip(entries, due, strict=True)), made, now)
         except BaseException:
             self._changed.update(entry.about.id for entry in entries)  # they have left the queue: load them again
@@ -347,6 +345,8 @@ class CronTrigger:
     ) -> tuple[Fire, _SizedPlan | None]:
         """The record of missed times. If the schedule asked for all without bounds, a failed run reports the loss."""
         fire = replace(known, nominal=missed.first, until=missed.last, count=missed.count)
+        if isinstance(made, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
+            fire = replace(fire, pipeline=made.plan.plan.name, notify=made.plan.plan.notify)
         schedule = self._timer(entry).schedule
         if schedule.catch_up is not CatchUp.ALL:
             who = "no leader" if missed.last < self._since else "the leader was late"
@@ -412,8 +412,8 @@ class _PlanCache:
             self._size -= len(forgotten) + oldest.size
 
 
-def _needs_plan(entry: _Entry, due: Due) -> bool:
-    return bool(due.fires) or entry.about.schedule.catch_up is CatchUp.ALL  # whose missed times leave a failed run
+def _needs_plan(due: Due) -> bool:
+    return bool(due.fires) or due.missed is not None  # the plan says who is told of missed times
 
 
 def _key_of(about: EnabledSchedule) -> str:

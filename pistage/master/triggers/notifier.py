@@ -10,29 +10,29 @@ import random
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Protocol
+from urllib.parse import quote
 
 from pistage import __version__, wire
-from pistage.core import codec, limits
+from pistage.core import limits
 from pistage.core.commands import RecordTry
 from pistage.core.definition.templates.notice_messages import TEST, NoticeContent, body_of, headers_of
 from pistage.core.machine import Outcome
 from pistage.core.notices import NoticeState, Receiver, retry_delay_ms
-from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.shares import share_of
 from pistage.errors import Code, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.state.queries import notification_queries
 from pistage.master.state.queries.notification_queries import Key, Notice
 from pistage.master.web.outbound import PostResult
-from pistage.value import Mutable, field
+from pistage.value import Mutable, field, replace
 
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S: Final = 1.0  # the clock may be set
 _RETRY_S: Final = 0.5
 _TEST_S: Final = 6.0  # the client waits for the result, and tries another master after 8 s
+_PATH_CHARS_MAX: Final = 600  # so that a link fits into each chat's message
 _AGENT: Final = f"Pistage/{__version__}"
-_SAMPLE_PUSH: Final = GitFacts(repository="test", event=GitEvent.PUSH, commit="0" * 40, branch="main")
 _INTERNAL_ERROR: Final = PostResult(verdict=NoticeState.WAITING, reason="a bug in Pistage; see the master's log")
 
 
@@ -65,9 +65,11 @@ class Notifier:
         *,
         rng: random.Random | None = None,
         reveal: Callable[[Receiver], Awaitable[Receiver]] | None = None,
+        url_of_page: Callable[[str, str], str] = lambda project, path: "",
     ) -> None:
         self._replica, self._sender, self._rng = replica, sender, rng or random.Random()
         self._reveal = reveal  # opens the credentials of a receiver
+        self._url_of_page = url_of_page
         self._targets: dict[str, _Target] = {}
         self._due_at: dict[Key, int] = {}
         self._in_flight: dict[Key, str] = {}  # with their projects
@@ -223,7 +225,9 @@ class Notifier:
 
     async def _send(self, receiver: Receiver, told: NoticeContent, delivery: str) -> PostResult:
         receiver = await self._reveal(receiver) if self._reveal is not None else receiver
-        body = await asyncio.to_thread(body_of, told, receiver.body)  # a template may take a tenth of a second
+        told = replace(told, run={**told.run, "url": self._url_of_page(str(told.run["project"]), _page_of(told))})
+        # On a thread: a template may take a tenth of a second.
+        body = await asyncio.to_thread(body_of, told, receiver.body, receiver.format)
         headers = headers_of(receiver, told, body, delivery=delivery, at_s=wire.now_ms() // 1000, agent=_AGENT)
         return await self._sender.post(receiver.url, body, headers)
 
@@ -257,28 +261,9 @@ class Notifier:
             return PostResult(verdict=NoticeState.WAITING, reason=f"no answer within {_TEST_S:g} s")
 
 
-def sample_notice(name: str, project: str, at: str) -> NoticeContent:
-    """A notice of a run that never existed, to test a receiver."""
-    task = {"name": "main", "state": "failed", "reason": "exit code 1", "started_at": at, "finished_at": at}
-    run = {
-        "id": "0" * 26,
-        "project": project,
-        "name": f"test of {name}",
-        "number": 1,
-        "title": "",
-        "parameters": {},
-        "parameters_left_out": 0,
-        "scheduled_at": None,
-        "owner": "test",
-        "state": "failed",
-        "retry_of": None,
-        "debugged": None,
-        "reason": "task 'main': exit code 1",
-        "started_by": {"kind": "api", "name": "", "nominal": None, "run": None},
-        "git": codec.to_jsonable(GitFacts, _SAMPLE_PUSH),
-        "created_at": at,
-        "started_at": at,
-        "finished_at": at,
-        "duration_s": 0.0,
-    }
-    return NoticeContent(event=TEST, run=run, tasks=[task])
+def _page_of(told: NoticeContent) -> str:
+    """The path of the console's page that a notice links to."""
+    if told.schedule is None:
+        return "/runs" if told.event == TEST else f"/runs/{told.run['id']}"
+    path = f"/schedules/{quote(str(told.schedule['name']), safe='')}"
+    return path if len(path) <= _PATH_CHARS_MAX else "/schedules"

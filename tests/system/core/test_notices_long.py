@@ -9,7 +9,6 @@ from pistage.core import limits
 from pistage.core.addresses import literal_in
 from pistage.core.definition.templates.notice_messages import body_of, problem_of_body
 from pistage.core.notices import problem_of_url
-from pistage.errors import PistageError
 from tests.support.core.notices import TOLD
 
 
@@ -92,9 +91,6 @@ def test_random_notice_templates_respect_the_size_limit() -> None:
         template = "".join(rng.choices(pieces, k=rng.randrange(1, 14)))
         if problem_of_body(template) is not None:
             continue
-        try:
-            assert len(body_of(TOLD, template)) <= limits.NOTICE_BODY_BYTES_MAX
-            made += 1
-        except PistageError as refusal:
-            assert refusal.message.startswith("its body")
+        assert len(body_of(TOLD, template)) <= limits.NOTICE_BODY_BYTES_MAX
+        made += 1
     assert made > 500

@@ -11,6 +11,7 @@ from pistage.core.definition.templates.notice_messages import (
     NoticeContent,
     body_of,
     headers_of,
+    mistake_in_body,
     problem_of_body,
     signature,
 )
@@ -209,13 +210,42 @@ def test_an_invalid_notice_template_is_refused_when_it_is_set(template: str) -> 
 
 
 @pytest.mark.parametrize(
-    "template", ["{{ run.nope }}", "{{ tasks[5].name }}", "{{ run.reason }}" * 40, "{{ run.reason }}" * 1_000]
+    ("template", "mistake"),
+    [
+        ("{{ run.urll }}", "takes 'run.urll', which no notification has; did you mean 'url'?"),
+        ("{% if event == 'x' %}{{ tasks[3].log | tojson }}{% endif %}", "takes 'tasks.3.log'"),
+        ("{{ run.git.pull_request.number.x }}", "takes 'run.git.pull_request.number.x'"),
+        ("{{ run }}" * 1_000, "makes more than 65536 bytes"),
+    ],
 )
-def test_a_body_that_cannot_be_rendered_or_is_too_large_is_an_error(template: str) -> None:
+def test_a_template_that_can_never_work_is_found_when_it_is_set(template: str, mistake: str) -> None:
     assert problem_of_body(template) is None
-    told = NoticeContent(event="run.ended", run=RUN | {"reason": "x" * 2_000}, tasks=TOLD.tasks)
-    with pytest.raises(PistageError, match="its body"):
-        body_of(told, template)
+    assert mistake in (mistake_in_body(template) or "")
+
+
+@pytest.mark.parametrize(
+    ("template", "body"),
+    [
+        ('{"t": {{ (run.state ~ " on " ~ run.git.branch) | tojson }}}', '{"t": "failed on "}'),
+        ("{{ run.git.branch }}{% if run.git %}git{% else %}none{% endif %}", "none"),
+        ("{{ run.git.pull_request.title | tojson }} {{ run.git | tojson }}", '"" null'),
+        ("{{ tasks[0].name ~ tasks[5].name }}{{ approval.task }}{{ schedule.name }}", "main"),
+        ("{{ run.parameters.day }}|{{ run.parameters.day | default('today') }}", "|today"),
+        ("{{ run.later | default('-') }}{% if run.soon is defined %}{{ run.soon }}{% endif %}", "-"),
+        ("{{ run.state | int | tojson }}{% if run.state | int > 1 %}x{% endif %}", '""'),
+        ("{{ run.title }}", "a\ufffd?"),
+        ("{{ run.reason }}" * 40, "x" * 8_000),
+    ],
+)
+def test_a_template_that_was_accepted_makes_a_body_for_any_run(template: str, body: str) -> None:
+    assert (problem_of_body(template), mistake_in_body(template)) == (None, None)
+    run = RUN | {"reason": "x" * 2_000, "git": None, "parameters": {}, "title": "a\0\ud800"}
+    assert body_of(NoticeContent(event="run.ended", run=run, tasks=TOLD.tasks), template).decode() == body
+
+
+def test_a_body_that_is_too_large_even_with_short_texts_is_an_error() -> None:
+    with pytest.raises(PistageError, match="its body is larger"):
+        body_of(TOLD, "{{ run }}" * 1_500)
 
 
 def test_receivers_select_ends_and_pipelines() -> None:

@@ -18,7 +18,8 @@ from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
 from pistage.files import read_secret, read_text
 
-_ENDS = ("succeeded", "failed", "cancelled", "lost", "always", "approval")
+_ENDS = ("succeeded", "failed", "cancelled", "lost", "always", "approval", "fixed", "missed")
+_FORMATS = ("json", "slack", "teams", "discord", "mattermost")
 
 
 notice_verb = CommandGroup(
@@ -43,6 +44,7 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
         "SIGNED": lambda one: "yes" if one["has_secret"] else "-",
         "OWNER": lambda one: str(one.get("owner") or "-"),
         "UNTRUSTED": lambda one: "yes" if one.get("allows_untrusted") else "-",
+        "FORMAT": _format_of,
     }
     stdio.print_items(await client.fetch_receivers(), columns, fmt=fmt, name="name")
 
@@ -54,7 +56,8 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
     "--on",
     multiple=True,
     type=click.Choice(_ENDS),
-    help="Event to send; repeatable. Default: failed and lost. `approval`: a task needs approval.",
+    help="""Event to send; repeatable. Default: failed and lost. `approval`: a task needs approval. `fixed`: a run
+    succeeded after a failure. `missed`: a scheduled time did not run.""",
 )
 @click.option(
     "--pipeline",
@@ -64,6 +67,7 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
     help="Only for this pipeline; repeatable. Default: all pipelines.",
 )
 @click.option("--when-named", is_flag=True, help="Only for pipelines that list the channel under `notify`.")
+@click.option("--format", "chat", type=click.Choice(_FORMATS), help="Message format. Default: by the URL, else json.")
 @click.option(
     "--body-file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), help="Request body template."
 )
@@ -99,20 +103,21 @@ def add_receiver(
     secret_file: Path | None,
     config: Config[ClientConfig],
     allows_untrusted: bool = False,
+    chat: str | None = None,
     fmt: str = "table",
 ) -> None:
     if when_named and pipelines:
         raise click.UsageError("--when-named and --pipeline cannot be used together")
     asked: dict[str, Any] = {"url": url, "headers": dict(map(_header, headers))}
     asked |= {"allows_untrusted": True} if allows_untrusted else {}
+    asked |= {"format": chat} if chat else {}
     asked |= {"on": list(on)} if on else {}
     asked |= {"pipelines": list(pipelines)} if pipelines or when_named else {}
     asked |= {"body": read_text(body_file, code=Code.USAGE)} if body_file is not None else {}
     asked |= {"secret": read_secret(secret_file)} if secret_file is not None else {}
     said = ask(config, lambda client: client.put_receiver(name, asked), may_found=True)
-    stdio.say(
-        f"{name}: {said['url']} is notified of {', '.join(said['on'])}; to test it: pistage notification test {name}"
-    )
+    events = ", ".join(said["on"]) + (f" (format: {_format_of(said)})" if "format" in said else "")
+    stdio.say(f"{name}: {said['url']} is notified of {events}; to test it: pistage notification test {name}")
     stdio.print_result(said, fmt=fmt)
 
 
@@ -148,6 +153,10 @@ def _header(text: str) -> tuple[str, str]:
     if not colon:
         raise PistageError(Code.USAGE, f"--header: expected NAME:VALUE, got {text[:20]!r}")
     return name.strip(), value.strip()
+
+
+def _format_of(one: Any) -> str:
+    return "template" if one["body"] else str(one.get("format", "json"))
 
 
 def _pipelines_cell(one: Any) -> str:

@@ -10,8 +10,8 @@ from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
 from pistage.core.definition.document.fields import check_keys, choice_field, name_field, text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.notice_messages import problem_of_body
-from pistage.core.notices import End, Notify, problem_of_url
+from pistage.core.definition.templates.notice_messages import mistake_in_body, problem_of_body
+from pistage.core.notices import End, NoticeEvent, Notify, problem_of_url
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import replace
@@ -28,6 +28,8 @@ class _When(StrEnum):
     LOST = "lost"
     ALWAYS = "always"
     APPROVAL = "approval"
+    FIXED = "fixed"
+    MISSED = "missed"
 
 
 _END: Final = schemas.choice(_When)
@@ -36,7 +38,9 @@ NOTIFY: Final = level_of(
     KeySpec("to", "The name of a notification channel.", schemas.name()),
     KeySpec("url", "The URL to send notifications to.", schemas.text()),
     KeySpec(
-        "on", "The run results to notify about, and `approval`.", schemas.any_of(_END, schemas.list_of(_END, least=1))
+        "on",
+        "The run results to notify about, `approval`, `fixed` and `missed`.",
+        schemas.any_of(_END, schemas.list_of(_END, least=1)),
     ),
     KeySpec("body", "A template for the body.", schemas.text()),
 )
@@ -115,7 +119,8 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
     if name is None or url is None:
         return None
     on = tuple(end for end in End if _When.ALWAYS in words or _When(end.value) in words)
-    return Notify(to=name, url=url, on=on, body=body, on_approval=_When.APPROVAL in words)
+    events = tuple(event for event in NoticeEvent if _When(event.value) in words)
+    return Notify(to=name, url=url, on=on, body=body, on_approval=_When.APPROVAL in words, on_events=events)
 
 
 def _url(report: DocumentReport, node: Node) -> str | None:
@@ -145,4 +150,6 @@ def _body(report: DocumentReport, node: Node | None) -> str:
             f"notify.body {problem}",
             "it is about 'run' and 'tasks': {{ run.name | tojson }}",
         )
+    elif body is not None and node is not None and (mistake := mistake_in_body(body)) is not None:
+        report.warn(node, "bad-body", f"notify.body {mistake}", "a field that a notification lacks is printed as empty")
     return body or ""

@@ -16,7 +16,7 @@ from pistage.core.definition.readers.notices import notify_field
 from pistage.core.definition.readers.schedules import DROPS_TIMES, ODD_STEP, Schedules, schedules_field
 from pistage.core.definition.source.loading import read_document
 from pistage.core.definition.templates.template import is_template
-from pistage.core.notices import Notify
+from pistage.core.notices import Notify, without_events
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, is_null
 from pistage.core.values.parameters import value_of
@@ -77,7 +77,7 @@ def name_and_notify(text: str | bytes) -> tuple[str | None, tuple[Notify, ...]]:
         report = ignored.for_document()
         name = name_field(report, document.root.get("name"), document.root)
         notify = notify_field(report, document.root.get("notify"))
-    return name, notify
+    return name, without_events(notify)  # its run fails, and a cluster that is being upgraded must accept it
 
 
 def parse_schedule(said: Mapping[str, Any]) -> Schedule:

@@ -45,7 +45,7 @@ def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """A message and a hint for each name below `.git` that a template has and no commit."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
 
-    for path in (path for one in _expressions_in(segments) for path in paths_of({GIT}, one.tree)):
+    for path in (path for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)):
         known: Value = _ALL
         for count, name in enumerate(path[1:], 1):
             names = list(known) if isinstance(known, dict) else []
@@ -62,7 +62,7 @@ def facts_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     """The part of `.git` that a template reads. A late value keeps only that, so it is the same for other commits."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `problems_of_facts`
 
-    read = {path[1:2] for one in _expressions_in(segments) for path in paths_of({GIT}, one.tree)}
+    read = {path[1:2] for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)}
     if () in read or not isinstance(facts, dict):
         return facts
     return {name: value for name, value in facts.items() if (name,) in read}
@@ -124,14 +124,15 @@ def _for_commands(texts: dict[str, str]) -> dict[str, Value]:
     return {name: text.replace("\0", "") for name, text in texts.items()}
 
 
-def _expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
+def expressions_in(segments: Sequence[Segment]) -> Iterator[Expression]:
+    """The expressions that a template prints or tests, in any of its branches."""
     for segment in segments:
         if isinstance(segment, Expression):
             yield segment
         elif isinstance(segment, Branching):
             for condition, body in segment.branches:
                 yield from () if condition is None else (condition,)
-                yield from _expressions_in(body)
+                yield from expressions_in(body)
 
 
 def _is_free(path: tuple[str, ...], scope: Scope) -> bool:

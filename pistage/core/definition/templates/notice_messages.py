@@ -8,19 +8,23 @@ from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from typing import Final
 
-from pistage.core import limits
-from pistage.core.definition.templates.parameter_checks import given_value
-from pistage.core.definition.templates.template import parse_template, render
-from pistage.core.definition.templates.values import Fuel, TemplateError, Value
-from pistage.core.notices import Receiver
-from pistage.errors import Code, PistageError
-from pistage.value import Frozen
+from pistage.core import codec, limits
+from pistage.core.definition.templates.chats import payload_of
+from pistage.core.definition.templates.notice_templates import FUEL_BYTES, rendered_body, unknown_field_in
+from pistage.core.definition.templates.notice_words import message_of
+from pistage.core.definition.templates.template import parse_template
+from pistage.core.definition.templates.values import Fuel, TemplateError
+from pistage.core.notices import NoticeFormat, Receiver
+from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
+from pistage.errors import PistageError
+from pistage.value import Frozen, replace
 
 RUN_ENDED: Final = "run.ended"
 APPROVAL_ASKED: Final = "approval.asked"
+SCHEDULE_MISSED: Final = "schedule.missed"
 TEST: Final = "test"  # sent on request, about an invented run
-_NAMES: Final = frozenset({"event", "run", "tasks", "tasks_left_out", "approval"})
-_FUEL_BYTES: Final = 4 * limits.MIB  # of CPU that one body may cost: about a tenth of a second
+_NAMES: Final = frozenset({"event", "run", "tasks", "tasks_left_out", "approval", "schedule"})
+_SAMPLE_PUSH: Final = GitFacts(repository="test", event=GitEvent.PUSH, commit="0" * 40, branch="main", author="test")
 
 
 class NoticeContent(Frozen):
@@ -31,15 +35,17 @@ class NoticeContent(Frozen):
     tasks: Sequence[Mapping[str, object]]
     tasks_left_out: int = 0
     approval: Mapping[str, object] | None = None  # that is asked for
+    schedule: Mapping[str, object] | None = None  # whose times were missed
 
     def to_plain(self) -> dict[str, object]:
         """The content as the default body has it."""
+        about = {"approval": self.approval, "schedule": self.schedule}
         return {
             "event": self.event,
             "run": dict(self.run),
             "tasks": [dict(task) for task in self.tasks],
             "tasks_left_out": self.tasks_left_out,
-        } | ({} if self.approval is None else {"approval": dict(self.approval)})
+        } | {key: dict(value) for key, value in about.items() if value is not None}
 
 
 def problem_of_body(template: str) -> str | None:
@@ -47,7 +53,7 @@ def problem_of_body(template: str) -> str | None:
     if len(template.encode("utf-8", "replace")) > limits.NOTICE_TEMPLATE_BYTES_MAX:
         return f"is larger than {limits.NOTICE_TEMPLATE_BYTES_MAX} bytes"
     try:
-        names = parse_template(template, Fuel(_FUEL_BYTES)).names
+        names = parse_template(template, Fuel(FUEL_BYTES)).names
     except TemplateError as error:
         return f"is no template: {error.message}"
     if "git" in names:
@@ -57,20 +63,57 @@ def problem_of_body(template: str) -> str | None:
     return None
 
 
-def body_of(told: NoticeContent, template: str) -> bytes:
-    """The body, the same each time for one run. PistageError `invalid` if the template cannot be rendered."""
-    plain = told.to_plain()
-    if not template:
-        return json.dumps(plain, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "replace")
+def mistake_in_body(template: str) -> str | None:
+    """Why a template without a problem will not make the body that its author expects; None if it may."""
+    sample = sample_notice("", "", "").to_plain()
+    git = codec.to_jsonable(GitFacts, replace(_SAMPLE_PUSH, pull_request=PullRequest(number=1, branch="", base="")))
+    run = {**sample_notice("", "", "").run, "git": git, "debugged": {"by": [""], "at": "", "run": "", "task": ""}}
+    approval = dict.fromkeys(("task", "message", "command", "asked_at", "until"), "") | {"by": [""]}
+    schedule = dict.fromkeys(("name", "first", "last", "count", "reason"), "")
+    sample |= {"run": run, "approval": approval, "schedule": schedule}
     try:
-        names: dict[str, Value] = {name: given_value(value) for name, value in ({"approval": {}} | plain).items()}
-        fuel = Fuel(_FUEL_BYTES)
-        body = render(parse_template(template, fuel), names, fuel).encode("utf-8", "replace")
-    except TemplateError as error:
-        raise PistageError(Code.INVALID, f"its body cannot be made: {error.message}") from None
-    if len(body) > limits.NOTICE_BODY_BYTES_MAX:
-        raise PistageError(Code.INVALID, f"its body is larger than {limits.NOTICE_BODY_BYTES_MAX} bytes")
-    return body
+        rendered_body(template, sample)
+    except PistageError:
+        return f"makes more than {limits.NOTICE_BODY_BYTES_MAX} bytes"
+    return unknown_field_in(template, sample)
+
+
+def body_of(told: NoticeContent, template: str, format: NoticeFormat = "json") -> bytes:
+    """The body, the same at each try. PistageError `invalid` only for a template that is wrong or far too large."""
+    plain = told.to_plain()
+    if template:
+        return rendered_body(template, {"approval": {}, "schedule": {}} | plain)
+    payload = plain if format == "json" else payload_of(message_of(plain), format)
+    return json.dumps(payload, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "replace")
+
+
+def sample_notice(name: str, project: str, at: str) -> NoticeContent:
+    """A notice of a run that never existed, to test a receiver."""
+    task = {"name": "main", "state": "failed", "reason": "exit code 1", "started_at": at, "finished_at": at}
+    run = {
+        "id": "0" * 26,
+        "project": project,
+        "name": f"test of {name}",
+        "number": 1,
+        "title": "",
+        "parameters": {},
+        "parameters_left_out": 0,
+        "scheduled_at": None,
+        "owner": "test",
+        "state": "failed",
+        "is_fixed": False,
+        "url": "",
+        "retry_of": None,
+        "debugged": None,
+        "reason": "task 'main': exit code 1",
+        "started_by": {"kind": "api", "name": "", "nominal": None, "run": None},
+        "git": codec.to_jsonable(GitFacts, _SAMPLE_PUSH),
+        "created_at": at,
+        "started_at": at,
+        "finished_at": at,
+        "duration_s": 0.0,
+    }
+    return NoticeContent(event=TEST, run=run, tasks=[task])
 
 
 def headers_of(

@@ -16,6 +16,15 @@ CREATE TABLE linked_account (
 ALTER TABLE head ADD COLUMN skips TEXT;
 ALTER TABLE run ADD COLUMN timezone TEXT;
 ALTER TABLE run ADD COLUMN caption TEXT;
+ALTER TABLE delivery ADD COLUMN is_fixed INTEGER;
+ALTER TABLE delivery ADD COLUMN missed TEXT;
+CREATE TABLE last_result (
+  lane TEXT PRIMARY KEY,
+  run_id TEXT NOT NULL,
+  first_number INTEGER NOT NULL,
+  is_failure INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX last_result_by_run ON last_result (run_id);
 ALTER TABLE token ADD COLUMN known_by TEXT;
 ALTER TABLE webhook ADD COLUMN known_by TEXT;
 ALTER TABLE repository ADD COLUMN forge_id TEXT NOT NULL DEFAULT '';

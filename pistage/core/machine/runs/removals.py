@@ -32,6 +32,7 @@ _ROWS = (
     "DELETE FROM approval WHERE run_id = ?",
     "DELETE FROM event WHERE run_id = ?",
     "DELETE FROM delivery WHERE run_id = ?",
+    "DELETE FROM last_result WHERE run_id = ?",
     "DELETE FROM task_result WHERE run_id = ?",
     "DELETE FROM artifact WHERE run_id = ?",
     "DELETE FROM test_report WHERE run_id = ?",

@@ -9,6 +9,7 @@ from typing import Final, assert_never
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.cron.schedules import Overlap, Schedule
+from pistage.core.machine import notices
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import repository_id_of
@@ -17,7 +18,8 @@ from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_
 from pistage.core.machine.shared_limits import SharedLimit
 from pistage.core.machine.triggers import makers
 from pistage.core.model import Starter, Trigger
-from pistage.core.plans.plan import Concurrency, Overflow
+from pistage.core.notices import MissedTimes
+from pistage.core.plans.plan import Concurrency, Overflow, Plan
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
 
@@ -155,6 +157,7 @@ def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
 def drop(tx: Transaction, schedule_id: str) -> None:
     """The same for any schedule, also for that of a repository."""
     tx.db.execute(_DELETE_FIRES, (schedule_id,))
+    notices.forget_schedule(tx, schedule_id)
     tx.db.execute(_DELETE, (schedule_id,))
     tx.schedules.append(schedule_id)
 
@@ -256,8 +259,24 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
+    if run_id is None or (one.pipeline and outcome == _FAILED):  # the latter: a failed run stands for lost times
+        plan = None if one.plan is None else drafts[one.plan].plan
+        notices.times_missed(tx, known.id, _missed_times(known.name, schedule, one, plan, reason))
     if stopped or (schedule.is_once and outcome == _RAN):
         tx.db.execute(_ENABLE, (tx.index, 0, stopped or _ONCE, 0, tx.at, known.id))
+
+
+def _missed_times(name: str, schedule: Schedule, one: c.Fire, plan: Plan | None, reason: str) -> MissedTimes:
+    return MissedTimes(
+        schedule=name,
+        timezone=schedule.timezone,
+        pipeline=one.pipeline or name if plan is None else plan.name,
+        first=one.nominal,
+        last=one.until or one.nominal,
+        count=one.count,
+        reason=reason,
+        notify=one.notify if plan is None else plan.notify,
+    )
 
 
 def _in_own_group(draft: Draft, known: _Known, schedule: Schedule) -> Draft:

@@ -14,11 +14,13 @@ from pistage.api_types.runs import NoticeOfRun
 from pistage.api_types.triggers import NoticeTried
 from pistage.api_types.triggers import Receiver as ReceiverAnswer
 from pistage.core import codec
-from pistage.core.commands import DeleteReceiver, PutReceiver
+from pistage.core.commands import DeleteReceiver, PutReceiver, versions
 from pistage.core.definition.document.names import problem_of_name
-from pistage.core.definition.templates.notice_messages import problem_of_body
+from pistage.core.definition.templates.chats import format_at
+from pistage.core.definition.templates.notice_messages import mistake_in_body, problem_of_body, sample_notice
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.notices import (
+    NoticeFormat,
     NoticeState,
     Receiver,
     occasions_of,
@@ -38,10 +40,11 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import notification_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
-from pistage.master.triggers.notifier import Notifier, sample_notice
+from pistage.master.triggers.notifier import Notifier
 from pistage.master.web import bodies, http
 from pistage.master.web.outbound import OutboundHttp
 from pistage.master.web.permissions import Permission
+from pistage.value import replace
 
 _EXPECTED: Final = (
     '{"url": "https://…", "on": ["failed", …], "pipelines": [names] or null, "body", "headers", "secret"}'
@@ -67,8 +70,9 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     @Route(
         "PUT", "/api/v1/notices/{name}", Permission.EDITOR, By.LEADER, body=ReceiverBody, answers={200: ReceiverAnswer}
     )
-    @summary("""Set the channel {name}: {"url", "on", "pipelines", "body", "headers", "secret", "allows_untrusted"}.
-    "pipelines" null means all, [] only those whose definition names it. Replaces all earlier settings.""")
+    @summary("""Set the channel {name}: {"url", "on", "pipelines", "format" or "body", "headers", "secret",
+    "allows_untrusted"}. "pipelines" null means all, [] only those whose definition names it. The URL of a chat sets the
+    default "format". Replaces all earlier settings.""")
     async def put(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
@@ -76,29 +80,41 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
             raise PistageError(
                 Code.INVALID, f"the name of the channel {problem or 'is a URL'}", hint="give it another name"
             )
-        receiver = (await bodies.read(request, ReceiverBody, expected=_EXPECTED)).receiver
-        self._refuse_invalid(receiver)
+        sent = await bodies.read(request, ReceiverBody, expected=_EXPECTED)
+        self._refuse_invalid(receiver := sent.receiver)
+        if sent.format is None and not sent.body and self.replica.command_version >= versions.CHATS_SINCE:
+            receiver = replace(receiver, format=await self._format_at(sent.url, project, name))
         command = PutReceiver(project=project, owner=self.callers.owner_of(request), name=name, receiver=receiver)
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:
             return http.answer(await _view(snapshot, await notification_queries.receiver(snapshot, project, name)))
 
+    async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
+        """A script that sets a channel again must not change what its server gets."""
+        async with self.replica.reader.snapshot() as snapshot:
+            rows = [row for row in await notification_queries.receivers(snapshot, project) if row["name"] == name]
+        old: Receiver | None = codec.from_json_or_none(Receiver, rows[0]["spec"]) if rows else None
+        got_json = old and not old.body and old.format == "json" and redacted_url(old.url) == redacted_url(url)
+        return format_at(url, is_new=not got_json)
+
     def _refuse_invalid(self, receiver: Receiver) -> None:
         url = problem_of_url(receiver.url)
         address = self.outbound_http.problem_of(receiver.url) if url is None else None
-        body = problem_of_body(receiver.body) if receiver.body else None
+        body = problem_of_body(receiver.body) or mistake_in_body(receiver.body) if receiver.body else None
         names = [problem for one in receiver.pipelines or () if (problem := problem_of_name(one)) is not None]
         problems = {
             "url: it": url,
             "url:": address,
             "body: it": body,
+            "format:": "a channel with a template has none" if receiver.body and receiver.format != "json" else None,
             "headers:": problem_of_headers(receiver.headers),
             "secret:": problem_of_secret(receiver.secret),
             "pipelines: a name": names[0] if names else None,
         }
         found = [f"{where} {problem}" for where, problem in problems.items() if problem is not None]
         if found:
-            raise PistageError(Code.INVALID, "; ".join(found), hint=f"send {_EXPECTED}")
+            hint = "use the URL of a webhook; for mail, that of a service which sends it" if url else None
+            raise PistageError(Code.INVALID, "; ".join(found), hint=hint)
 
     @Route(
         "DELETE",
@@ -154,6 +170,7 @@ async def _view(snapshot: Snapshot, row: Row) -> ReceiverAnswer:
         "on": list(occasions_of(receiver)),
         "pipelines": None if receiver.pipelines is None else list(receiver.pipelines),
         "body": receiver.body,
+        "format": receiver.format,
         "headers": sorted(receiver.headers),
         "has_secret": bool(receiver.secret),
         "allows_untrusted": receiver.allows_untrusted,

@@ -11,19 +11,20 @@ from typing import Any, Final
 from pistage.core import codec, limits
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.debugged import mark_in
-from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, NoticeContent
+from pistage.core.definition.templates.chats import format_at
+from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, SCHEDULE_MISSED, NoticeContent
 from pistage.core.model import Trigger
-from pistage.core.notices import Notify, Receiver
+from pistage.core.notices import MissedTimes, Notify, Receiver
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS, caption_view, debugged_view
-from pistage.master.state.timestamps import rfc3339
+from pistage.master.state.timestamps import local_rfc3339, rfc3339
 from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
-#: A notice: the run, and its position among the run's.
+#: A notice: the run or the schedule, and its position among their notices.
 Key = tuple[str, int]
 
 _WAITING: Final = """
@@ -88,7 +89,7 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
         return None
     found = Notice(key=key, tries=row["tries"], created_at=row["created_at"])
     try:
-        told = await _told(snapshot, key[0])
+        told = await _told(snapshot, key[0], row) if row["missed"] is None else _told_of_missed(row)
         if row["approval"] is not None:
             told = _with_approval(told, await approval_queries.approval(snapshot, key[0], row["approval"]))
         return replace(found, receiver=_receiver(row), told=told)
@@ -107,13 +108,14 @@ def _receiver(row: Row) -> Receiver:
         return replace(receiver, body=notify.body or receiver.body) if notify is not None else receiver
     if notify is None or not notify.url:
         raise PistageError(Code.INTERNAL, "it has no receiver")
-    return Receiver(url=notify.url, body=notify.body)
+    return Receiver(url=notify.url, body=notify.body, format=format_at(notify.url, is_new=False))
 
 
 _NOTICE: Final = """
-SELECT delivery.notify, delivery.approval, delivery.tries, delivery.created_at, receiver.spec,
-  CASE WHEN json_valid(run.plan) THEN json_extract(run.plan, '$.notify') END AS notifies
-FROM delivery JOIN run ON run.id = delivery.run_id
+SELECT delivery.notify, delivery.approval, delivery.tries, delivery.created_at, delivery.project, delivery.is_fixed,
+  delivery.missed, receiver.spec, CASE WHEN json_valid(run.plan) THEN json_extract(run.plan, '$.notify')
+    WHEN json_valid(delivery.missed) THEN json_extract(delivery.missed, '$.notify') END AS notifies
+FROM delivery LEFT JOIN run ON run.id = delivery.run_id
 LEFT JOIN receiver ON receiver.project = delivery.project AND receiver.name = delivery.receiver
 WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waiting'
 """
@@ -129,7 +131,7 @@ ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
 """
 
 
-async def _told(snapshot: Snapshot, run_id: str) -> NoticeContent:
+async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
     run = await snapshot.row(_RUN, (run_id,))
     if run is None:
         raise PistageError(Code.INTERNAL, "its run is not there")
@@ -144,6 +146,7 @@ async def _told(snapshot: Snapshot, run_id: str) -> NoticeContent:
         run=head
         | {
             "reason": _printable(reason, limits.REASON_CHARS_MAX),
+            "is_fixed": bool(delivery["is_fixed"]),
             "debugged": debugged_view(run["debugged"]),
             "duration_s": run["duration_s"],
             "started_by": {"kind": str(trigger.kind), "name": trigger.name, "nominal": rfc3339(trigger.nominal)}
@@ -159,6 +162,21 @@ async def _told(snapshot: Snapshot, run_id: str) -> NoticeContent:
             for row in rows
         ],
         tasks_left_out=count - len(rows),
+    )
+
+
+def _told_of_missed(row: Row) -> NoticeContent:
+    """The notice about missed times. It has a stand-in for a run, so that a body for ends says something."""
+    missed: MissedTimes = codec.from_json(MissedTimes, row["missed"])
+    first, last = (local_rfc3339(at, missed.timezone) for at in (missed.first, missed.last))
+    times = f"the time {first}" if first == last else f"{missed.count or 'many'} times from {first} to {last}"
+    reason = _printable(missed.reason, limits.REASON_CHARS_MAX)
+    run = {"project": row["project"], "name": missed.pipeline, "state": "missed"}
+    return NoticeContent(
+        event=SCHEDULE_MISSED,
+        run=run | {"reason": f"{times} did not run: {reason}"},
+        tasks=[],
+        schedule={"name": missed.schedule, "first": first, "last": last, "count": missed.count, "reason": reason},
     )
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from pistage.core.definition import name_and_notify
+from pistage.core.since import versions_in
 from pistage.errors import Code, PistageError
 from pistage.master.planning.planner import Planner, Submission, parse_submission
 
@@ -71,3 +73,11 @@ async def test_a_failed_action_look_up_is_reported_to_its_own_request() -> None:
 def test_a_request_that_is_no_json_is_not_taken_for_a_definition(body: bytes) -> None:
     with pytest.raises(PistageError, match="not valid JSON"):
         parse_submission(body, "application/json")
+
+
+async def test_a_trigger_does_not_wait_for_an_upgrade_because_of_its_title_or_its_events(tmp_path: Path) -> None:
+    text = "name: A\ntitle: x\nrun: echo\nnotify: [{to: a, on: fixed}, {to: b, on: [failed, missed]}, c]\n"
+    made = await Planner(lambda: tmp_path, knows_captions=lambda: False).plan_unattended(Submission(text), "default")
+    assert isinstance(made, tuple) and max(versions_in(made[0].plan)) < 5
+    assert [(one.to, one.on) for one in made[0].plan.notify] == [("b", ("failed",)), ("c", ())]
+    assert name_and_notify(text + "broken: 1")[1] == made[0].plan.notify

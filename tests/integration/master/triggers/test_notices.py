@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+import re
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,9 @@ from pistage import wire
 from pistage.cli.local import embedded
 from pistage.cli.local.home import Home
 from pistage.core import limits
+from pistage.core.commands import NewSchedule, PutSchedules
+from pistage.core.cron import Schedule
+from pistage.core.definition.templates.notice_messages import sample_notice
 from tests.support.master.fake_receiver import FakeReceiver, a_receiver
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, a_master, an_agent
 from tests.support.master.holds import mark_debugged
@@ -340,7 +344,10 @@ async def test_the_next_leader_sends_a_notice_that_the_last_one_left(tmp_path: P
         (told,) = await settled(second, run)
         assert (told["state"], told["tries"]) == ("delivered", 1)
         assert [got.headers["X-Pistage-Delivery"] for got in receiver.got] == [told["delivery"]] * 2
-        assert len({got.body for got in receiver.got}) == 1 and all(got.is_signed_with(SECRET) for got in receiver.got)
+        bodies = {
+            re.sub(rb'"url":"http://127.0.0.1:\d+', b"", got.body) for got in receiver.got
+        }  # each links to its sender
+        assert len(bodies) == 1 and all(got.is_signed_with(SECRET) for got in receiver.got)
 
 
 async def test_a_restarted_master_continues_with_the_recorded_tries(tmp_path: Path, at_once: None) -> None:
@@ -414,3 +421,65 @@ async def test_an_embedded_cluster_sends_its_notices_before_it_stops(
         async with embedded.cluster(home, choice=None):
             await receiver.until(lambda got: len(got) == 3)
         assert receiver.got[2].headers["X-Pistage-Delivery"] == deliveries[1] != deliveries[0]
+
+
+async def until_got(receiver: FakeReceiver, count: int) -> list[Any]:
+    async with asyncio.timeout(60):
+        while len(receiver.got) < count:  # noqa: ASYNC110 - no event tells
+            await asyncio.sleep(0.01)
+    return [json.loads(got.body) for got in receiver.got]
+
+
+@pytest.mark.parametrize("public_url", ["", "https://ci.example.org"])
+async def test_a_notice_links_to_its_run_and_says_that_it_is_fixed(tmp_path: Path, public_url: str) -> None:
+    async with (
+        a_receiver() as receiver,
+        a_master(tmp_path, public_url=public_url, **LOOPBACK) as api,
+        an_agent(api) as (agent, _),
+    ):
+        await put(api, receiver, on=["fixed"])
+        await put(api, receiver, "chat", on=["fixed"], format="mattermost")
+        await a_run(api, agent, exit_code=1)
+        run = await a_run(api, agent)
+        chat, plain = sorted(await until_got(receiver, 2), key=len)
+        page = f"{public_url or api.url}/runs/{run['id']}"
+    assert (plain["run"]["url"], plain["run"]["is_fixed"]) == (page, True)
+    assert chat["text"].startswith("**Hello\\#2 is fixed**") and chat["text"].endswith(f"({page})")
+    assert plain["run"].keys() == sample_notice("", "", "").run.keys(), "templates may read only what the sample has"
+
+
+async def test_a_skipped_time_is_told_with_a_link_to_its_schedule(tmp_path: Path) -> None:
+    schedule = {"cron": "* * * * * *", "timezone": "Asia/Kolkata"}
+    async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api:
+        await put(api, receiver, "chat", on=["missed"], format="slack")
+        text = f"{HELLO_YAML}\nnotify: {{url: '{receiver.url}', on: missed}}"
+        await api.call("PUT", "/api/v1/schedules/each%20second", json={"definition": text, "schedule": schedule})
+        chat, plain = sorted(await until_got(receiver, 2), key=len)
+    assert (plain["event"], plain["run"]["url"]) == ("schedule.missed", f"{api.url}/schedules/each%20second")
+    assert plain["schedule"]["first"].endswith("+05:30") and plain["schedule"]["reason"].startswith("overlap")
+    assert chat["text"] == "Schedule each second did not run"
+
+
+async def test_times_that_pass_without_a_leader_are_told_once_to_who_the_pipeline_names(tmp_path: Path) -> None:
+    async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api:
+        text = f"{HELLO_YAML}\nnotify: {{url: '{receiver.url}', on: missed}}"
+        new = (NewSchedule(id="0" * 26, name="daily", schedule=Schedule(cron="0 0 1 1 *")),)
+        about = {"project": "default", "owner": "local", "definition": "daily", "source": text}
+        await api.master.context.replica.propose(PutSchedules(since=1_600_000_000_000, schedules=new, **about))
+        (told,) = await until_got(receiver, 1)
+    assert (told["run"]["name"], told["schedule"]["first"]) == ("Hello", "2021-01-01T00:00:00Z")
+    assert told["run"]["reason"].startswith(f"{told['schedule']['count']} times from 2021-01-01T00:00:00Z to ")
+
+
+async def test_the_url_sets_the_format_of_a_channel_unless_that_changes_what_a_server_gets(tmp_path: Path) -> None:
+    async def format_after(name: str, **given: Any) -> str:
+        body = {"url": "http://127.0.0.1:9/hooks/" + "a" * 26} | given
+        said = (await api.call("PUT", f"/api/v1/notices/{name}", json=body))[1]
+        return str(said.get("format") or said["detail"])
+
+    async with a_master(tmp_path, **LOOPBACK) as api:
+        assert [await format_after("new"), await format_after("new")] == ["mattermost"] * 2
+        assert [await format_after("old", format="json"), await format_after("old")] == ["json"] * 2
+        assert [await format_after("own", body="x"), await format_after("own")] == ["json", "mattermost"]
+        assert "with a template has none" in await format_after("both", body="x", format="slack")
+        assert "did you mean 'url'" in await format_after("typo", body="{{ run.urll }}")

@@ -29,7 +29,7 @@ OTHER_TABLES = """
     untrusted_stored
     run task run_count task_count task_values approval attempt step hold artifact cache test_report event
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
-    push delivery removed_run archived
+    push delivery removed_run archived last_result
 """
 #: What may hold a credential. It must never be shown.
 SECRET = {
@@ -57,7 +57,7 @@ OTHER = {
         spec.window_ms spec.jitter_ms spec.is_once spec.is_enabled causes""",
     "webhook": "id",
     "after_rule": "id definition",
-    "receiver": "spec.kept_as",
+    "receiver": "spec.kept_as spec.format",
     "forge": "owner",
     "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id",
     "suspension": "secret repository_id branch",

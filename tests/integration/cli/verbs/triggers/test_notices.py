@@ -58,10 +58,10 @@ def new_master() -> TellingMaster:
 def test_receivers_are_listed(pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("notice", "ls") == 0
     assert capsys.readouterr().out.splitlines() == [
-        "CHANNEL  URL                          ON           PIPELINES         SIGNED  OWNER    UNTRUSTED",
-        "chat     https://hooks.example.org/…  succeeded    a, b              -       cluster  -",
-        "ops      https://hooks.example.org/…  failed,lost  all               yes     cluster  -",
-        "rare     https://hooks.example.org/…  failed,lost  only with notify  yes     cluster  -",
+        "CHANNEL  URL                          ON           PIPELINES         SIGNED  OWNER    UNTRUSTED  FORMAT",
+        "chat     https://hooks.example.org/…  succeeded    a, b              -       cluster  -          json",
+        "ops      https://hooks.example.org/…  failed,lost  all               yes     cluster  -          json",
+        "rare     https://hooks.example.org/…  failed,lost  only with notify  yes     cluster  -          json",
     ]
     assert pistage("notice", "ls", "-o", "name") == 0
     assert capsys.readouterr().out == "chat\nops\nrare\n"

@@ -1,0 +1,106 @@
+"""The chat services that take notices without a template: the URLs of their webhooks, and their payloads.
+
+Each answers a message with a status of 2xx. Strangers choose most texts of a message, so a payload has them where its
+service reads no markup, and without the characters that begin a mention or a link even there.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Final
+from urllib.parse import quote
+
+from pistage.core.notices import NoticeFormat
+from pistage.core.plans.captions import short_line
+from pistage.value import Frozen
+
+#: Of a whole message, in UTF-16. Discord takes the least: 2,000. A text of Slack has 3,000, a card of Teams 28 KB.
+_UNITS_MAX: Final = 1_900
+_HEADLINE_CHARS_MAX: Final = 240
+_LINE_CHARS_MAX: Final = 400
+_OPEN: Final = "Open in Pistage"
+#: Mattermost expands `<!channel>` and `<URL|text>` before it looks for code. A backtick would end the code.
+_DEFUSED: Final = str.maketrans({"<": "\u2039", "`": "'", "@": "@\u200b"})
+_SUPPRESS_EMBEDS: Final = 4  # a flag of Discord's messages
+
+
+class ChatMessage(Frozen):
+    """A notice for people. `url` is its page, or ""."""
+
+    headline: str
+    lines: tuple[str, ...]
+    url: str
+
+
+class _Chat(Frozen, kw_only=False):
+    """`may_want_json`: other servers have such URLs too, and may expect the JSON of a notice."""
+
+    webhook: str
+    payload: Callable[[ChatMessage], Mapping[str, object]]
+    may_want_json: bool = False
+
+
+def format_at(url: str, *, is_new: bool) -> NoticeFormat:
+    """The format that a URL asks for. Unless it `is_new` it has got JSON so far, and keeps that if it may want it."""
+    known = (name for name, chat in _CHATS.items() if is_new or not chat.may_want_json)
+    return next((name for name in known if re.fullmatch(_CHATS[name].webhook, url.partition("?")[0])), "json")
+
+
+def payload_of(message: ChatMessage, chat: NoticeFormat) -> Mapping[str, object]:
+    """The JSON for a chat service. Lines that would exceed its limit are left out."""
+    url = quote(message.url, safe=":/?=%[]")
+    harmless = ChatMessage(headline=_harmless(message.headline, _HEADLINE_CHARS_MAX), lines=(), url=url)
+    room, lines = _UNITS_MAX - _units(_markdown(harmless)), []
+    for line in filter(None, (_harmless(one, _LINE_CHARS_MAX) for one in message.lines)):
+        if _units(line) < room:
+            lines.append(line)
+            room -= _units(line) + 1
+    return _CHATS[chat].payload(ChatMessage(headline=harmless.headline, lines=tuple(lines), url=url))
+
+
+def _harmless(text: str, chars_max: int) -> str:
+    return short_line(text, chars_max).translate(_DEFUSED).replace("://", ":\u200b//")[:chars_max]
+
+
+def _units(text: str) -> int:
+    return len(text.encode("utf-16-le")) // 2
+
+
+def _markdown(message: ChatMessage) -> str:
+    headline = re.sub(r"[!-/:-@\[-`{-~]", r"\\\g<0>", message.headline)
+    link = f"\n[{_OPEN}]({message.url})" if message.url else ""
+    return f"**{headline}**" + ("\n".join(["\n```", *message.lines, "```"]) if message.lines else "") + link
+
+
+def _slack(message: ChatMessage) -> Mapping[str, object]:
+    texts: list[dict[str, object]] = [
+        {"type": "plain_text", "text": "\n".join([message.headline, *message.lines]), "emoji": False}
+    ]
+    texts += [{"type": "mrkdwn", "text": f"<{message.url}|{_OPEN}>", "verbatim": True}] if message.url else []
+    blocks = [{"type": "section", "text": text} for text in texts]
+    return {"text": message.headline, "mrkdwn": False, "unfurl_links": False, "blocks": blocks}
+
+
+def _teams(message: ChatMessage) -> Mapping[str, object]:
+    """A TextRun has no Markdown, unlike a TextBlock."""
+    runs = [{"text": message.headline, "weight": "Bolder"}, *({"text": line} for line in message.lines)]
+    card = {
+        "type": "AdaptiveCard",
+        "version": "1.4",
+        "body": [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", **run}]} for run in runs],
+        "actions": [{"type": "Action.OpenUrl", "title": _OPEN, "url": message.url}] if message.url else [],
+    }
+    attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": None, "content": card}
+    return {"type": "message", "attachments": [attachment]}
+
+
+_CHATS: Final[Mapping[NoticeFormat, _Chat]] = {
+    "slack": _Chat(r"https://hooks\.slack(-gov)?\.com/services/.+", _slack),
+    "teams": _Chat(r"https://[\w.-]+\.api\.powerplatform\.com(:443)?/powerautomate/.+", _teams, may_want_json=True),
+    "discord": _Chat(
+        r"https://(\w+\.)?discord(app)?\.com/api(/v\d+)?/webhooks/\d+/[\w-]+/?",
+        lambda message: {"content": _markdown(message), "allowed_mentions": {"parse": []}, "flags": _SUPPRESS_EMBEDS},
+    ),
+    "mattermost": _Chat(r".+/hooks/[a-z0-9]{26}", lambda message: {"text": _markdown(message)}, may_want_json=True),
+}

@@ -1,0 +1,104 @@
+"""Renders the template of a notice. Nobody waits for an error then, so what a run does not have is printed as empty."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from pistage.core import limits
+from pistage.core.definition.templates.git_values import expressions_in
+from pistage.core.definition.templates.parameter_checks import given_value
+from pistage.core.definition.templates.template import Segment, parse_template, value_of_expression
+from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value, is_truthy, text_of
+from pistage.errors import Code, PistageError, closest_match
+
+FUEL_BYTES: Final = 4 * limits.MIB  # of CPU that one body may cost: about a tenth of a second
+#: While a body is too large, its texts are cut to these lengths, and its lists to a tenth of them.
+_LENGTHS: Final = (limits.NOTICE_BODY_BYTES_MAX, 200, 20)
+
+
+def rendered_body(template: str, content: Mapping[str, object]) -> bytes:
+    """The body. PistageError `invalid` if the template is wrong, or makes too much of the shortest texts."""
+    problem = f"is larger than {limits.NOTICE_BODY_BYTES_MAX} bytes"
+    for length in _LENGTHS:
+        fuel = Fuel(FUEL_BYTES)
+        try:
+            names = {name: given_value(_cut(value, length)) for name, value in content.items()}
+            body = "".join(_pieces(parse_template(template, fuel).segments, names, fuel)).encode("utf-8", "replace")
+        except TemplateError as error:
+            problem = f"cannot be made: {error.message}"
+        else:
+            if len(body) <= limits.NOTICE_BODY_BYTES_MAX:
+                return body
+    raise PistageError(Code.INVALID, f"its body {problem}")
+
+
+def unknown_field_in(template: str, sample: Mapping[str, object]) -> str | None:
+    """Which field a valid template reads without a default, though even the `sample` with all fields lacks it."""
+    expressions = list(expressions_in(parse_template(template).segments))
+    guarded = {path for one in expressions if one.guarded for path in _paths_of(one)}
+    for path in (path for one in expressions for path in _paths_of(one) if path not in guarded):
+        known: Any = sample
+        for count, name in enumerate(path):
+            if isinstance(known, list) or known == {}:  # any number of tasks, and any parameter
+                known = known[0] if known else ""
+            elif isinstance(known, dict) and name in known:
+                known = known[name]
+            else:
+                names = list(known) if isinstance(known, dict) else []
+                meant = f"; did you mean {near!r}?" if (near := closest_match(name, names)) else ""
+                return f"takes '{'.'.join(path[: count + 1])[:80]}', which no notification has{meant}"
+    return None
+
+
+def _pieces(segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel) -> Iterator[str]:
+    for segment in segments:
+        if isinstance(segment, str):
+            yield segment
+        elif isinstance(segment, Expression):
+            yield text_of(_value_of(segment, names, fuel), fuel)
+        else:
+            taken = (body for test, body in segment.branches if test is None or is_truthy(_value_of(test, names, fuel)))
+            yield from _pieces(next(taken, []), names, fuel)
+
+
+def _value_of(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:
+    """Its value; else that with "" for missing fields; else nothing. Used-up fuel raises at the next use."""
+    with suppress(TemplateError):
+        return value_of_expression(expression, names, fuel)
+    filled: Any = names
+    for path in _paths_of(expression):
+        filled = _with_field(filled, path)
+    try:
+        return value_of_expression(expression, filled, fuel)
+    except TemplateError as error:
+        if error.code == "template-too-large":
+            raise
+        return '""' if getattr(expression.tree, "name", "") == "tojson" else ""
+
+
+def _with_field(value: Any, path: Sequence[str]) -> Any:
+    if not path:
+        return "" if value is None else value
+    fields = {str(number): one for number, one in enumerate(value)} if isinstance(value, list) else value
+    fields = fields if isinstance(fields, Mapping) else {}
+    return {**fields, path[0]: _with_field(fields.get(path[0]), path[1:])}
+
+
+def _paths_of(expression: Expression) -> Iterator[tuple[str, ...]]:
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+
+    return paths_of(expression.names, expression.tree)
+
+
+def _cut(value: object, length: int) -> object:
+    match value:
+        case str():
+            return value[:length].replace("\0", "\ufffd").encode("utf-8", "replace").decode()
+        case Mapping():
+            return {key: one if key == "url" else _cut(one, length) for key, one in value.items()}
+        case list():
+            return [_cut(one, length) for one in value[: length // 10]]
+        case _:
+            return value

@@ -1,0 +1,36 @@
+"""Says in a headline and a few lines what the content of a notice is about, for chats."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from pistage.core.definition.templates.chats import ChatMessage
+
+
+def message_of(content: Mapping[str, Any]) -> ChatMessage:
+    """The message for `NoticeContent.to_plain()`. The most important lines come first."""
+    run, approval = content["run"], content.get("approval") or {}
+    if schedule := content.get("schedule"):
+        headline = f"Schedule {schedule['name']} did not run"
+    else:
+        how = "needs approval" if approval else "is fixed" if run["is_fixed"] else run["state"]
+        headline = f"{run['name']}#{run['number']} {'was lost' if how == 'lost' else how}"
+    return ChatMessage(
+        headline=headline, lines=(run["reason"], approval.get("message", ""), *_about(run)), url=run["url"]
+    )
+
+
+def _about(run: Mapping[str, Any]) -> Iterator[str]:
+    yield run.get("title", "")
+    if git := run.get("git"):
+        pull = git["pull_request"] if git["event"] == "pull_request" else None
+        ref = f"pull request #{pull['number']}{' of a fork' * pull['is_fork']}" if pull else git["branch"] or git["tag"]
+        subject = git["message"].partition("\n")[0]
+        yield f"{ref} at {git['commit'][:7]} by {git['sender'] or git['author']}: {subject}"
+    if run.get("scheduled_at"):
+        yield f"scheduled for {run['scheduled_at']}"
+    yield ", ".join(f"{name}={value}" for name, value in run.get("parameters", {}).items())
+    if run.get("finished_at") and run.get("duration_s"):
+        minutes, seconds = divmod(round(run["duration_s"]), 60)
+        yield f"took {minutes}m {seconds}s" if minutes else f"took {seconds}s"

@@ -1,0 +1,45 @@
+"""Keeps whether each pipeline is failing, on each ref and for each kind of event, to tell when a run has fixed it.
+
+The newest run counts, not the last to end. A retry is as old as the run that it repeats, since it has the same commit.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from pistage.core import codec
+
+# A backfill has a priority below 0. A success counts only if something ran, and nobody had a shell in it.
+_RESULT: Final = """
+SELECT project, name, repository_id, git_event, git_ref, state != 'succeeded' FROM run
+WHERE id = ? AND is_untrusted IS NULL AND priority >= 0 AND (state IN ('failed', 'lost') OR (
+  state = 'succeeded' AND debugged IS NULL
+  AND EXISTS (SELECT 1 FROM task WHERE run_id = run.id AND state = 'succeeded')))
+"""
+_LAST: Final = "SELECT run_id, first_number, is_failure FROM last_result WHERE lane = ?"
+_PUT: Final = "INSERT OR REPLACE INTO last_result (lane, run_id, first_number, is_failure) VALUES (?, ?, ?, ?)"
+
+
+def note_result(db: sqlite3.Connection, run_id: str) -> bool:
+    """Record how a run has ended just now. Returns whether it has fixed its pipeline."""
+    if (row := db.execute(_RESULT, (run_id,)).fetchone()) is None:
+        return False
+    lane, is_failure = codec.canonical_json(row[:-1]), row[-1]
+    last_id, last_number, was_failure = db.execute(_LAST, (lane,)).fetchone() or ("", 0, False)
+    number = _first_number(db, run_id, last_id, last_number)
+    if number < last_number:
+        return False
+    db.execute(_PUT, (lane, run_id, number, is_failure))
+    return bool(was_failure and not is_failure)
+
+
+def _first_number(db: sqlite3.Connection, run_id: str, last_id: str, last_number: int) -> int:
+    """The number of the run that this one repeats, through any number of retries; 0 if that run was removed."""
+    while run_id != last_id:
+        if (row := db.execute("SELECT retry_of, number FROM run WHERE id = ?", (run_id,)).fetchone()) is None:
+            return 0
+        run_id, number = row
+        if run_id is None:
+            return int(number)
+    return last_number

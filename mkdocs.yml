@@ -66,6 +66,7 @@ nav:
           - guides/local-runs.md
           - guides/triggers.md
           - guides/schedules.md
+          - guides/backfills.md
           - guides/webhooks.md
       - Follow runs:
           - guides/console.md

@@ -31,6 +31,34 @@ class Fire(TypedDict, total=False):
     at: str
 
 
+_Range = TypedDict("_Range", {"from": str, "to": str}, total=False)
+
+
+class Backfill(_Range, total=False):
+    """The latest backfill of a schedule: its dates, and how far it is."""
+
+    id: str
+    owner: str
+    only: str | None
+    parallel: int
+    state: str  # running, finished, stopped or cancelled
+    reason: str
+    total: int
+    succeeded: int
+    failed: int  # also lost or cancelled
+    running: list[str]  # the ids of its unfinished runs
+    last: str | None  # the time of its latest run, in the zone of the schedule
+    times: NotRequired[list[str]]  # of a dry run
+
+
+class ScheduleDay(TypedDict, total=False):
+    """A local date of a schedule, and how many of its times have each result."""
+
+    date: str
+    counts: dict[str, int]  # by missing, running, succeeded, failed, lost, cancelled, removed or unknown
+    run: str | None  # the id of the newest run for that day, which may have been removed
+
+
 class TriggerChange(TypedDict, total=False):
     """One change that a replacement makes to a schedule or to an `after` rule."""
 
@@ -63,6 +91,7 @@ class Schedule(_With, total=False):
     paused_reason: str
     next: list[str]
     last: Fire | None
+    backfill: Backfill | None
     created_at: str
     changed_at: str
     warnings: NotRequired[list[Finding]]

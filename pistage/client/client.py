@@ -80,10 +80,21 @@ class Client(
         headers = {"Idempotency-Key": request_key or fresh_key()}
         return cast("Run", await self._post("/scripts", body, headers=headers))
 
-    async def run_schedule(self, name: str, *, request_key: str | None = None) -> Run:
-        """Run now what a schedule runs; returns the new run. `request_key` is as for `submit_run`."""
+    async def run_schedule(
+        self,
+        name: str,
+        *,
+        request_key: str | None = None,
+        at: str | None = None,
+        parameters: Mapping[str, Any] | str | None = None,
+    ) -> Run:
+        """Run now what a schedule runs; returns the new run. `request_key` is as for `submit_run`.
+
+        `at` is a past time of the schedule, or its date. `parameters` are for this run alone.
+        """
+        body = {key: value for key, value in (("at", at), ("with", parameters)) if value is not None}
         headers = {"Idempotency-Key": request_key or fresh_key()}
-        return cast("Run", await self._post(f"/schedules/{quoted(name)}/run", {}, headers=headers))
+        return cast("Run", await self._post(f"/schedules/{quoted(name)}/run", body, headers=headers))
 
     async def run_pipeline(self, repository: str, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
         """Start {"pipeline": name} of a repository by hand, with optional `branch`, `tag`, `commit` and `with`.

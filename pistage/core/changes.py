@@ -92,7 +92,7 @@ class RunBegun(Frozen, kw_only=False):
     queue: str
     group: str | None
     project: str = DEFAULT_PROJECT
-    is_apart: bool = False  # it is untrusted, and so takes no place of a trusted run
+    is_apart: bool = False  # it is untrusted or of a backfill, and so takes no place of another run
 
 
 class RunEnded(Frozen, kw_only=False):

@@ -12,6 +12,7 @@ from pistage.core import codec
 from pistage.core.limits import CLEANUP_S, GIB
 from pistage.core.model import AgentInfo, Capacity, Feature, Trait
 from pistage.core.plans.git import GitEvent
+from pistage.core.plans.left_files import names_schedule
 from pistage.core.plans.plan import RETRIED_DEFAULT, Constraint, Plan, Resources, Task
 from pistage.core.plans.secrets import kept_passwords
 from pistage.core.plans.users import is_root, numbers_of
@@ -32,6 +33,7 @@ _FEATURES: Final = {
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
     Feature.FACTS: "runs of commits",
     Feature.MANUAL: "manual runs of a repository",
+    Feature.DATES: "the variables of a logical date",
     Feature.HOLD: "holds of failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
@@ -76,7 +78,11 @@ def demands_of(plan: Plan) -> list[str]:
         if task.gang is not None:
             gangs.setdefault(task.gang, []).append(task)
     of_run = _features_of_run(is_of_commit=plan.git is not None, event=plan.git.event if plan.git else None)
-    return [to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], of_run)) for task in plan.tasks]
+    is_dated = plan.scheduled is not None
+    return [
+        to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], of_run, is_dated))
+        for task in plan.tasks
+    ]
 
 
 def demand_with(
@@ -86,10 +92,11 @@ def demand_with(
     *,
     is_of_commit: bool = False,
     event: str | None = None,
+    is_dated: bool = False,
 ) -> Demand:
     """The demand of a task with more constraints on its agent than its plan has. `gang` are the others of its gang."""
     task = replace(task, constraints=(*task.constraints, *constraints))
-    return _demand(task, [task, *gang], _features_of_run(is_of_commit=is_of_commit, event=event))
+    return _demand(task, [task, *gang], _features_of_run(is_of_commit=is_of_commit, event=event), is_dated)
 
 
 def to_json(demand: Demand) -> str:
@@ -151,9 +158,10 @@ def _features_of_run(*, is_of_commit: bool, event: str | None) -> set[Feature]:
     return ({Feature.FACTS} if is_of_commit else set()) | ({Feature.MANUAL} if event == GitEvent.MANUAL else set())
 
 
-def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:
+def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature], is_dated: bool) -> Demand:
     members = list(gang)
     features = {feature for one in members for feature in _features_of(one)}
+    features |= {Feature.DATES for one in members if is_dated and names_schedule(one.steps())}
     programs = [step.program for one in members for step in one.steps() if step.program is not None]
     return Demand(
         resources=task.resources,

@@ -73,6 +73,7 @@ class Feature(StrEnum):
     VARIABLES = "variables"  # that steps hand to later ones
     INNER_SECRETS = "inner_secrets"  # inside a list or a mapping
     FACTS = "facts"  # the variables of a run's commit, and its address
+    DATES = "dates"  # the variables of a logical date
     HOLD = "hold"  # a failed step waits in its container
     CHECKOUT = "checkout"  # only with the program git
     SHELLS = "shells"  # only with `allow_shells`

@@ -13,7 +13,7 @@ from pistage.master.api import dependents, routes, run_warnings
 from pistage.master.api.access.logins import LoginHandlers
 from pistage.master.api.declaration import By, Route
 from pistage.master.api.pagination import answer_page
-from pistage.master.api.runs import sources
+from pistage.master.planning import scheduled
 from pistage.master.web.console import PAGES
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import OPEN, Permission
@@ -69,7 +69,7 @@ missing_secrets = _with_context(run_warnings.missing_secrets)
 unknown_pipelines = _with_context(run_warnings.unknown_pipelines)
 of_action = _with_context(dependents.load_for_action)
 of_receiver = _with_context(dependents.load_for_receiver)
-scheduled_submission = _with_context(sources.load_scheduled_submission)
+scheduled_submission = _with_context(scheduled.load_scheduled_submission)
 
 
 async def make_run(context: Any, accepted: Any) -> Any:

@@ -84,6 +84,7 @@ from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.triggers.after_runs import AfterRunsTrigger
 from pistage.master.triggers.approval_timeouts import ApprovalTimeouts
+from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.cron import CronTrigger
 from pistage.master.triggers.inbox import Inbox
 from pistage.master.triggers.notifier import Notifier
@@ -119,6 +120,7 @@ class _AccessParts(TypedDict):
 
 class _TriggerParts(TypedDict):
     cron_trigger: CronTrigger
+    backfill_trigger: BackfillTrigger
     after_runs_trigger: AfterRunsTrigger
     inbox: Inbox
     remotes: Remotes
@@ -325,6 +327,7 @@ class Master:
                 replica, planner, refuse_unless_space=refuse_full_disk, refresh=watcher.refresh
             ),
             "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
+            "backfill_trigger": BackfillTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "inbox": Inbox(MasterPath.INBOX.within(settings.data_dir)),
             "remotes": remotes,
             "watcher": watcher,
@@ -527,6 +530,7 @@ async def _lead(context: ApiContext) -> None:
             context.agent_credentials.serve(),
             context.files.retention.serve(),
             context.cron_trigger.serve(),
+            context.backfill_trigger.serve(),
             context.after_runs_trigger.serve(),
             context.watcher.lead(),
             context.resolver.serve(),

@@ -18,6 +18,7 @@ from pistage.core.attempt_events import AttemptEvent
 from pistage.core.model import INSTANT_MAX, AgentInfo, HoldOutcome, Instant
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Network, Task, Volume
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, Tagged, field
 from pistage.wire.codecs import Codec, compress, decompress
@@ -176,6 +177,7 @@ class Assign(Tagged, tag="assign"):
     registries: tuple[str, ...] = ()  # those of its images for which the masters keep a login
     git: GitFacts | None = None  # of a run of a commit
     run_url: str = ""  # the page of the run
+    scheduled: ScheduledTime | None = None
 
 
 class UnknownAssign(Tagged, tag="assign"):

@@ -40,6 +40,7 @@ ADDED[5] = {
     "submit_run.schedule",
     "sync_sso_user.logins",
     "plans.fingerprints",
+    *("plan.scheduled", "plans.scheduled", "fires.scheduled", "fires.backfill"),
     "put_project.is_strict",
     "revoke_cluster_token.agents_digest",
 }

@@ -61,6 +61,8 @@ TYPES_IN_DEFINITIONS = re.compile(r"components\.schemas\.JsonDefinition\..*\.typ
 FIELDS_OF_ANSWERS = re.compile(r"components\.schemas\.(?!JsonDefinition\.|\w+Body\.)\w+\.required$")
 #: A new feature brings a new choice, which only those meet who use it.
 CHOICES = re.compile(r"^/openapi\.json\..*\.enum$")
+#: There is a rule for each type of input, so a new type adds one at the end.
+RULES_OF_INPUTS = re.compile(r"components\.schemas\.JsonDefinition\.input\..*allOf$")
 #: None of these is required, so there may be more, too.
 QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")
 
@@ -94,7 +96,7 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
             return [line for key in old for line in missing(old[key], new.get(key, "nothing"), f"{where}.{key}")]
         case list(), list() if any(one.search(where) for one in (FIELDS_OF_ANSWERS, QUERY_OF_A_PATH, CHOICES)):
             return [f"{where}: {field} is gone" for field in old if field not in new]
-        case list(), list() if len(old) == len(new):
+        case list(), list() if len(old) == len(new) or (len(old) < len(new) and RULES_OF_INPUTS.search(where)):
             return [line for n in range(len(old)) for line in missing(old[n], new[n], f"{where}[{n}]")]
         case _:
             is_reworded = REWORDED.search(where) and isinstance(new, str) and new not in {"", "nothing"}

@@ -67,6 +67,8 @@ def step_environment(
         is_local = assign.git is not None and assign.git.event is GitEvent.LOCAL  # it has the files as they are
         has_lfs = assign.task.checkout.has_lfs or is_local
         known |= git_environment(own, has_lfs=has_lfs, has_several_users=has_several_users)
+    if assign.scheduled is not None:
+        known |= assign.scheduled.variables
     if assign.scheduled_at is not None:
         moment = datetime.fromtimestamp(assign.scheduled_at / 1000, UTC)
         known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")

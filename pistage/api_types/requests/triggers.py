@@ -31,6 +31,23 @@ class ScheduleBody(RunSource):
     schedule: Annotated[dict[str, Any], BeforeValidator(_with_parameters)]
 
 
+class ScheduleRunBody(Body):
+    """The past time that a run of a schedule is for, and parameters in place of the schedule's."""
+
+    at: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
+    parameters: Parameters = field(default_factory=dict, name="with")
+
+
+class BackfillBody(Body):
+    """A range of dates in the time zone of a schedule, and which of its times to run."""
+
+    first_day: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = field(name="from")
+    last_day: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = field(name="to")
+    only: Literal["missing", "failed"] | None = None
+    parallel: Annotated[int, Meta(ge=1, le=limits.BACKFILL_PARALLEL_MAX)] = 1
+    dry_run: bool = False
+
+
 class WebhookBody(RunSource):
     """What deliveries run, and which of their values it uses."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -250,6 +251,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
         start_node=body.get("start_node"),
         default_image=DEFAULT_IMAGE,
         commit=commit,
+        now_ms=time.time_ns() // 1_000_000,
     )
     planned = planned if commit is None else within_secrets(planned, ())
     plan: dict[str, Any] = json.loads(codec.to_json(Plan, plan_for_display(planned.plan)))

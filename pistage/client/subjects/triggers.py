@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
-from pistage.client.calls import API, Calls, quoted
+from pistage.client.calls import API, Calls, fresh_key, quoted
 from pistage.client.transport import Request
 from pistage.core.values.json_writer import dumps
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from pistage.api_types.common import Page
     from pistage.api_types.forges import AddedForge, AddedRepository, RemovedRepository
     from pistage.api_types.repository_states import RepositoryState
-    from pistage.api_types.triggers import Receiver, Schedule, Webhook
+    from pistage.api_types.triggers import Backfill, Receiver, Schedule, Webhook
 
 
 class TriggerCalls(Calls):
@@ -45,6 +45,19 @@ class TriggerCalls(Calls):
     async def delete_schedule(self, name: str) -> None:
         """Delete a schedule; its runs stay."""
         await self._delete(f"/schedules/{quoted(name)}")
+
+    async def start_backfill(self, name: str, body: Mapping[str, Any]) -> Backfill:
+        """Run a schedule for past dates: `body` is {"from", "to", "only", "parallel", "dry_run"}."""
+        headers = {"Idempotency-Key": fresh_key()}
+        return cast("Backfill", await self._post(f"/schedules/{quoted(name)}/backfill", body, headers=headers))
+
+    async def cancel_backfill(self, name: str) -> Backfill:
+        """Cancel the backfill of a schedule, and its unfinished runs."""
+        return cast("Backfill", await self._send("DELETE", f"/schedules/{quoted(name)}/backfill", {}))
+
+    async def fetch_days(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Page:
+        """Fetch the results of a schedule by local date, latest first: `limit` days back from the date `cursor`."""
+        return await self._page(f"/schedules/{quoted(name)}/days", {"limit": limit, "cursor": cursor})
 
     # --- how repositories fare -----------------------------------------------------------------------------
 

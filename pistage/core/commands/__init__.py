@@ -130,6 +130,7 @@ from pistage.core.commands.runs import (
     SubmitRuns,
 )
 from pistage.core.commands.schedules import (
+    CancelBackfill,
     DeleteSchedule,
     EnableSchedule,
     Fire,
@@ -138,6 +139,7 @@ from pistage.core.commands.schedules import (
     NewSchedule,
     PutSchedules,
     ScheduleCommand,
+    StartBackfill,
 )
 from pistage.core.commands.secrets import (
     DeleteSecret,

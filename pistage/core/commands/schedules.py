@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
+from pistage.core.cron.backfills import Backfill
 from pistage.core.cron.schedules import Schedule
 from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.since import Since
 from pistage.value import Frozen, Tagged
 
@@ -62,6 +64,8 @@ class Fire(Frozen):
     time zone. With a `plan`, an index into those of the command, a run is made, unless the schedule's `overlap`
     prevents it. Without one, `reason` says why there is no run. Refused unless `fence` is that of the schedule's last
     change, and its times are decided up to exactly `after`: otherwise times in between would be skipped silently.
+
+    For a `backfill`, given by its id, `after` is its cursor. Without a plan it has no time left, or stops for `reason`.
     """
 
     schedule_id: str
@@ -76,6 +80,8 @@ class Fire(Frozen):
     reason: str = ""
     pipeline: Annotated[str, Since(5)] = ""  # this and its `notify` are for the notices of times that were missed
     notify: Annotated[tuple[Notify, ...], Since(5)] = ()
+    scheduled: Annotated[ScheduledTime | None, Since(5)] = None  # for a plan that serves several times
+    backfill: Annotated[str, Since(5)] = ""
 
 
 class FirePlan(Frozen):
@@ -98,4 +104,20 @@ class FireSchedules(Tagged, tag="fire_schedules"):
             raise ValueError("a fire has no plan")
 
 
-ScheduleCommand = PutSchedules | DeleteSchedule | EnableSchedule | FireSchedules
+class StartBackfill(Tagged, tag="start_backfill", since=5):
+    """Start a backfill. Refused unless `fence` is that of its schedule's last change, and the previous one is over."""
+
+    at: int = 0
+    backfill: Backfill
+    fence: int
+
+
+class CancelBackfill(Tagged, tag="cancel_backfill", since=5):
+    """Cancel the backfill of a schedule, and its unfinished runs."""
+
+    at: int = 0
+    schedule_id: str
+    owner: str
+
+
+ScheduleCommand = PutSchedules | DeleteSchedule | EnableSchedule | FireSchedules | StartBackfill | CancelBackfill

@@ -18,7 +18,16 @@ from pistage.value import replace
 
 _ROW_BITS: Final = 20  # an id is the index in the log and a counter, as that of an event
 #: Commands that recognise a repeated request, and answer it with `is_new` false.
-_DONE_ONCE: Final = (c.SubmitRun, c.SubmitRuns, c.RetryRun, c.ResumeTask, c.DeliverWebhook, c.AddUser, c.DecideApproval)
+_DONE_ONCE: Final = (
+    c.SubmitRun,
+    c.SubmitRuns,
+    c.RetryRun,
+    c.ResumeTask,
+    c.DeliverWebhook,
+    c.AddUser,
+    c.StartBackfill,
+    c.DecideApproval,
+)
 _PUT: Final = """
 INSERT INTO audit (id, at, first_at, count, outcome, user, project, action, credential, address, target, details)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)

@@ -10,6 +10,7 @@ from pistage.core import commands as c
 from pistage.core.commands import versions
 from pistage.core.machine import idle_time, meta, status_scopes
 from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.times import results
 from pistage.errors import Code, PistageError
 
 
@@ -75,5 +76,7 @@ def raise_version(tx: Transaction, command: c.RaiseVersion) -> dict[str, object]
         status_scopes.assign_all(tx.db)
     if before < versions.IDLE_TIME_SINCE <= version:
         idle_time.begin_all(tx.db)
+    if before < versions.DATES_SINCE <= version:
+        results.adopt_earlier(tx)
     meta.put(tx.db, {"command_version": str(version)})
     return {"command_version": version}

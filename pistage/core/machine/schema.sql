@@ -557,6 +557,8 @@ CREATE TABLE schedule (
   repository_id TEXT, -- whose `file` has it; NULL if somebody set it
   file TEXT,
   causes TEXT, -- JSON of the Causes of the commit in which that file last changed it
+  results INTEGER NOT NULL DEFAULT 0, -- its rows in time_result
+  forgotten_until INTEGER NOT NULL DEFAULT 0, -- its times up to here may have lost their rows
   sha256 TEXT NOT NULL, -- of the source, unless that is a `file`
   source TEXT NOT NULL
 );
@@ -582,6 +584,25 @@ CREATE TABLE fire (
   reason TEXT NOT NULL,
   PRIMARY KEY (schedule_id, nominal)
 ) WITHOUT ROWID;
+
+-- The newest run for each of the latest times of schedules, with its TimeState. A row outlasts its run.
+CREATE TABLE time_result (
+  schedule_id TEXT NOT NULL,
+  nominal INTEGER NOT NULL,
+  run_id TEXT NOT NULL,
+  state TEXT NOT NULL,
+  PRIMARY KEY (schedule_id, nominal)
+) WITHOUT ROWID;
+CREATE INDEX time_result_by_run ON time_result (run_id);
+
+-- The latest backfill of each schedule, as JSON; `has_room` is 1 while the leader owes it a run.
+CREATE TABLE backfill (
+  schedule_id TEXT PRIMARY KEY,
+  owner TEXT NOT NULL,
+  has_room INTEGER NOT NULL,
+  spec TEXT NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX backfill_with_room ON backfill (schedule_id) WHERE has_room = 1;
 
 -- What runs when somebody outside says so, signed with the secret.
 CREATE TABLE webhook (

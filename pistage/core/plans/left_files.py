@@ -8,6 +8,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.plans.plan import Compat, Step
+from pistage.core.plans.scheduled_time import SCHEDULE_PREFIX
 
 ENV: Final = "PISTAGE_ENV"
 #: Of an output or a variable.
@@ -30,6 +31,11 @@ def text_of(content: bytes, label: str) -> str:
 def names_env(steps: Iterable[Step]) -> bool:
     """Whether a command of the steps, or one of their variables, has the word PISTAGE_ENV. So has `compat: github`."""
     return any(step.compat is Compat.GITHUB or any(map(_NAMES_ENV.search, _texts_of(step))) for step in steps)
+
+
+def names_schedule(steps: Iterable[Step]) -> bool:
+    """The same for the variables of the logical date."""
+    return any(SCHEDULE_PREFIX in text for step in steps for text in _texts_of(step))
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:

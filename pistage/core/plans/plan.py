@@ -20,6 +20,7 @@ from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
+from pistage.core.plans.scheduled_time import BACKFILL_PRIORITY, ScheduledTime
 from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, Hidden, Tagged, field, replace
@@ -443,6 +444,7 @@ class Plan(Frozen):
     git: Annotated[GitFacts | None, Since(4)] = None  # if it was made from a commit
     fingerprints: Annotated[tuple[Fingerprint, ...], Since(5)] = ()  # if its file has `paths`
     caption: Annotated[Caption | None, Since(5)] = None
+    scheduled: Annotated[ScheduledTime | None, Since(5)] = None
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
@@ -462,6 +464,18 @@ class Plan(Frozen):
         """The plan of a run that fails for this reason, in place of this one."""
         bare = Plan(name=self.name, dialect=self.dialect, tasks=(), notify=self.notify, refusal=refusal, git=self.git)
         return replace(bare, caption=self.caption)
+
+    def for_time(self, time: ScheduledTime | None) -> Plan:
+        """The plan with this logical date.
+
+        The run of a backfill counts only against its like, in a group that queues, and proves nothing for `paths`.
+        """
+        if time is None or not time.is_backfill:
+            return replace(self, scheduled=time)
+        group = self.concurrency and Concurrency(
+            group=f"{self.concurrency.group} (backfill)", limit=self.concurrency.limit
+        )
+        return replace(self, scheduled=time, priority=BACKFILL_PRIORITY, concurrency=group, fingerprints=())
 
     def task_of(self, name: str) -> Task:
         """The task called `name`; KeyError if there is none."""

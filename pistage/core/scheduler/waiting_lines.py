@@ -71,7 +71,7 @@ class Gates(Mutable, kw_only=False):
     begun: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)  # run -> its queue, group and project
     projects: dict[str, set[str]] = field(default_factory=dict)
     are_queues_by_project: bool = True
-    apart: set[str] = field(default_factory=set)  # untrusted runs, which count only against their like
+    apart: set[str] = field(default_factory=set)  # untrusted runs and backfills count only against their like
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
         self.begun[run_id] = (queue, group, project)
@@ -120,4 +120,4 @@ class Gates(Mutable, kw_only=False):
         return band.queue.limit is None or self.count_in_queue(band) < band.queue.limit
 
     def _count(self, runs: set[str], band: Band) -> int:
-        return len(runs) if band.is_untrusted else len(runs) - len(runs & self.apart)
+        return len(runs) if band.is_untrusted or band.priority < 0 else len(runs) - len(runs & self.apart)

@@ -46,6 +46,7 @@ from pistage.master.state.signals import Signals
 from pistage.master.state.snapshots import Snapshots
 from pistage.master.triggers.after_runs import AfterRunsTrigger
 from pistage.master.triggers.approval_timeouts import ApprovalTimeouts
+from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.cron import CronTrigger
 from pistage.master.triggers.inbox import Inbox
 from pistage.master.triggers.notifier import Notifier
@@ -71,6 +72,7 @@ class ApiContext(Masters, kw_only=False):
     retention: OutputRetention
     cleanup: Cleanup
     cron_trigger: CronTrigger
+    backfill_trigger: BackfillTrigger
     after_runs_trigger: AfterRunsTrigger
     resolver: Resolver
     audit: AuditTrail

@@ -60,6 +60,7 @@ from pistage.master.api.runs.sources import SourceHandlers
 from pistage.master.api.runs.statistics import StatisticsHandlers
 from pistage.master.api.runs.why import WhyHandlers
 from pistage.master.api.triggers.afters import AfterHandlers
+from pistage.master.api.triggers.backfills import BackfillHandlers
 from pistage.master.api.triggers.notices import NoticeHandlers
 from pistage.master.api.triggers.schedules import ScheduleHandlers
 from pistage.master.api.triggers.webhook_receiver import HookHandlers
@@ -92,7 +93,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Artifacts and caches": (ArtifactHandlers, ShownFileHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
     "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),
     "Definitions and actions": (ActionHandlers,),
-    "Triggers": (ScheduleHandlers, WebhookHandlers, HookHandlers, AfterHandlers),
+    "Triggers": (ScheduleHandlers, BackfillHandlers, WebhookHandlers, HookHandlers, AfterHandlers),
     "Repositories": (
         ForgeHandlers,
         RepositorySetupHandlers,

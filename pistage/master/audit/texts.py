@@ -53,6 +53,7 @@ _SHOWN: Final = {
     "definition": "pipeline",
     "action": "action",
     "needs_acceptance": "needs_acceptance",
+    **{f"backfill.{name}": name for name in ("first_day", "last_day", "only", "parallel")},
     "task": "task",
     "step": "step",
     "command": "command",
@@ -160,6 +161,8 @@ def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one arm 
             return {"ref": printable(git.ref), "commit": git.commit, **held}
         case c.SubmitRun(plan=Plan(tasks=[task, *_])) if task.hold_s:
             return {"hold_s": task.hold_s}
+        case c.SubmitRun(plan=Plan(scheduled=time)) if time and time.is_backfill:
+            return {"scheduled_at": time.at}
         case c.PutAction() | c.AcceptAction():
             return {"sha256": command.sha256}
         case c.CreateToken():

@@ -37,7 +37,8 @@ from pistage.core.notices import without_events
 from pistage.core.plans.changes import with_hold, with_mounts, without_caches
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Mount
+from pistage.core.plans.plan import Mount, Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.recent import Recent
 from pistage.core.repositories.commits import DIRECTORY, Commit, refuse_unless_few
 from pistage.core.values.documents import read_tree
@@ -54,6 +55,7 @@ from pistage.master.web.bodies import problem_of, unreadable
 from pistage.predefined import predefined_actions
 from pistage.validation import InvalidValueError
 from pistage.value import Frozen, field, replace
+from pistage.wire import now_ms
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -98,6 +100,7 @@ class Submission(Frozen, kw_only=False):
     is_of_runner: bool = False  # see `of_runner`
     commit: Commit | None = None  # its file `commit.git.file` is planned; a submitter has only event `local`
     from_payload: tuple[str, ...] = ()  # the parameters that the sender of a webhook chooses, or who starts a file
+    scheduled: ScheduledTime | None = None  # its logical date, if not the present; see `make_plan`
 
     def of_runner(self) -> Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
@@ -244,6 +247,8 @@ class Planner:
             is_unattended=submission.is_stored,
             names_secrets=submission.names_secrets,
             keeps_parameters=submission.keeps_parameters,
+            scheduled=submission.scheduled,
+            now_ms=now_ms(),
             secret_suffix=None if self._given is None else self._given.name,
         )
         plan = with_hold(with_mounts(planned.plan, submission.mounts), submission.hold_s)
@@ -251,7 +256,11 @@ class Planner:
             plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
         if submission.is_stored and not self._knows_captions():  # else its trigger would wait until the upgrade ends
             plan = replace(plan, notify=without_events(plan.notify))
-        return replace(planned, plan=plan), text
+        return replace(planned, plan=plan if submission.scheduled else self._for_masters(plan)), text
+
+    def _for_masters(self, plan: Plan) -> Plan:
+        """Logical dates came with the version of fingerprints. Until then only templates have them."""
+        return plan if self._knows_fingerprints() else plan.for_time(None)
 
     def _tree_of(self, text: str) -> YamlText:
         """A tree follows from its text alone, so nothing can make it stale. Planning never changes one."""
@@ -315,6 +324,7 @@ class Planner:
                 parse=self._tree_of,
                 may_share=self._may_share(),
                 has_caption=self._knows_captions(),
+                now_ms=now_ms(),
                 names_secrets=not is_of_runner,
                 foreign={name for run in batch.runs for name in run.parameters} if is_of_runner else (),
                 knows_approvals=self._knows_approvals(),
@@ -324,7 +334,7 @@ class Planner:
 
         made = await self._with_actions(project, work, size=limits.REQUEST_BODY_BYTES_MAX)
         await self._keep(made.secrets, project, owner)
-        return made
+        return replace(made, plans=tuple(map(self._for_masters, made.plans)))
 
     async def lint(self, submission: Submission, project: str) -> Lint:
         """The findings about a definition, as far as they do not depend on the values of its parameters."""

@@ -14,6 +14,7 @@ from pistage.core import codec, limits
 from pistage.core.commands import AfterFire, FireAfters
 from pistage.core.machine.runs.due_afters import UNREADABLE
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.trigger_settings import AfterRule
 from pistage.core.values.parameters import from_stored
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
@@ -38,6 +39,7 @@ class _Due(Frozen, kw_only=False):
     definition: str
     rule: AfterRule | None  # None if its row cannot be read
     runs: tuple[str, ...]  # the runs that have ended, in that order
+    time: ScheduledTime | None = None  # their logical date, which the runs after them have, too
 
 
 class AfterRunsTrigger:
@@ -67,9 +69,11 @@ class AfterRunsTrigger:
         async with self._replica.reader.snapshot() as snapshot:
             due = await after_queries.due_runs(snapshot, limits.AFTERS_AT_ONCE)
         found = []
-        for row, runs in due:
+        for row, runs, scheduled in due:
             rule: AfterRule | None = codec.from_json_or_none(AfterRule, row["spec"])
-            found.append(_Due(row["id"], row["fence"], row["project"], row["definition"], rule, runs))
+            time: ScheduledTime | None = codec.from_json_or_none(ScheduledTime, scheduled) if scheduled else None
+            time = time and replace(time, schedule_id="", nominal=None)  # they decide no result of that schedule
+            found.append(_Due(row["id"], row["fence"], row["project"], row["definition"], rule, runs, time))
         return found
 
     async def _fire(self, due: _Due) -> None:
@@ -79,7 +83,7 @@ class AfterRunsTrigger:
         if isinstance(plan, PistageError):
             await self._propose(replace(command, reason=str(plan)), due.runs)
             return
-        command = replace(command, plan=plan)
+        command = replace(command, plan=plan if due.time is None else plan.for_time(due.time))
         at_once = max(1, _COMMAND_TASKS_MAX // max(1, len(plan.tasks)))
         for start in range(0, len(due.runs), at_once):
             try:
@@ -100,7 +104,7 @@ class AfterRunsTrigger:
         async with self._replica.reader.single() as snapshot:
             source = await after_queries.source_of(snapshot, due.after_id)
         submission = Submission(source, None, from_stored(due.rule.parameters, due.rule.written), names_secrets=True)
-        found = await self._planner.plan_unattended(submission, due.project)
+        found = await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
         if not isinstance(found, PistageError):
             return found[0].plan
         refused = await refused_run.plan_for(

@@ -18,9 +18,11 @@ from pistage import wire
 from pistage.core import codec, limits
 from pistage.core.commands import Fire, FirePlan, FireSchedules, versions
 from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer
+from pistage.core.cron.days import time_of
 from pistage.core.cron.schedules import LATE_MS, default_bounds
 from pistage.core.machine import Outcome
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.values.parameters import from_stored
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.group.due_work import wait_after
@@ -54,6 +56,9 @@ class _SizedPlan(Frozen, kw_only=False):
 
     plan: FirePlan
     size: int
+
+    def with_plan(self, plan: Plan) -> _SizedPlan:
+        return replace(self, plan=replace(self.plan, plan=plan))
 
 
 class _Batch(Mutable, kw_only=False):
@@ -205,7 +210,9 @@ class CronTrigger:
             due = await asyncio.to_thread(
                 lambda: [self._timer(entry).due(entry.about.decided_until, now) for entry in entries]
             )
-            made = await self._planned([entry for entry, one in zip(entries, due, strict=True) if _needs_plan(one)])
+            made = await self._planned(
+                [(entry, one) for entry, one in zip(entries, due, strict=True) if _needs_plan(one)], now
+            )
             await self._decide(list(zip(entries, due, strict=True)), made, now)
         except BaseException:
             self._changed.update(entry.about.id for entry in entries)  # they have left the queue: load them again
@@ -237,17 +244,20 @@ class CronTrigger:
                 entries.append(entry)
         return entries
 
-    async def _planned(self, entries: Sequence[_Entry]) -> dict[str, _SizedPlan | PistageError]:
-        """The plan of each schedule, or why there is none."""
-        by_key = {_key_of(entry.about): entry.about for entry in entries}
-        results = await asyncio.gather(*(self._plan(key, about) for key, about in by_key.items()))
+    async def _planned(self, due: Sequence[tuple[_Entry, Due]], now: int) -> dict[str, _SizedPlan | PistageError]:
+        """The plan of each schedule for its first time, or why there is none."""
+        by_key = {_key_of(entry.about): (entry.about, one.fires[0] if one.fires else now) for entry, one in due}
+        results = await asyncio.gather(*(self._plan(about, at, self._refresh) for about, at in by_key.values()))
         made = dict(zip(by_key, results, strict=True))
-        return {entry.about.id: made[_key_of(entry.about)] for entry in entries}
+        return {entry.about.id: made[_key_of(entry.about)] for entry, _ in due}
 
-    async def _plan(self, key: str, about: EnabledSchedule) -> _SizedPlan | PistageError:
+    async def _plan(
+        self, about: EnabledSchedule, nominal: int, refresh: commits.Refresh | None = None
+    ) -> _SizedPlan | PistageError:
+        time = time_of(about.schedule, about.id, nominal)
         if about.file is not None:
-            return await self._plan_file(about)
-        plans = self._plan_cache
+            return await self._plan_file(about, time, refresh)
+        plans, key = self._plan_cache, _key_of(about)
         if (made := plans.get(key)) is not None:
             return made
         async with self._replica.reader.single() as snapshot:
@@ -258,6 +268,7 @@ class CronTrigger:
             from_stored(about.schedule.parameters, about.schedule.written),
             about.start_node,
             names_secrets=True,
+            scheduled=time,
         )
         found = await self._planner.plan_unattended(submission, about.project)
         if isinstance(found, PistageError):
@@ -268,19 +279,22 @@ class CronTrigger:
         planned, text = found
         plan = FirePlan(plan=planned.plan, source=text if about.action is not None else "")
         made = _SizedPlan(plan, len(codec.to_json(Plan, planned.plan)) + len(plan.source))
-        if not planned.secrets:  # their values are kept for as long as a run names them
+        # Values of secrets are kept for as long as a run names them, and a plan with a date serves for one time.
+        if not planned.secrets and planned.plan.scheduled is None:
             plans.keep(key, made)
         return made
 
-    async def _plan_file(self, about: EnabledSchedule) -> _SizedPlan | PistageError:
+    async def _plan_file(
+        self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None
+    ) -> _SizedPlan | PistageError:
         """That of a repository's schedule. It is not cached, since every push changes its commit."""
-        refusal = await commits.refusal_of_schedule(self._replica, about.id, self._refresh)
+        refusal = await commits.refusal_of_schedule(self._replica, about.id, refresh)
         async with self._replica.reader.single() as snapshot:
             commit = await schedule_queries.commit_of(snapshot, about.id)
         if commit is None:
             return PistageError(Code.NOT_FOUND, "its repository has it no longer")
         parameters = from_stored(about.schedule.parameters, about.schedule.written)
-        submission = commits.scheduled_submission(commit, parameters)
+        submission = replace(commits.scheduled_submission(commit, parameters), scheduled=time)
         plan = await commits.plan_of(self._planner, submission, about.project)
         plan = plan.refused(refusal) if refusal else plan
         size = len(codec.to_json(Plan, plan)) + len(submission.text)
@@ -294,10 +308,11 @@ class CronTrigger:
         for entry, one in due:
             admitted = await self._admitted(backlog, entry, one, made.get(entry.about.id), now)
             fires.append(self._fires(entry, one, admitted))
-        batch = _Batch()
-        for fire, plan in heapq.merge(*fires, key=lambda one: one[0].nominal):
-            if not backlog.has_room(fire.schedule_id):
+        batch, abouts = _Batch(), {entry.about.id: entry.about for entry, _ in due}
+        for undated, first in heapq.merge(*fires, key=lambda one: one[0].nominal):
+            if not backlog.has_room(undated.schedule_id):
                 continue
+            fire, plan = await self._dated(abouts[undated.schedule_id], undated, first)
             if fire.until is None:
                 backlog.take(fire.schedule_id)
             if not batch.has_room(plan):
@@ -311,6 +326,24 @@ class CronTrigger:
                 entry.due_at = now - now % _ROOM_CHECK_EVERY_MS + _ROOM_CHECK_EVERY_MS
                 heapq.heappush(self._queue, (entry.due_at, entry.about.id))
 
+    async def _dated(
+        self, about: EnabledSchedule, fire: Fire, made: _SizedPlan | None
+    ) -> tuple[Fire, _SizedPlan | None]:
+        """The fire with its logical date. A plan that was made for another date is made again, in the same group."""
+        if made is None:
+            return fire, None
+        time, first = time_of(about.schedule, about.id, fire.nominal), made.plan.plan
+        if first.scheduled not in {None, time}:
+            again = await self._plan(about, fire.nominal)
+            if isinstance(again, PistageError):
+                return replace(fire, outcome="failed", reason=str(again)[: limits.REASON_CHARS_MAX]), None
+            made = again.with_plan(
+                replace(again.plan.plan, concurrency=again.plan.plan.concurrency or first.concurrency)
+            )
+        if self._replica.command_version >= versions.DATES_SINCE:
+            return replace(fire, scheduled=time), made
+        return fire, made if first.scheduled is None else made.with_plan(made.plan.plan.for_time(None))
+
     async def _admitted(
         self, backlog: Backlog, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None, now: int
     ) -> _SizedPlan | PistageError | None:
@@ -318,7 +351,7 @@ class CronTrigger:
             return made
         is_late = len(due.fires) > 1 or due.fires[0] + entry.timer.delay_ms < max(self._since, now - LATE_MS)
         plan = await backlog.admit(entry.about, made.plan.plan, is_late=is_late)
-        return made if plan is made.plan.plan else replace(made, plan=replace(made.plan, plan=plan))
+        return made if plan is made.plan.plan else made.with_plan(plan)
 
     def _fires(
         self, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None
@@ -357,7 +390,7 @@ class CronTrigger:
             message = f"the times from {rfc3339(missed.first)} to {rfc3339(missed.last)} did not run: {reason}"
             loss = PistageError(Code.CONFLICT, message, hint="start them with pistage run --now")
             if (refused := refused_run.plan_instead_of(made.plan.plan, loss, self._replica)) is not None:
-                return replace(fire, outcome="failed"), replace(made, plan=replace(made.plan, plan=refused))
+                return replace(fire, outcome="failed"), made.with_plan(refused)
         return replace(fire, reason=reason), None
 
     async def _propose(self, batch: _Batch) -> None:

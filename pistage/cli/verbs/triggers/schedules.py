@@ -1,4 +1,4 @@
-"""The verbs `cron ls|add|rm|pause|resume|run|next|history`."""
+"""The verbs `cron ls|show|add|rm|pause|resume|run|next|history`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from pistage.cli.arguments.moments import second_of
 from pistage.cli.connection import ask, connected
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.trigger_changes import print_changes
+from pistage.cli.verbs.triggers.backfills import backfill_verb, progress_of
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -42,6 +43,9 @@ cron_verb = CommandGroup(
 )
 
 
+cron_verb.add_command(backfill_verb)
+
+
 @cron_verb.command("ls", help="List schedules with their parameters, next run and latest result.")
 @stdio.format_option()
 @connected()
@@ -57,6 +61,27 @@ async def list_schedules(client: Client, *, fmt: str) -> None:
         "LAST": lambda one: "-" if one["last"] is None else _last_cell(one["last"]),
     }
     stdio.print_items(await all_items(client.fetch_schedules), columns, fmt=fmt, name="name")
+
+
+@cron_verb.command("show", help="Show a schedule: its settings, parameters, next and latest run, and backfill.")
+@click.argument("name", shell_complete=completion.complete_schedule)
+@stdio.result_option
+@connected()
+async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
+    one: Any = await client.fetch_schedule(name)
+    facts = {
+        "schedule": one["name"],
+        "runs": _runs_cell(one),
+        "cron": f"{one['cron']} in {one['timezone']}",
+        "with": json.dumps(one["with"], ensure_ascii=False) if one["with"] else "-",
+        "overlap": one["overlap"],
+        "catch-up": one["catch_up"]["mode"],
+        "owner": one["owner"],
+        "next": second_of(one["next"][0]) if one["next"] else f"never{_why_not(one)}",
+        "last": "-" if one["last"] is None else _last_cell(one["last"]),
+        "backfill": f"by {one['backfill']['owner']}, {progress_of(one['backfill'])}" if one.get("backfill") else "-",
+    }
+    stdio.print_result(one, fmt=fmt, text="\n".join(f"{label:<10}{text}" for label, text in facts.items()))
 
 
 @cron_verb.command(
@@ -141,6 +166,8 @@ async def remove_schedule(client: Client, *, name: str, fmt: str = "table") -> N
 async def pause_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
     schedule = await client.enable_schedule(name, is_enabled=False)
     stdio.say(f"{name}: paused")
+    if (backfill := schedule.get("backfill")) and backfill["state"] == "running":
+        stdio.say(f"its backfill continues; to cancel it: pistage schedule backfill {shlex.quote(name)} --cancel")
     stdio.print_result(schedule, fmt=fmt)
 
 
@@ -159,10 +186,17 @@ async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> N
     "run", help="Start a run of a schedule now, even if the schedule is paused, and print the run's name."
 )
 @click.argument("name", shell_complete=completion.complete_schedule)
+@click.option("--at", metavar="DATE|TIME", help="Run it for a past date or time; in its time zone without an offset.")
+@click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter of this run; repeatable.")
 @stdio.result_option
 @connected()
-async def run_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
-    made = await client.run_schedule(name)
+async def run_schedule(
+    client: Client, *, name: str, at: str | None = None, pairs: tuple[str, ...] = (), fmt: str = "table"
+) -> None:
+    given = to_request(documents.parameters(pairs, ())) if pairs else None
+    made = await client.run_schedule(name, at=at, parameters=given)
+    for finding in made.get("warnings") or [] if pairs else ():
+        stdio.say(findings.line(finding, name), fg="yellow")
     started = f"{made['name']}#{made['number']}"
     stdio.print_result(made, fmt=fmt, text=started)
     stdio.say(f"to follow it: pistage logs -f {shlex.quote(started)}")

@@ -108,7 +108,7 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         r"ds|ds_nodash|ts|logical_date|execution_date|data_interval_start",
         None,
-        f"{_IN_A_SCRIPT} $PISTAGE_SCHEDULED_AT, the time for which a schedule started the run",
+        "write .schedule.date or .schedule.at; an interval begins at .schedule.previous",
     ),
 )
 _ANY_NAME: Final = re.compile("|".join(look for look, _, _ in _NAMES))

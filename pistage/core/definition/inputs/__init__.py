@@ -7,7 +7,7 @@ Rules that are easy to miss:
   inputs and each other. A name is either an input or such a value.
 - An input that is not given has its default. Without a default it has no value, which is an error at once if it is
   `required`, else once something uses it.
-- Templates in a default are not rendered.
+- Templates in a default are not rendered, except for one that is `{{ .schedule.NAME }}` alone.
 - A text is converted to the type of the input: `3` to a number, `true` to a boolean, `a, b` or `["a", "b"]` to a list.
   So a value means the same on a command line, in a file, in a `with` and in JSON. A number or a boolean given for a
   string becomes the text as it was written.

@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from math import isfinite
 
 from pistage.core import limits
+from pistage.core.cron.days import date_in
 from pistage.core.definition.inputs.declaration import Domain, Inputs, InputType
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Boolean, Number, Value
@@ -126,6 +127,11 @@ def value_in(domain: Domain, value: object, label: str, at: At = ()) -> tuple[Va
             return _number_in(domain, value, label, at)
         case InputType.BOOLEAN:
             return _boolean_in(domain, value, label, at)
+        case InputType.DATE:
+            day = date_in(value) if isinstance(value, str) else None
+            return (
+                (day.isoformat(), []) if day else (None, [_wrong(domain, value, label, at, "write it as 2026-03-31")])
+            )
         case InputType.LIST:
             return _list_in(domain, value, label, at)
 
@@ -326,6 +332,8 @@ def expected(domain: Domain) -> str:  # noqa: PLR0911  # one return a form of do
             return f"{word} of at most {domain.most.text}" if domain.most is not None else word
         case InputType.BOOLEAN:
             return "true or false"
+        case InputType.DATE:
+            return "a date"
         case InputType.LIST:
             return "a list"
         case _:

@@ -20,6 +20,7 @@ class InputType(StrEnum):
     BOOLEAN = "boolean"
     ENUM = "enum"
     LIST = "list"
+    DATE = "date"
 
 
 class Domain(Frozen):
@@ -62,6 +63,7 @@ class Input(Frozen, not_compared="declared"):
     is_required: bool = False
     is_secret: bool = False
     default: Value = None
+    of_schedule: str = ""  # its default is this name of `.schedule`
     title: str = ""
     description: str = ""
     declared: str = "{}"

@@ -26,6 +26,7 @@ from pistage.core.definition.inputs.checking import value_in
 from pistage.core.definition.inputs.declaration import Domain, Input, Inputs, InputType
 from pistage.core.definition.inputs.pattern import InputPattern, PatternError
 from pistage.core.definition.templates.parameter_checks import check_names
+from pistage.core.definition.templates.schedule_values import name_alone_in
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretText, stored_secret
 from pistage.core.definition.templates.template import is_template
@@ -56,6 +57,7 @@ KEYS_OF_TYPES: Mapping[InputType, frozenset[str]] = {
     InputType.NUMBER: _OF_NUMBERS,
     InputType.INTEGER: _OF_NUMBERS,
     InputType.BOOLEAN: frozenset(),
+    InputType.DATE: frozenset(),
     InputType.ENUM: frozenset({"options"}),
     InputType.LIST: frozenset({"items", "min_items", "max_items"}),
 }
@@ -126,11 +128,17 @@ def input_schema() -> Schema:
 
 
 def inputs_field(
-    report: DocumentReport, node: Node | None, with_: MapNode | None = None, *, what: str = "inputs"
+    report: DocumentReport,
+    node: Node | None,
+    with_: MapNode | None = None,
+    *,
+    what: str = "inputs",
+    has_time: bool = False,
 ) -> Inputs | None:
     """The inputs that a document declares; None if there are none. `with_` is the document's `with`.
 
     `what` is the key: the `outputs` of a group are declared in the same way, and have names of their own kind.
+    If the document `has_time`, a default may be a part of the logical date.
     """
     mapping = map_field(report, node, what, f"a mapping of {what} by name")
     if mapping is None:
@@ -152,12 +160,12 @@ def inputs_field(
                 f"'{shortened(name)}' is both in 'inputs' and in 'with'",
                 f"keep the input, and move the value to its 'default': inputs.{shortened(name, 40)}.default",
             )
-    entries = {name: _input(report, name, mapping, what) for name in mapping.entries if name not in unusable}
+    entries = {name: _input(report, name, mapping, what, has_time) for name in mapping.entries if name not in unusable}
     is_sound = report.lint_report.errors_count == before
     return Inputs(entries=entries, own_names=own_names, is_sound=is_sound, place=mapping)
 
 
-def _input(report: DocumentReport, name: str, mapping: MapNode, what: str) -> Input:
+def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_time: bool) -> Input:
     node, place = mapping.entries[name], mapping.keys[name]
     label = f"{what}.{shortened(name, 40)}"
     if is_null(node):
@@ -172,7 +180,10 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str) -> In
     check_keys(report, node, INPUT)
     domain = _domain(report, node, label)
     is_secret = boolean_field(report, node.get("secret"), f"{label}.secret")
-    default = None if domain is None or is_secret else _default(report, node.get("default"), domain, label)
+    of_schedule = name_alone_in(node.get("default")) if has_time else ""
+    default = (
+        None if domain is None or is_secret or of_schedule else _default(report, node.get("default"), domain, label)
+    )
     is_required = boolean_field(report, node.get("required"), f"{label}.required")
     if is_required and node.get("default") is not None:
         report.warn(
@@ -190,7 +201,8 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str) -> In
         name=name,
         domain=domain or Domain(),
         is_secret=is_secret,
-        is_required=is_required and default is None,
+        is_required=is_required and default is None and not of_schedule,
+        of_schedule=of_schedule,
         default=default,
         title=word_field(report, node.get("title"), f"{label}.title") or "",
         description=word_field(report, node.get("description"), f"{label}.description") or "",

@@ -13,7 +13,7 @@ from pistage.core.definition.inputs.declaration import Domain, Input, Inputs, In
 from pistage.core.definition.templates.values import Number, Value
 
 _DIALECT = "https://json-schema.org/draft/2020-12/schema"
-_TYPES = {InputType.ENUM: "string", InputType.LIST: "array"}
+_TYPES = {InputType.ENUM: "string", InputType.DATE: "string", InputType.LIST: "array"}
 
 
 def schema_of(name: str, description: str, inputs: Inputs | None) -> dict[str, object]:
@@ -39,6 +39,8 @@ def _property(one: Input) -> dict[str, object]:
 
 def _values(domain: Domain) -> dict[str, object]:
     made: dict[str, object] = {"type": _TYPES.get(domain.type, domain.type.value)}
+    if domain.type is InputType.DATE:
+        made["format"] = "date"
     if domain.options:
         made["enum"] = [_plain(option) for option in domain.options]
     if domain.pattern is not None:

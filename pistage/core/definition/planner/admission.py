@@ -15,6 +15,7 @@ from pistage.core.definition.inputs.checking import WRONG
 from pistage.core.definition.readers.late_evaluation import FUEL_PER_CHAR, as_input
 from pistage.core.definition.templates.late_templates import LateString
 from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.schedule_values import schedule_parameter
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretText, with_stored_secrets
 from pistage.core.definition.templates.template import has_template
@@ -42,6 +43,7 @@ def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, re
 
     needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
+    given = _with_times(inputs, given, renderer)
     admitted = _admitted(inputs, given, renderer.fuel, tell, origin="default of the input", later=needed)
     if renderer.keeps_parameters:
         why = ", and what a schedule gives is stored where others can read it"
@@ -64,6 +66,12 @@ def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool)
     has_given = any(name not in declared or admitted.entries[name].value != declared[name].default for name in given)
     entries = {name: replace(one, input_text=name) if name in names else one for name, one in admitted.entries.items()}
     return replace(admitted, entries=entries, text_inputs=names, has_given_text=has_given)
+
+
+def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
+    """The scope with the defaults that are a part of the logical date. They are checked like given values."""
+    dated = [one for one in inputs.entries.values() if one.of_schedule and one.name not in given.entries]
+    return given.with_entries({one.name: schedule_parameter(renderer.time, one.of_schedule) for one in dated})
 
 
 def _takes_any_text(declared: Input) -> bool:
@@ -92,6 +100,7 @@ def admit_to_action(
 
     whose = f" of the action '{shortened(name, 40)}'"
     _refuse_plain_secrets(inputs, given, tell, f"{whose}, and everybody who sees a run could read the value here")
+    given = _with_times(inputs, given, renderer)
     admitted = _admitted(inputs, given, renderer.fuel, tell, origin=f"default of the input{whose}", whose=whose)
     return _with_hidden_secrets(inputs, admitted)
 

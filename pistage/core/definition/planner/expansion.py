@@ -389,6 +389,7 @@ class Expander(Mutable, kw_only=False):
             for key, item in step.with_.entries.items():
                 if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:
                     self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {name}")
+        given = self.renderer.with_time(definition.node, definition.with_, given)
         origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
         inner_scope = self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
         own = evaluate_when(definition.when, inner_scope, self.renderer, definition.report)

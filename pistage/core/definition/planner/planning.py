@@ -7,6 +7,7 @@ from typing import Any, Literal
 
 from pistage.core import limits
 from pistage.core.codec import to_json
+from pistage.core.cron.days import logical_time
 from pistage.core.definition.document.declaration import read_keys
 from pistage.core.definition.document.fields import name_field
 from pistage.core.definition.document.findings import (
@@ -50,7 +51,9 @@ from pistage.core.plans.captions import Caption
 from pistage.core.plans.changes import with_exposed_secrets, without_caches
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
+from pistage.core.plans.left_files import names_schedule
 from pistage.core.plans.plan import Network, Plan, Task, Volume
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.trigger_settings import After
 from pistage.core.values.documents import read_tree
@@ -118,6 +121,8 @@ def make_plan(
     has_caption: bool = False,
     foreign: Collection[str] = (),
     parse: TreeReader = read_tree,
+    scheduled: ScheduledTime | None = None,
+    now_ms: int = 0,
 ) -> Planned:
     """Plan a document; PistageError `invalid` has every finding in its details.
 
@@ -135,7 +140,8 @@ def make_plan(
 
     With a `commit` the text is its file `commit.git.file`, whose mistakes are errors in any case. The plan has the
     facts and its tasks a checkout; whether the event fits `on` is not asked. If it `has_fingerprints`, `with_skips` can
-    apply its `paths`. Only masters of version 5 can read a plan that `has_caption`.
+    apply its `paths`. Only masters of version 5 can read a plan that `has_caption`. The logical date is
+    `scheduled`, else `now_ms`: see `_Planner.dated`.
     """
     lint_report = LintReport(is_stored=(is_stored or is_unattended) and commit is None, homes=HOMES)
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
@@ -143,19 +149,15 @@ def make_plan(
     planner.names_secrets, planner.renderer.keeps_parameters = names_secrets, keeps_parameters
     planner.knows_approvals, planner.library.commit = knows_approvals, commit
     planner.foreign, planner.library.parse = frozenset(foreign), parse
+    planner.renderer.time, planner.now_ms = scheduled, 0 if scheduled else now_ms
     if secret_suffix is not None:
         planner.renderer.secrets.suffix_of = secret_suffix
     plan = planner.plan(text, parameters or {}, start_node)
     if planner.lint_report.errors or plan is None:
         raise planner.lint_report.refusal()
-    code = next((one for one in planner.renderer.scripts.injected if one.giver is Giver.STARTER), None)
-    if code is not None:  # the run is no registered action, not even if its text becomes one later
-        why = f"the value of '{shortened(code.name, 40)}' has shell syntax, which a script prints as code"
-        plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
-    if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
-        plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
+    plan = _guarded(planner, plan, actions, has_fingerprints=has_fingerprints)
     plan = replace(plan, caption=planner.caption) if has_caption else plan
-    return Planned(plan=plan, findings=planner.lint_report.warnings, secrets=planner.renderer.secrets.values)
+    return Planned(plan=planner.dated(plan), findings=lint_report.warnings, secrets=planner.renderer.secrets.values)
 
 
 def lint(
@@ -222,7 +224,7 @@ class _Planner:
     ) -> None:
         self.lint_report = lint_report
         self._is_unattended = is_unattended
-        self.names_secrets = False
+        self.names_secrets, self.now_ms = False, 0
         self.foreign: frozenset[str] = frozenset()
         self.knows_approvals = True
         self.is_cut = False
@@ -258,6 +260,7 @@ class _Planner:
             check_texts(root, report)
             self.dialect = dialect_of(root, report)
             self._note_repository(root, report)
+            self._note_time(root)
             self.afters = afters_field(report, root.get("after"), self.name)
             given = self._given(parameters, report)
             known = (name for name, entry in given.entries.items() if not entry.is_unknown)
@@ -267,6 +270,14 @@ class _Planner:
         except StopError:
             self.is_cut = self.lint_report.errors_count >= self.lint_report.findings_max
             return None
+
+    def dated(self, plan: Plan) -> Plan:
+        """The plan with its logical date if it depends on that. Otherwise it serves for any time: `Plan.for_time`.
+
+        A file with a schedule that runs for the present always has it, since scripts in images may read the variables.
+        """
+        is_dated = self.renderer.is_dated or any(names_schedule(task.steps()) for task in plan.tasks)
+        return replace(plan, scheduled=self.renderer.time) if is_dated or (self.now_ms and self.schedules) else plan
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
         """Report all that pipelines of other tools have to change."""
@@ -307,13 +318,23 @@ class _Planner:
             message = "a repository's file cannot be pipeline JSON"
             report.error(root, "pipeline-in-repository", message, "write its tasks under 'tasks'")
 
+    def _note_time(self, root: MapNode) -> None:
+        """Give a run that is for no scheduled time the present as its logical date."""
+        if self.renderer.is_strict and self.renderer.time is None:
+            found = schedules_field(LintReport().for_document(), root.get("schedule"), "", has_group=False)
+            self.renderer.time = logical_time(next(iter(found.values()), None), self.now_ms)
+
     def _given(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
         entries = {}
         for name, value in parameters.items():
             try:
                 if value is not None:
                     given = given_value(value)
-                    given = with_stored_secrets(given, is_exposed=True) if self.names_secrets else given
+                    given = (
+                        with_stored_secrets(given, is_exposed=True)
+                        if self.names_secrets and name not in self.foreign
+                        else given
+                    )
                     giver = Giver.STRANGER if name in self.foreign else Giver.STARTER
                     is_text = giver is Giver.STRANGER and self.library.commit is not None
                     entries[name] = ScopedParameter(given, GIVEN_TO_RUN, input_text=name if is_text else "")
@@ -413,6 +434,18 @@ class _Planner:
             replace(task, skip_reason=task.skip_reason or reason) if task.name in upstream else task
             for task in parts.tasks
         )
+
+
+def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
+    """The plan with what decides which secrets it gets, and which results `paths` may rely on."""
+    commit = planner.library.commit
+    code = next((one for one in planner.renderer.scripts.injected if one.giver is Giver.STARTER), None)
+    if code is not None:  # the run is no registered action, not even if its text becomes one later
+        why = f"the value of '{shortened(code.name, 40)}' has shell syntax, which a script prints as code"
+        plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
+    if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
+        plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))
+    return plan
 
 
 def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[str, Any]:

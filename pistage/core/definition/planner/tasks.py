@@ -55,6 +55,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     if library.is_of_repository:
         is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
         given = with_text_inputs(definition.inputs, given, is_manual=is_manual)
+    given = renderer.with_time(definition.node, definition.with_, given)
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
     scope = replace(scope, late=LateNames())
     for name in LATE_NAMES & scope.entries.keys():

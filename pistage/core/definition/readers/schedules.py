@@ -33,6 +33,7 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.templates.schedule_values import reads_schedule
 from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.core.trigger_settings import problem_of_stored
 from pistage.core.values.durations import seconds_of
@@ -187,6 +188,9 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
     parameters = {} if given is None else {name: value_of(value) for name, value in given.entries.items()}
     if given is not None and (problem := problem_of_stored(parameters)) is not None:
         report.error(given, "bad-number", f"in schedule.with, {problem}", "put it in quotes")
+    if given is not None and reads_schedule(given):
+        message = "schedule.with is taken as it is: the template in it is not rendered"
+        report.warn(given, "literal-template", message, "move it to the pipeline's 'with', or to an input's default")
     if given is not None and len(dumps(parameters)) > limits.SCHEDULE_WITH_BYTES_MAX:
         report.error(
             given,

@@ -107,7 +107,7 @@ def _read(text: str | bytes) -> tuple[MapNode, Inputs | None]:
     inputs = None
     with suppress(StopError):  # there are enough errors to report
         report = lint_report.for_document()
-        inputs = inputs_field(report, root.get("inputs"), with_ if isinstance(with_, MapNode) else None)
+        inputs = inputs_field(report, root.get("inputs"), with_ if isinstance(with_, MapNode) else None, has_time=True)
     if lint_report.errors:
         raise lint_report.refusal()
     return root, inputs

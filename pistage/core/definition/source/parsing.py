@@ -107,7 +107,7 @@ def parse_pistages(
     check_keys(report, root, DEFINITION if tasks_key else LEAF)
     is_async = boolean_field(report, root.get("async"), "async")
     with_ = map_field(report, root.get("with"), "with")
-    inputs = inputs_field(report, root.get("inputs"), with_)
+    inputs = inputs_field(report, root.get("inputs"), with_, has_time=True)
     of_events, of_step = parts_of_on(root)
     events = events_field(report, of_events)
     check_events(report, of_events, events)

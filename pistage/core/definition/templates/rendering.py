@@ -27,6 +27,14 @@ from pistage.core.definition.templates.late_templates import (
     problems_of,
 )
 from pistage.core.definition.templates.parameter_checks import check_names
+from pistage.core.definition.templates.schedule_values import (
+    SCHEDULE,
+    SCHEDULE_HINT,
+    has_time,
+    problems_of_schedule,
+    reads_schedule,
+    schedule_parameter,
+)
 from pistage.core.definition.templates.scope import Scope, ScopedParameter, secret_texts_in
 from pistage.core.definition.templates.script_checks import ScriptChecks
 from pistage.core.definition.templates.secret_templates import text_with_secrets
@@ -49,6 +57,7 @@ from pistage.core.definition.templates.template import (
 from pistage.core.definition.templates.values import RAW_HINT, Fuel, TemplateError, Value, scalar_value, text_of
 from pistage.core.plans.environment import variable_of
 from pistage.core.plans.plan import Parameter, Step
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.values.nodes import (
     NOT_IN_THE_DOCUMENT,
     ListNode,
@@ -104,6 +113,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
     keeps_parameters: bool = False  # what is given will be stored as it is
     secrets: SecretNames = field(default_factory=SecretNames)
     git: ScopedParameter | None = None  # `.git` of every scope, in the file of a repository
+    time: ScheduledTime | None = None  # the logical date; lint has none
+    is_dated: bool = False  # a document may have read that
+    _reads_time: dict[int, bool] = field(default_factory=dict)  # by the identity of a document's root
     _templates: dict[str, Template] = field(default_factory=dict)
     _parameters: dict[int, _ParametersOfSteps] = field(default_factory=dict)  # by the identity of their entries
 
@@ -335,6 +347,18 @@ class Renderer(Mutable, kw_only=False, dict=True):
         check_names(scope, report, node)
         return scope
 
+    def with_time(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
+        """The scope with `.schedule` if the document at `root` reads it, and has no parameter of that name."""
+        if id(root) not in self._reads_time:
+            self._reads_time[id(root)] = reads_schedule(root)
+        self.is_dated |= self._reads_time[id(root)]
+        is_hidden = any(
+            SCHEDULE in names for names in (given.entries, given.declared or (), with_.entries if with_ else ())
+        )
+        if is_hidden or not self._reads_time[id(root)]:
+            return given
+        return given.with_entries({SCHEDULE: schedule_parameter(self.time)})
+
     def names_in(self, text: str) -> frozenset[str]:
         """The names that a template uses, optional ones included; none if the template is wrong."""
         try:
@@ -367,7 +391,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return tuple(
                 shown(Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin), entry.value)
                 for name, entry in sorted(scope.entries.items())
-                if not entry.is_unknown and entry is not self.git
+                if not entry.is_unknown and entry is not self.git and not (name == SCHEDULE and has_time(scope))
             )
         except TemplateError as error:
             report.error(at, error.code, error.message, error.hint)
@@ -397,7 +421,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
     ) -> ScalarNode | None:
         """`node` with the text of a template that uses late or secret parameters; None if it uses neither."""
         names = template.names | template.optional
-        if self.git is not None and GIT in names and (problems := list(problems_of_facts(template.segments))):
+        problems = list(problems_of_facts(template.segments)) if self.git is not None and GIT in names else []
+        problems += problems_of_schedule(template.segments) if SCHEDULE in names and has_time(scope) else ()
+        if problems:
             for problem, hint in problems:
                 report.error(node, "unknown-fact", problem, hint)
             return _unknown(node)
@@ -520,6 +546,8 @@ def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     """The hint how to provide missing parameters."""
     if GIT in missing:
         return "'.git' has the facts of a commit in a file of .pistage/; a parameter of that name needs a value"
+    if SCHEDULE in missing:
+        return f"{SCHEDULE_HINT}; a parameter of that name needs a value"
     strange = [name for name in missing if not scope.may_take(name)]
     if strange:
         return f"declare '{shortened(strange[0], 40)}' in 'inputs', or make it of them in 'with'"

@@ -28,7 +28,15 @@ OF_DEPENDENT: Final = (
 #: The same for JSON lists of who else has seen a credential.
 OF_CREDENTIAL: Final = ("token.known_by", "webhook.known_by")
 #: The columns that name who made something that belongs to a project or to the cluster, and stays.
-OF_SETTING: Final = ("user.owner", "member.owner", "project.owner", "secret.owner", "action.owner", "forge.owner")
+OF_SETTING: Final = (
+    "user.owner",
+    "member.owner",
+    "project.owner",
+    "secret.owner",
+    "action.owner",
+    "forge.owner",
+    "backfill.owner",
+)
 #: The columns that say who did something. `run.earlier_owners` is a JSON list.
 OF_HISTORY: Final = (
     *("run.owner", "run.earlier_owners", "approval.decided_by", "approval.first_approver"),

@@ -13,6 +13,7 @@ from pistage.core.machine import meta
 from pistage.core.machine.commit_statuses import IS_AT_HEAD
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import attempts, cancellation, legs, outputs, stored_bytes
+from pistage.core.machine.times import backfill_rows
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.retention import Drop
@@ -64,6 +65,9 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
     db.execute("DELETE FROM login")
     db.execute("DELETE FROM login_link")
     db.execute("UPDATE schedule SET decided_until = MAX(decided_until, ?)", (at,))
+    for (schedule_id,) in db.execute("SELECT schedule_id FROM backfill ORDER BY schedule_id").fetchall():
+        reason = "the cluster was restored from a backup, which does not know the runs that came after it"
+        backfill_rows.stop(Transaction(db, 0, at), schedule_id, reason)
 
 
 def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bool) -> None:

@@ -36,6 +36,23 @@ ALTER TABLE run ADD COLUMN idle_ms INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE run ADD COLUMN idle_before_start_ms INTEGER NOT NULL DEFAULT 0;
 CREATE INDEX hold_open ON hold (run_id) WHERE outcome IS NULL;
 ALTER TABLE schedule ADD COLUMN causes TEXT;
+ALTER TABLE schedule ADD COLUMN results INTEGER NOT NULL DEFAULT 0;
+ALTER TABLE schedule ADD COLUMN forgotten_until INTEGER NOT NULL DEFAULT 0;
+CREATE TABLE time_result (
+  schedule_id TEXT NOT NULL,
+  nominal INTEGER NOT NULL,
+  run_id TEXT NOT NULL,
+  state TEXT NOT NULL,
+  PRIMARY KEY (schedule_id, nominal)
+) WITHOUT ROWID;
+CREATE INDEX time_result_by_run ON time_result (run_id);
+CREATE TABLE backfill (
+  schedule_id TEXT PRIMARY KEY,
+  owner TEXT NOT NULL,
+  has_room INTEGER NOT NULL,
+  spec TEXT NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX backfill_with_room ON backfill (schedule_id) WHERE has_room = 1;
 ALTER TABLE approval ADD COLUMN unknown_starter TEXT NOT NULL DEFAULT '';
 ALTER TABLE approval ADD COLUMN first_approver TEXT;
 CREATE TABLE push (

@@ -37,6 +37,10 @@ FROM task WHERE run_id = :run_id AND position = :matrix
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
 _TAKEN: Final = "SELECT name, position FROM task WHERE run_id = ?"
 # The task itself, and the others of its gang.
+_OF_RUN = """
+SELECT git_commit, git_event, IIF(json_valid(plan), json_extract(plan, '$.scheduled'), NULL) IS NOT NULL
+FROM run WHERE id = ?
+"""
 _SPECS_OF_GANG: Final = """
 SELECT other.position, other.spec FROM task JOIN task AS other
 ON other.run_id = task.run_id AND (other.position = task.position OR other.gang = task.gang AND other.leg_of IS NULL)
@@ -125,8 +129,9 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
     gang = [other for other in tasks.values() if other is not None]
     if task is None:
         return None
-    commit, event = db.execute("SELECT git_commit, git_event FROM run WHERE id = ?", (key.run_id,)).fetchone()
-    return demands.to_json(demands.demand_with(task, constraints, gang, is_of_commit=commit is not None, event=event))
+    commit, event, is_dated = db.execute(_OF_RUN, (key.run_id,)).fetchone()
+    of_run = {"is_of_commit": commit is not None, "event": event, "is_dated": is_dated}
+    return demands.to_json(demands.demand_with(task, constraints, gang, **of_run))
 
 
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:

@@ -13,6 +13,7 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, strangers
 from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
+from pistage.core.machine.times import results
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
@@ -121,6 +122,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     commit_statuses.claim(tx, project, command.run_id, plan.git, is_retry=True)
     task_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
+    results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))

@@ -17,6 +17,7 @@ from pistage.core.machine.runs import approval_requests, legs, outputs, queued_t
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.strangers import BEGUN
+from pistage.core.machine.times import results
 from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import When
 from pistage.errors import Code, PistageError
@@ -45,6 +46,8 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
     if State(row[0]).is_terminal:
         raise PistageError(Code.CONFLICT, f"the run has ended: it is {row[0]}")
+    if row[1] < 0:
+        raise PistageError(Code.FORBIDDEN, "the run of a backfill keeps the lowest priority, so as to delay no other")
     if row[1] != command.priority:
         tx.db.execute("UPDATE run SET priority = ? WHERE id = ?", (command.priority, command.run_id))
         tx.record(command.run_id, "run_reprioritised", old=row[1], priority=command.priority, owner=command.owner)
@@ -207,11 +210,12 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
     """Change the state of a run. At its end, also release its agents, due definitions and notices."""
     check_transition(f"run {run_id}", old, new)
     output_bytes = outputs.kept_bytes(tx.db, run_id) if new.is_terminal else None
-    tx.db.execute(
+    nominals = tx.db.execute(
         "UPDATE run SET state = ?, reason = ?, started_at = CASE WHEN ? THEN ? ELSE started_at END,"
-        " finished_at = CASE WHEN ? THEN ? ELSE finished_at END, output_bytes = ? WHERE id = ? AND state = ?",
+        " finished_at = CASE WHEN ? THEN ? ELSE finished_at END, output_bytes = ? WHERE id = ? AND state = ?"
+        " RETURNING nominal",
         (new, reason, new is State.RUNNING, tx.at, new.is_terminal, tx.at, output_bytes, run_id, old),
-    )
+    ).fetchall()
     if new is State.RUNNING:
         tx.record(run_id, "run_started")
         tx.changes.append(RunBegun(*tx.db.execute(f"{BEGUN} WHERE id = ?", (run_id,)).fetchone()))
@@ -219,6 +223,8 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
         stored_bytes.count_for_run(tx, run_id, output_bytes or 0)
         tx.changes.append(RunEnded(run_id))
         tx.record(run_id, "run_finished", state=new, reason=reason)
+        if nominals != [(None,)]:
+            results.run_ended(tx, run_id, new)
         mark_due_afters(tx, run_id)
         agents = tx.db.execute(
             "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? ORDER BY agent_id", (run_id,)

@@ -24,10 +24,12 @@ from pistage.core.machine.runs.dependencies import PendingTask, Transition, run_
 from pistage.core.machine.runs.due_afters import mark_due_afters
 from pistage.core.machine.runs.queued_tasks import expiry
 from pistage.core.machine.runs.starters import note_manual_start, note_schedule
+from pistage.core.machine.times import results
 from pistage.core.model import Starter, State, Trigger, check_transition
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Concurrency, Plan, Task, When
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field, replace
 
@@ -117,6 +119,8 @@ def _make_once(
     drafts = [draft_of(tx, plan) for plan in plans]
     is_untrusted = isinstance(command, c.SubmitRun) and command.is_untrusted
     origin = Origin(project=command.project, owner=command.owner, source=command.source, is_untrusted=is_untrusted)
+    if isinstance(command, c.SubmitRun) and (time := command.plan.scheduled) and time.nominal is not None:
+        origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
     made = make_runs(tx, origin, [(run.run_id, drafts[run.plan]) for run in runs])
     remember_answer(tx, command, made)
     return made, True
@@ -170,9 +174,11 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
             tx.record_text(run_id, kind, fields)
         commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
         task_results.note_run(tx, run_id, draft.plan)
+        results.note_run(tx, run_id, draft.plan)
         tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
         if draft.state.is_terminal:
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
+            results.run_ended(tx, run_id, draft.state)
             mark_due_afters(tx, run_id)
             notices.run_ended(tx, run_id)
     if made:
@@ -240,6 +246,13 @@ class Draft(Frozen, kw_only=False):
     @property
     def name(self) -> str:
         return self.plan.name
+
+    def for_time(self, time: ScheduledTime | None) -> Draft:
+        """The draft with a logical date on which its tasks do not depend."""
+        if time is None:
+            return self
+        plan = replace(self.plan, scheduled=time)
+        return replace(self, plan=plan, head=codec.to_json(Plan, replace(plan, tasks=())))
 
 
 def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) -> tuple[object, ...]:

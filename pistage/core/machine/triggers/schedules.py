@@ -16,7 +16,8 @@ from pistage.core.machine.repository_runs import repository_id_of
 from pistage.core.machine.runs import concurrency, starters, strangers
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
 from pistage.core.machine.shared_limits import SharedLimit
-from pistage.core.machine.triggers import makers
+from pistage.core.machine.times import backfill_rows
+from pistage.core.machine.triggers import backfills, makers
 from pistage.core.model import Starter, Trigger
 from pistage.core.notices import MissedTimes
 from pistage.core.plans.plan import Concurrency, Overflow, Plan
@@ -57,7 +58,7 @@ _FILE = """
 SELECT schedule.file, repository.name FROM schedule JOIN repository ON repository.id = schedule.repository_id
 WHERE schedule.project = ? AND schedule.name = ?
 """
-_DELETE_FIRES = "DELETE FROM fire WHERE schedule_id = ?"
+_PARTS: Final = ("fire", "time_result", "backfill")
 _DELETE = "DELETE FROM schedule WHERE id = ?"
 _KNOWN = """
 SELECT id, project, name, owner, fence, is_enabled, decided_until, spec, source FROM schedule WHERE id = ?
@@ -88,6 +89,10 @@ def carry_out(tx: Transaction, command: c.ScheduleCommand) -> dict[str, object]:
             return enable(tx, command)
         case c.FireSchedules():
             return fire(tx, command)
+        case c.StartBackfill():
+            return backfills.start(tx, command)
+        case c.CancelBackfill():
+            return backfills.cancel(tx, command)
         case _:
             assert_never(command)
 
@@ -113,6 +118,8 @@ def put(tx: Transaction, command: c.PutSchedules) -> dict[str, object]:
         # Compared by value, since other versions of Pistage may write the same schedule differently.
         is_same = codec.from_json_or_none(Schedule, said) == new.schedule and was == [*what]
         is_taken_over = makers.is_takeover(tx, maker, command.owner)
+        if _times_of(said) != _times_of(spec):
+            backfill_rows.stop(tx, schedule_id, "the cron expression or the time zone of its schedule was changed")
         if not is_same or is_taken_over or was_enabled != is_enabled:
             # Times that are already due still count, unless the schedule was paused or its times have changed.
             goes_on = was_enabled and _times_of(said) == _times_of(spec)
@@ -156,8 +163,9 @@ def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
 
 def drop(tx: Transaction, schedule_id: str) -> None:
     """The same for any schedule, also for that of a repository."""
-    tx.db.execute(_DELETE_FIRES, (schedule_id,))
     notices.forget_schedule(tx, schedule_id)
+    for table in _PARTS:
+        tx.db.execute(f"DELETE FROM {table} WHERE schedule_id = ?", (schedule_id,))
     tx.db.execute(_DELETE, (schedule_id,))
     tx.schedules.append(schedule_id)
 
@@ -197,8 +205,11 @@ def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
     verdicts = []
     for one in command.fires:
         known = _known(tx, one.schedule_id)
-        if known is None or known.fence != one.fence or not known.is_enabled:
+        if known is None or known.fence != one.fence or not (known.is_enabled or one.backfill):
             verdicts.append("the schedule has changed")
+        elif one.backfill:
+            draft, source = (None, "") if one.plan is None else (drafts[one.plan], sources[one.plan])
+            verdicts.append(backfills.fire(tx, one, draft, source))
         elif one.after != known.decided_until or one.nominal <= one.after:
             verdicts.append("another leader decided meanwhile")
         else:
@@ -250,7 +261,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
         )
         try:
             _refuse_if_too_many_wait(tx, known, draft)
-            make_runs(tx, origin, [(one.run_id, draft)])
+            make_runs(tx, origin, [(one.run_id, draft.for_time(one.scheduled))])
         except PistageError as refusal:
             outcome, reason = _SKIPPED, f"overlap: {refusal.message}"
         else:

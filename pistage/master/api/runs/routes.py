@@ -14,6 +14,7 @@ from pistage import wire
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.definitions import ShownPlan
 from pistage.api_types.requests.runs import BatchBody, ManualRunBody, PriorityBody, RetryBody, ScriptBody
+from pistage.api_types.requests.triggers import ScheduleRunBody
 from pistage.api_types.runs import MadeRuns, PipelineRuns, Run, RunHead
 from pistage.api_types.triggers import TriggersSet
 from pistage.core import limits
@@ -45,11 +46,11 @@ from pistage.master.api.request_keys import idempotency_key
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, without_missing_secrets
 from pistage.master.api.runs.lists import last_runs, list_runs, run_filter_in
 from pistage.master.api.runs.scripts import parse_script, script_finding_view, without_lines
-from pistage.master.api.runs.sources import load_scheduled_submission
 from pistage.master.api.triggers.setup import may_have_triggers, set_up_triggers
 from pistage.master.api.views import runs
 from pistage.master.api.views.runs import plan_view
 from pistage.master.group.replica import Replica
+from pistage.master.planning import scheduled
 from pistage.master.planning.manual_runs import manual_submission
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
 from pistage.master.planning.runners import hold_needs_editor
@@ -63,6 +64,7 @@ from pistage.master.web.permissions import Permission
 from pistage.value import Frozen, Mutable, replace
 
 _EXPECTED_RETRY = '{"failed": true}, {"from": task}, or nothing for the whole run'
+_EXPECTED_SCHEDULE_RUN = '{"at": date or time, "with": {…}}, or nothing'
 _PIPELINES_MAX: Final = 100
 _LAST_RUNS, _LAST_RUNS_MAX = 20, 100
 
@@ -132,15 +134,31 @@ class RunHandlers(Mutable, kw_only=False):
         except PistageError as error:
             raise without_lines(error) from None
 
-    @Route("POST", "/api/v1/schedules/{name}/run", Permission.RUNNER, By.LEADER, answers={201: Run, 200: Run})
+    @Route(
+        "POST",
+        "/api/v1/schedules/{name}/run",
+        Permission.RUNNER,
+        By.LEADER,
+        not_in_query="at with",
+        body=ScheduleRunBody,
+        needs_body=False,
+        answers={201: Run, 200: Run},
+    )
     @summary("""Run a schedule now, in addition to its scheduled runs. Neither a pause nor `overlap` prevents this
-    run.""")
+    run. {"at"} names a past time of the schedule, or its date, and {"with"} has parameters for this run alone.""")
     async def run_schedule(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         sent = await self._read_request(request, kind=f"schedule\0{name}\0".encode())
-        refuse_in_body(sent.body, ("with", "start_node"), "for other values than the schedule's use POST /api/v1/runs")
+        refuse_in_body(sent.body, ("start_node", "date"), f"send {_EXPECTED_SCHEDULE_RUN}")
+        is_read = b'"at"' in sent.body or b'"with"' in sent.body  # earlier releases ignored any other body
+        asked = bodies.parse(sent.body if is_read else b"", ScheduleRunBody, expected=_EXPECTED_SCHEDULE_RUN)
         refresh = None if self.watcher is None else self.watcher.refresh
-        submission = await load_scheduled_submission(self.replica, project, name, refresh)
+        submission = await scheduled.load_scheduled_submission(self.replica, project, name, refresh)
+        time = scheduled.time_asked_for(*await scheduled.load_schedule(self.replica, project, name), asked.at)
+        is_editor = self.callers.may(request, Permission.EDITOR)
+        submission = await scheduled.with_given(
+            self.planner, replace(submission, scheduled=time), project, asked.parameters, is_editor=is_editor
+        )
         return await self._submit(sent, lambda _: submission, schedule=name)
 
     @Route(
@@ -198,6 +216,8 @@ class RunHandlers(Mutable, kw_only=False):
         planned, source = await self.planner.plan_run(submission, sent.project, sent.owner)
         if submission.is_of_working_tree:
             planned = await without_missing_secrets(self.replica, planned, sent.project)
+        if schedule:
+            planned = replace(planned, plan=scheduled.plan_by_hand(self.replica, submission, planned.plan))
         command = SubmitRun(
             run_id=wire.new_id(),
             project=sent.project,

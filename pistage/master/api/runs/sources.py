@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-from sqlite3 import Row
 from typing import Any
 
 from aiohttp import web
 
 from pistage.api_types.definitions import ShownExample
 from pistage.api_types.runs import Source
-from pistage.core import codec
-from pistage.core.cron import Schedule
 from pistage.core.definition.readers.captions import given_to
 from pistage.core.plans.shared_parameters import plan_for_display
-from pistage.core.values.parameters import from_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views.git import facts_view
-from pistage.master.group.replica import Replica
-from pistage.master.planning.commits import Refresh, refusal_of_schedule, scheduled_submission
-from pistage.master.planning.planner import Planner, Submission
-from pistage.master.state.queries import run_queries, schedule_queries
-from pistage.master.state.queries.access import dependent_queries
+from pistage.master.planning.planner import Planner
+from pistage.master.planning.scheduled import load_schedule
+from pistage.master.state.queries import run_queries
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.predefined import examples
@@ -76,34 +70,9 @@ class SourceHandlers(ClientHandlers, kw_only=False):
     @summary("Show what a schedule runs: its action or its definition, with the parameters that it gives.")
     async def of_schedule(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        row, schedule = await _schedule(self.replica, project, name)
+        row, schedule = await load_schedule(self.replica, project, name)
         given = dict(schedule.parameters)
         return http.answer(_source_view(row["source"] or None, row["action"], row["start_node"], given))
-
-
-async def load_scheduled_submission(
-    replica: Replica, project: str, name: str, refresh: Refresh | None = None
-) -> Submission:
-    """What a schedule submits at its times. PistageError `not_found`, or `conflict` if it may not run."""
-    row, schedule = await _schedule(replica, project, name)
-    if refusal := await refusal_of_schedule(replica, row["id"], refresh):
-        raise PistageError(Code.CONFLICT, refusal)
-    parameters = from_stored(schedule.parameters, schedule.written)
-    async with replica.reader.single() as snapshot:
-        commit = await schedule_queries.commit_of(snapshot, row["id"])
-        if stopped := await dependent_queries.stop_reason_of_schedule(snapshot, row):
-            raise PistageError(Code.CONFLICT, f"the schedule has stopped: {stopped}")
-    if commit is not None:
-        return scheduled_submission(commit, parameters)
-    if row["file"] is not None:
-        raise PistageError(Code.NOT_FOUND, f"the schedule {name[:100]!r} was removed just now")
-    return Submission(row["source"], row["action"], parameters, row["start_node"], is_stored=True, names_secrets=True)
-
-
-async def _schedule(replica: Replica, project: str, name: str) -> tuple[Row, Schedule]:
-    async with replica.reader.snapshot() as snapshot:
-        row = await schedule_queries.schedule(snapshot, project, name, with_source=True)
-    return row, codec.from_json(Schedule, row["spec"])
 
 
 def _source_view(definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]) -> Source:

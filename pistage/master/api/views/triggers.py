@@ -8,9 +8,11 @@ from typing import Final
 from pistage import wire
 from pistage.api_types.runs import RunReference
 from pistage.api_types.triggers import AfterRun, Fire, FollowedRun, FollowingDefinition
+from pistage.api_types.triggers import Backfill as BackfillAnswer
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
 from pistage.core import codec
 from pistage.core.cron import CronError, Schedule, Timer, next_after
+from pistage.core.cron.backfills import Backfill
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.trigger_settings import After, AfterRule
 from pistage.errors import Code, PistageError
@@ -36,6 +38,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
     schedule: Schedule = codec.from_json(Schedule, row["spec"])
     last = await schedule_queries.fires(snapshot, row["id"], 1)
     since = max(row["decided_until"], wire.now_ms() - 1)
+    backfill = await schedule_queries.backfill_of(snapshot, row["id"])
     limit, window_ms = schedule.catch_up_bounds
     stopped = await dependent_queries.stop_reason_of_schedule(snapshot, row)
     return {
@@ -60,8 +63,27 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
         "paused_reason": row["paused_reason"],
         "next": next_times(schedule, since, count) if row["is_enabled"] and not stopped else [],
         "last": fire_view(last[0]) if last else None,
+        "backfill": None if backfill is None else backfill_view(backfill),
         "created_at": rfc3339(row["created_at"]),
         "changed_at": rfc3339(row["at"]),
+    }
+
+
+def backfill_view(record: Backfill) -> BackfillAnswer:
+    return {
+        "id": record.id,
+        "owner": record.owner,
+        "from": record.first_day,
+        "to": record.last_day,
+        "only": record.only,
+        "parallel": record.parallel,
+        "state": record.state,
+        "reason": record.reason,
+        "total": record.total,
+        "succeeded": record.started - record.failed - len(record.running),
+        "failed": record.failed,
+        "running": list(record.running),
+        "last": record.last_at or None,
     }
 
 

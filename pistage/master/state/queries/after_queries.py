@@ -25,6 +25,10 @@ async def followed_runs(snapshot: Snapshot, rule_id: str, count: int) -> list[Ro
 
 
 _RULES: Final = "SELECT id, project, definition, owner, created_at, at, fence, spec FROM after_rule"
+_DUE: Final = """
+SELECT after_id, run_id, (SELECT json_extract(plan, '$.scheduled') FROM run WHERE id = run_id AND json_valid(plan))
+FROM after_due WHERE outcome = '' ORDER BY at, run_id, after_id LIMIT ?
+"""
 _LATEST: Final = """
 SELECT after_due.at, after_due.depth, after_due.outcome, after_due.reason, ended.id AS ended_id,
   ended.name AS ended_name, ended.number AS ended_number, ended.state AS ended_state, made.id AS made_id,
@@ -34,15 +38,14 @@ WHERE after_due.after_id = ? ORDER BY after_due.at DESC, after_due.run_id DESC L
 """
 
 
-async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str, ...]]]:
-    """The oldest ended runs that are still to be followed, by their rule."""
-    sql = "SELECT after_id, run_id FROM after_due WHERE outcome = '' ORDER BY at, run_id, after_id LIMIT ?"
-    runs: dict[str, list[str]] = {}
-    for rule_id, run_id in await snapshot.rows(sql, (count,)):
-        runs.setdefault(rule_id, []).append(run_id)
+async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str, ...], str | None]]:
+    """The oldest ended runs that are still to be followed, by their rule and the JSON of their logical date."""
+    runs: dict[tuple[str, str | None], list[str]] = {}
+    for rule_id, run_id, scheduled in await snapshot.rows(_DUE, (count,)):
+        runs.setdefault((rule_id, scheduled), []).append(run_id)
     return [
-        ((await snapshot.rows(f"{_RULES} WHERE id = ?", (rule_id,)))[0], tuple(ended))
-        for rule_id, ended in runs.items()
+        ((await snapshot.rows(f"{_RULES} WHERE id = ?", (rule_id,)))[0], tuple(ended), scheduled)
+        for (rule_id, scheduled), ended in runs.items()
     ]
 
 

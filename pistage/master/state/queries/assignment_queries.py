@@ -57,7 +57,7 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         if (mismatch := _mismatch(row["demand"], row["info"], is_untrusted=bool(row["is_untrusted"]))) is not None:
             return Result(state=State.LOST, failure=FailureClass.LOST, reason=f"its agent has changed: {mismatch}")
         assign = _assignment(row)
-        run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _takes_facts(row["info"]) else ""
+        run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
         return replace(assign, run_url=run_url, files=await files_at_start(snapshot, assign.run_id, assign.task))
     except (MissingArtifactError, ReservedNameError) as refusal:
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
@@ -74,9 +74,9 @@ def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
 
 
 @lru_cache(maxsize=1024)
-def _takes_facts(info: str) -> bool:
-    """Agents of earlier releases refuse an assignment with the address of its run."""
-    return Feature.FACTS in codec.from_json(AgentInfo, info).features
+def _has(info: str, feature: Feature) -> bool:
+    """Agents of earlier releases refuse an assignment with the address of its run, or with a logical date."""
+    return feature in codec.from_json(AgentInfo, info).features
 
 
 _ASSIGNMENTS = f"""
@@ -126,6 +126,7 @@ def _assignment(row: Row) -> wire.Assign:
         masks=task.credentials(),
         registries=_registries_with_login(row["logins"], task),
         git=head.git,
+        scheduled=head.scheduled if _has(row["info"], Feature.DATES) else None,
     )
 
 

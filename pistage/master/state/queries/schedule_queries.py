@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Collection, Iterable, Iterator
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core import codec
 from pistage.core.cron import Schedule
+from pistage.core.cron.backfills import Backfill, TimeState
+from pistage.core.cron.days import Slot
+from pistage.core.machine.times.backfill_rows import BACKFILL, backfill_in
 from pistage.core.repositories.commits import Commit, StoredCommit
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
@@ -35,6 +39,16 @@ class EnabledSchedule(Frozen, kw_only=False):
     sha256: str  # of the document
     file: str | None = None  # of a repository, if that has it
     repository_id: str | None = None
+
+
+class DueBackfill(Frozen, kw_only=False):
+    """A backfill that has room for a run, with its schedule."""
+
+    record: Backfill
+    project: str
+    name: str
+    fence: int
+    schedule: Schedule
 
 
 async def enabled(snapshot: Snapshot) -> list[EnabledSchedule]:
@@ -142,8 +156,43 @@ async def fires(snapshot: Snapshot, schedule_id: str, count: int, *, before: int
     return await snapshot.rows(_FIRES, (schedule_id, before, count))
 
 
+async def backfill_of(snapshot: Snapshot, schedule_id: str) -> Backfill | None:
+    """The latest backfill of a schedule, if it has had one."""
+    row = await snapshot.row(BACKFILL, (schedule_id,))
+    return None if row is None else backfill_in(*row)
+
+
+async def due_backfills(snapshot: Snapshot) -> list[DueBackfill]:
+    """The backfills to which the leader owes a run."""
+    return [
+        DueBackfill(record, project, name, fence, schedule)
+        for spec, owner, project, name, fence, said in await snapshot.rows(_DUE_BACKFILLS)
+        if (record := backfill_in(spec, owner)) and (schedule := codec.from_json_or_none(Schedule, said))
+    ]
+
+
+async def results_of(snapshot: Snapshot, schedule_id: str, slots: Sequence[Slot]) -> list[tuple[TimeState, str]]:
+    """The result of each of these consecutive times, with the id of the run that decides it, or ""."""
+    if not slots:
+        return []
+    forgotten = await snapshot.value("SELECT forgotten_until FROM schedule WHERE id = ?", (schedule_id,))
+    found = [(TimeState.UNKNOWN if forgotten and one.since <= forgotten else TimeState.MISSING, "") for one in slots]
+    for nominal, run_id, state in await snapshot.rows(_RESULTS, (schedule_id, slots[0].since, slots[-1].until)):
+        at = bisect_right(slots, nominal, key=lambda slot: slot.since) - 1
+        if nominal < slots[at].until and run_id > found[at][1]:
+            found[at] = (TimeState(state), run_id)
+    return found
+
+
+_DUE_BACKFILLS: Final = """
+SELECT backfill.spec, backfill.owner, project, name, fence, schedule.spec
+FROM backfill CROSS JOIN schedule ON schedule.id = schedule_id WHERE has_room = 1 ORDER BY schedule_id
+"""
+_RESULTS: Final = """
+SELECT nominal, run_id, state FROM time_result WHERE schedule_id = ? AND nominal >= ? AND nominal < ?
+"""
 _COLUMNS: Final = """
-id, project, name, definition, owner, is_enabled, paused_reason, decided_until, created_at, at, spec, action,
+id, project, name, definition, owner, fence, is_enabled, paused_reason, decided_until, created_at, at, spec, action,
 start_node, file, (SELECT name FROM repository WHERE repository.id = schedule.repository_id) AS repository
 """
 _FIRES: Final = """

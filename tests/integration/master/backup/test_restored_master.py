@@ -163,6 +163,7 @@ async def test_a_trial_can_be_read_and_does_nothing_else(tmp_path: Path) -> None
         assert (await api.call("POST", "/api/v1/session/links", json={}))[0] in {200, 201}
         acting = (
             "CronTrigger",
+            "BackfillTrigger",
             "AfterRunsTrigger",
             "Notifier",
             "Dispatcher",

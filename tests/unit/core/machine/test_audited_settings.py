@@ -20,6 +20,7 @@ OTHER_COMMANDS = """
     RefreshTokens LogIn MakeLoginLink UseLoginLink RefreshLogins LogOut SetPassword LapseGroups
     SubmitRun SubmitRuns RetryRun CancelRun CancelTask ResumeTask MarkDebugged SetRunPriority ExpireTask ResolveTasks
     DecideApproval ExpireApprovals PinRun DropOutput ArchiveOutput ForgetArchive RemoveRuns AssignTasks RecordEvents
+    StartBackfill CancelBackfill
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
     IdentifyRepository NotePushes SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog
@@ -28,6 +29,7 @@ OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
     untrusted_stored
     run task run_count task_count task_values approval attempt step hold artifact cache test_report event
+    time_result backfill
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
     push delivery removed_run archived last_result
 """
@@ -54,7 +56,7 @@ OTHER = {
     "project": "owner",
     "secret": "owner",
     "schedule": """id definition paused_reason decided_until repository_id file spec.overlap spec.catch_up spec.limit
-        spec.window_ms spec.jitter_ms spec.is_once spec.is_enabled causes""",
+        spec.window_ms spec.jitter_ms spec.is_once spec.is_enabled causes results forgotten_until""",
     "webhook": "id",
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",

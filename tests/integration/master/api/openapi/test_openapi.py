@@ -242,6 +242,11 @@ async def set_what_starts_and_tells(api: CheckedApi, receiver: str) -> None:
     await ask(api, "GET", "/api/v1/crontab?cron=*/7+*+*+*+*&timezone=Europe/Berlin")
     for verb in ("pause", "resume", "run"):
         await ask(api, "POST", f"/api/v1/schedules/night/{verb}")
+    backfill = {"from": "2026-01-01", "to": "2026-01-01", "only": "failed"}
+    for dry_run in (True, False):
+        await ask(api, "POST", "/api/v1/schedules/night/backfill", json=backfill | {"dry_run": dry_run})
+    await ask(api, "DELETE", "/api/v1/schedules/night/backfill")
+    await ask(api, "GET", "/api/v1/schedules/night/days?limit=2")
     webhook = await ask(api, "PUT", "/api/v1/webhooks/push", json={"action": "Hello", "when": {"ref": ["main"]}})
     for ref in ("main", "other"):
         body = json.dumps({"ref": ref}).encode()

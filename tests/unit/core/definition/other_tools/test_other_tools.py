@@ -119,7 +119,7 @@ def test_a_definition_with_a_mistake_stays_one(text: str) -> None:
     [
         ("env: {TOKEN: '${{ secrets.TOKEN }}'}", "write secrets: {TOKEN: "),
         ("when: github.ref == 'refs/heads/main'", "a file in .pistage/ has .git"),
-        ("env: {DAY: '{{ ds }}'}", "PISTAGE_SCHEDULED_AT"),
+        ("env: {DAY: '{{ ds }}'}", ".schedule.date"),
         ("env: {V: '{{ steps.build.outputs.version }}'}", "outputs: [version]"),
         ("env: {V: '{{ item }}'}", "write matrix: {item: "),
     ],

@@ -364,3 +364,23 @@ def test_who_sets_up_the_same_schedule_again_takes_it_over(cluster: Cluster) -> 
     cluster.db.execute("UPDATE schedule SET owner = 'another'")
     put(cluster)
     assert cluster.db.execute("SELECT owner FROM schedule").fetchall() == [("o",)]
+
+
+def test_an_upgrade_takes_the_results_of_times_from_runs_retries_and_history(cluster: Cluster) -> None:
+    def retry(run_id: str, source: str) -> None:
+        assert cluster.apply(c.RetryRun(at=cluster.now, run_id=run_id, retry_of=source, owner="o")).error is None
+
+    put(cluster)
+    for hour in (1, 2, 3):
+        fire(cluster, hour * HOUR, run_id=f"r{hour}")
+        cluster.apply(c.CancelRun(at=cluster.now, run_id=f"r{hour}", owner="o", reason="why"))
+    cluster.db.execute("DELETE FROM run WHERE id = 'r1'")
+    retry("r4", "r2")
+    results = "SELECT run_id, state FROM time_result ORDER BY nominal"
+    assert cluster.db.execute(results).fetchall() == []
+    cluster.apply(c.RaiseVersion(at=cluster.now, command_version=5))
+    assert cluster.db.execute(results).fetchall() == [("r1", "removed"), ("r4", "running"), ("r3", "cancelled")]
+    retry("r5", "r3")
+    cluster.register()
+    cluster.run_to("main", DONE, "r5")
+    assert cluster.db.execute(results).fetchall()[2] == ("r5", "succeeded")

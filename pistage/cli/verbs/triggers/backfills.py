@@ -1,0 +1,103 @@
+"""The verb `cron backfill`."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from pistage.cli import completion
+from pistage.cli.arguments import options
+from pistage.cli.connection import ask
+from pistage.cli.screen import stdio, terminal
+from pistage.client import Client
+from pistage.config.client import ClientConfig
+from pistage.config.layers import Config
+from pistage.core.limits import BACKFILL_PARALLEL_MAX
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.triggers import Backfill
+
+_POLL_S: Final = 1.0
+
+
+@click.command(
+    "backfill",
+    help="""Run a schedule for a range of past dates, oldest first, and follow the progress.
+
+    Dates are in the schedule's time zone, and both are included. Without dates, follow the latest backfill. The
+    backfill continues if you interrupt this command. The exit code is 1 unless all its runs succeeded.
+    """,
+)
+@click.argument("name", shell_complete=completion.complete_schedule)
+@click.option("--from", "first", metavar="DATE", help="The first date, such as 2026-03-01.")
+@click.option("--to", "last", metavar="DATE", help="The last date.")
+@click.option("--only", type=click.Choice(["missing", "failed"]), help="Only times without a run, or that failed.")
+@click.option("--parallel", type=click.IntRange(1, BACKFILL_PARALLEL_MAX), help="Runs at the same time. Default: 1.")
+@click.option("--dry-run", is_flag=True, help="Print the times, and start nothing.")
+@click.option("--detach", "-d", is_flag=True, help="Do not follow the progress.")
+@click.option("--cancel", is_flag=True, help="Cancel the backfill and its unfinished runs.")
+@stdio.result_option
+@options.client_options
+def backfill_verb(
+    *,
+    name: str,
+    first: str | None,
+    last: str | None,
+    detach: bool,
+    cancel: bool,
+    config: Config[ClientConfig],
+    fmt: str = "table",
+    **more: Any,
+) -> None:
+    body = {key: value for key, value in {"from": first, "to": last, **more}.items() if value}
+    if body and (cancel or not (first and last)):
+        raise PistageError(Code.USAGE, "a backfill needs --from and --to, and --cancel stands alone")
+    is_followed = not (detach or cancel or more["dry_run"])
+
+    async def begin(client: Client) -> Backfill:
+        if cancel:
+            return await client.cancel_backfill(name)
+        found = await client.start_backfill(name, body) if body else await _latest(client, name)
+        return await _follow(client, name, found) if is_followed else found
+
+    found = ask(config, begin, lasting="a backfill runs on the server")
+    stdio.print_result(found, fmt=fmt)
+    if more["dry_run"]:
+        for at in found["times"] if fmt == "table" else ():
+            terminal.echo(at)
+        stdio.say(f"{name}: times to run: {found['total']}; nothing was started")
+        return
+    stdio.say(f"{name}: backfill {progress_of(found)}")
+    if is_followed and (found["failed"] or found["state"] != "finished"):
+        again = f"pistage schedule backfill {shlex.quote(name)} --from {found['from']} --to {found['to']} --only"
+        stdio.say(f"to run the failed times: {again} failed; to run those without a run: --only missing")
+        raise click.exceptions.Exit(1)
+
+
+def progress_of(one: Backfill) -> str:
+    """A backfill in one line."""
+    counts = f"{one['succeeded']} of {one['total']} succeeded, {one['failed']} failed, {len(one['running'])} running"
+    last = f", last started for {one['last']}" if one["last"] and one["state"] != "finished" else ""
+    reason = f": {one['reason']}" if one["reason"] else ""
+    return f"{one['from']} to {one['to']} {one['state']} ({counts}{last}){reason}"
+
+
+async def _latest(client: Client, name: str) -> Backfill:
+    found = (await client.fetch_schedule(name, count=1)).get("backfill")
+    if found is None:
+        raise PistageError(Code.NOT_FOUND, f"{name} has had no backfill", hint="start one with --from and --to")
+    return found
+
+
+async def _follow(client: Client, name: str, found: Backfill) -> Backfill:
+    said, followed = "", found["id"]
+    while found["state"] == "running" or found["running"]:
+        if said != (said := progress_of(found)):
+            stdio.say(f"{name}: backfill {said}")
+        await client.pause(_POLL_S)
+        if (found := await _latest(client, name))["id"] != followed:
+            raise PistageError(Code.CONFLICT, "it has ended, and another backfill has begun", hint="see pistage ps")
+    return found

@@ -1,0 +1,136 @@
+"""Relates the times of a schedule to the local dates of its time zone. Instants are milliseconds UTC."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import date, datetime
+from functools import lru_cache
+from itertools import islice
+from typing import Final
+
+from pistage.core.cron.expressions import YEAR_LAST
+from pistage.core.cron.fire_times import last_between, next_after
+from pistage.core.cron.parsing import parse_cron
+from pistage.core.cron.schedules import Schedule
+from pistage.core.cron.zones import first_shown, zone_named
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen, replace
+
+FIRST_DAY: Final = date(1970, 1, 1)
+_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+_DAY_S: Final = 86_400
+
+
+class Slot(Frozen, kw_only=False):
+    """A time of a schedule, and the part of its `day` that it stands for: from `since` to before `until`.
+
+    The slots of a day cover all of it. So a run that an earlier cron expression made still counts for its day.
+    """
+
+    nominal: int
+    day: date
+    since: int
+    until: int
+
+
+def date_in(text: str) -> date | None:
+    """The date in a text such as 2026-03-31; None for any other text."""
+    with suppress(ValueError):
+        return date.fromisoformat(text) if _DATE.fullmatch(text) else None
+    return None
+
+
+def day_named(text: str, label: str) -> date:
+    """A date on which schedules can have times. PistageError `invalid` names `label`."""
+    day = date_in(text)
+    if day is None or not FIRST_DAY.year <= day.year <= YEAR_LAST:
+        message = f"{label}: expected a date from {FIRST_DAY.year} to {YEAR_LAST}, got {text[:40]!r}"
+        raise PistageError(Code.INVALID, message, hint="write it as 2026-03-31")
+    return day
+
+
+def day_of(schedule: Schedule, at: int) -> date:
+    """The local date at an instant."""
+    return datetime.fromtimestamp(at // 1000, zone_named(schedule.timezone)).date()
+
+
+def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
+    """The last instant before the day `first`, and the last one of the day `last`."""
+    zone, days = zone_named(schedule.timezone), ((first - FIRST_DAY).days, (last - FIRST_DAY).days + 1)
+    return first_shown(zone, days[0] * _DAY_S) * 1000 - 1, first_shown(zone, days[1] * _DAY_S) * 1000 - 1
+
+
+def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
+    """The times after `after` and not after `until`, in order."""
+    cron, zone = parse_cron(schedule.cron), zone_named(schedule.timezone)
+    at = next_after(cron, zone, after)
+    while at is not None and at <= until:
+        day = day_of(schedule, at)
+        before, end = bounds_of(schedule, day, day)
+        since = before + 1 if next_after(cron, zone, before) == at else at
+        end = max(end, at)  # clocks that are put back over midnight show a day again
+        while at is not None and at <= min(until, end):
+            following = next_after(cron, zone, at)
+            yield Slot(at, day, since, min(following or end + 1, end + 1))
+            at, since = following, following or 0
+
+
+def time_named(schedule: Schedule, text: str) -> int:
+    """The scheduled time that a date or a time in ISO 8601 names; without an offset it is local. PistageError."""
+    day, at = day_named(text[:10], "at"), None
+    if text[10:]:
+        at = _instant_in(text, schedule)
+        day = day_of(schedule, at)
+    before, end = bounds_of(schedule, day, day)
+    if at is not None and any(slots_between(schedule, at - 1, at)):
+        return at
+    times = [slot.nominal for slot in islice(slots_between(schedule, before, end), 2)]
+    if at is None and len(times) == 1:
+        return times[0]
+    has_several = at is None and bool(times)
+    message = f"the schedule has {'several times on' if has_several else 'no time at'} {text[:40]}"
+    near = next_after(parse_cron(schedule.cron), zone_named(schedule.timezone), before)
+    hint = "" if near is None else f"name one, such as {_local(near, schedule.timezone)}"
+    raise PistageError(Code.INVALID, message, hint=hint + ", or use a backfill" * has_several or None)
+
+
+def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
+    """The logical date of a run at any instant. Without a schedule it is in UTC, and has no previous time."""
+    if schedule is None:
+        return ScheduledTime(at=_local(at, "UTC"))
+    return _logical_time(schedule.cron, schedule.timezone, at - at % 1000)
+
+
+def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: bool = False) -> ScheduledTime:
+    """The logical date of a run that decides the result of a scheduled time."""
+    return replace(logical_time(schedule, nominal), schedule_id=schedule_id, nominal=nominal, is_backfill=is_backfill)
+
+
+def local_times(schedule: Schedule, times: Iterable[int]) -> list[str]:
+    """The instants as RFC 3339 in the zone of the schedule."""
+    return [_local(at, schedule.timezone) for at in times]
+
+
+@lru_cache(maxsize=1024)  # thousands of schedules may share an expression, and fire together
+def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
+    previous = last_between(parse_cron(cron), zone_named(timezone), -1, at - 1)
+    said = "" if previous is None else _local(previous, timezone)
+    return ScheduledTime(at=_local(at, timezone), previous=said, timezone=timezone)
+
+
+def _local(at: int, timezone: str) -> str:
+    return datetime.fromtimestamp(at // 1000, zone_named(timezone)).isoformat().replace("+00:00", "Z")
+
+
+def _instant_in(text: str, schedule: Schedule) -> int:
+    try:
+        moment = datetime.fromisoformat(text)
+    except ValueError:
+        message = f"at: expected a date or a time, got {text[:40]!r}"
+        raise PistageError(Code.INVALID, message, hint="write it as 2026-03-31 or 2026-03-31T02:30") from None
+    if moment.tzinfo is not None:
+        return round(moment.timestamp() * 1000)
+    return first_shown(zone_named(schedule.timezone), int((moment - datetime(1970, 1, 1)).total_seconds())) * 1000  # noqa: DTZ001 - a local time

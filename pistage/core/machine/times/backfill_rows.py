@@ -1,0 +1,40 @@
+"""Reads and writes the record of each schedule's latest backfill."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from pistage.core import codec
+from pistage.core.cron.backfills import Backfill, BackfillState
+from pistage.core.machine.outcome import Transaction
+from pistage.value import replace
+
+BACKFILL: Final = "SELECT spec, owner FROM backfill WHERE schedule_id = ?"
+_PUT: Final = "INSERT OR REPLACE INTO backfill (schedule_id, owner, has_room, spec) VALUES (?, ?, ?, ?)"
+
+
+def backfill_in(spec: str, owner: str) -> Backfill | None:
+    """The record in a row of `BACKFILL`, None if it is damaged. Only the column follows the rename of its owner."""
+    stored: Backfill | None = codec.from_json_or_none(Backfill, spec)
+    return stored and replace(stored, owner=owner)
+
+
+def load(db: sqlite3.Connection, schedule_id: str) -> Backfill | None:
+    """The latest backfill of a schedule, if it has had one."""
+    row = db.execute(BACKFILL, (schedule_id,)).fetchone()
+    return None if row is None else backfill_in(*row)
+
+
+def save(tx: Transaction, record: Backfill) -> None:
+    """Store the record. It has finished once no time is left and its last run has ended."""
+    if record.state is BackfillState.RUNNING and record.cursor >= record.until and not record.running:
+        record = replace(record, state=BackfillState.FINISHED, total=record.started)
+    tx.db.execute(_PUT, (record.schedule_id, record.owner, record.has_room, codec.to_json(Backfill, record)))
+    tx.schedules.append(record.schedule_id)
+
+
+def stop(tx: Transaction, schedule_id: str, reason: str) -> None:
+    """Let a running backfill start no further run. Those that it has started go on."""
+    if (record := load(tx.db, schedule_id)) is not None and record.state is BackfillState.RUNNING:
+        save(tx, replace(record, state=BackfillState.STOPPED, reason=reason))

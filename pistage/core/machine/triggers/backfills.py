@@ -1,0 +1,76 @@
+"""Starts and cancels backfills, and moves the cursor of one in the transaction that makes its next run."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.access import Role
+from pistage.core.cron.backfills import Backfill, BackfillState
+from pistage.core.machine.access import owners
+from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.runs import cancellation, starters
+from pistage.core.machine.runs.submissions import Draft, Origin, make_runs
+from pistage.core.machine.times import backfill_rows
+from pistage.core.model import Trigger
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.errors import Code, PistageError
+from pistage.value import replace
+
+_SCHEDULE: Final = "SELECT project, name, fence FROM schedule WHERE id = ?"
+
+
+def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
+    """Replace the record of the schedule's last backfill, unless that goes on. A repeated request changes nothing."""
+    new, last = command.backfill, backfill_rows.load(tx.db, command.backfill.schedule_id)
+    if last is not None and last.id == new.id:
+        return {"is_new": False}
+    row = tx.db.execute(_SCHEDULE, (new.schedule_id,)).fetchone()
+    if row is None or row[2] != command.fence:
+        raise PistageError(Code.CONFLICT, "the schedule was changed just now", hint="try again")
+    if last is not None and not last.is_over:
+        message = f"the backfill by {last.owner} from {last.first_day} to {last.last_day} has not ended"
+        raise PistageError(Code.CONFLICT, message, hint="a schedule has one at a time: wait for it, or use --cancel")
+    backfill_rows.save(tx, new)
+    return {"is_new": True}
+
+
+def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
+    """Cancel a backfill with its unfinished runs. One that is over stays as it is."""
+    record = backfill_rows.load(tx.db, command.schedule_id)
+    if record is None:
+        raise PistageError(Code.NOT_FOUND, "the schedule has had no backfill", hint="see pistage schedule show")
+    if not record.is_over:
+        reason = f"{command.owner} cancelled the backfill"
+        backfill_rows.save(tx, replace(record, state=BackfillState.CANCELLED, reason=reason))
+        for run_id in record.running:
+            cancellation.cancel(tx, c.CancelRun(at=tx.at, run_id=run_id, owner=command.owner, reason=reason))
+    return {}
+
+
+def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
+    """Decide the next time of a backfill. Returns "" if it was decided now, else why not."""
+    record = backfill_rows.load(tx.db, one.schedule_id)
+    if record is None or not record.has_room or (record.id, record.cursor) != (one.backfill, one.after):
+        return "another leader decided meanwhile"
+    project, name, _ = tx.db.execute(_SCHEDULE, (one.schedule_id,)).fetchone()
+    if not owners.has_role(tx, record.owner, project, Role.RUNNER):
+        backfill_rows.stop(tx, one.schedule_id, f"{record.owner}, who started it, has lost their role")
+    elif one.reason:
+        backfill_rows.stop(tx, one.schedule_id, one.reason[: limits.REASON_CHARS_MAX])
+    elif draft is None:
+        backfill_rows.save(tx, replace(record, cursor=record.until))
+    else:
+        trigger = Trigger(name=name, nominal=one.nominal)
+        _run(tx, record, one, draft, Origin(project=project, owner=record.owner, source=source, trigger=trigger))
+    return ""
+
+
+def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: Origin) -> None:
+    """The record comes first, since a run without work ends at once."""
+    time = draft.plan.scheduled or ScheduledTime(at="")
+    moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))
+    backfill_rows.save(tx, replace(moved, started=record.started + 1, total=max(record.total, record.started + 1)))
+    make_runs(tx, replace(origin, timezone=time.timezone), [(one.run_id, draft)])
+    starters.note_schedule(tx, one.run_id, origin.trigger.name)

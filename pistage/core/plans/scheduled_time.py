@@ -1,0 +1,42 @@
+"""The logical date of a run: the time that it is for, whenever it really runs."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core.limits import PRIORITY_MAX
+from pistage.value import Frozen
+
+#: The names below `.schedule` in templates.
+SCHEDULE_NAMES: Final = ("at", "date", "previous")
+SCHEDULE_PREFIX: Final = "PISTAGE_SCHEDULE_"
+#: No other run has a priority below 0, so the state and the scheduler recognise the runs of backfills by that.
+BACKFILL_PRIORITY: Final = -PRIORITY_MAX
+
+
+class ScheduledTime(Frozen):
+    """`at` and the schedule's time before it are RFC 3339 in `timezone`; `previous` is "" if there is none.
+
+    The leader writes them, since masters and agents may have different rules for a time zone.
+    """
+
+    at: str
+    previous: str = ""
+    timezone: str = "UTC"
+    schedule_id: str = ""  # the run decides the result of this schedule's time `nominal`, milliseconds UTC
+    nominal: int | None = None
+    is_backfill: bool = False
+
+    @property
+    def date(self) -> str:
+        return self.at.partition("T")[0]
+
+    @property
+    def values(self) -> dict[str, str]:
+        """What templates have as `.schedule`."""
+        return {name: getattr(self, name) for name in SCHEDULE_NAMES}
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The same for the environment of steps."""
+        return {SCHEDULE_PREFIX + name.upper(): value for name, value in self.values.items()}

@@ -1,0 +1,30 @@
+"""The verbs `cron backfill`, `cron show` and `cron run --at`, with a real master."""
+
+import json
+
+from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
+
+ORDERS = """
+name: Orders
+schedule: {cron: '30 2 * * *', timezone: Europe/Berlin, enabled: false}
+with: {skip: true}
+image: busybox
+uses: {load: {when: not .skip or .schedule.date == '2025-03-31', run: load}}
+"""
+RANGE = "cron backfill Orders --from 2025-03-29 --to"
+
+
+def test_a_backfill_is_previewed_followed_shown_and_cancelled(served: Served, verb: Verb) -> None:  # noqa: F811
+    served.do(served.api.call("POST", "/api/v1/runs", data=ORDERS))
+    assert verb("cron backfill Orders --from 2025-03-29")[0] == 2
+    assert "has had no backfill" in verb("cron backfill Orders").err
+    assert verb(f"{RANGE} 2025-03-30 --dry-run").out == "2025-03-29T02:30:00+01:00\n2025-03-30T03:00:00+02:00\n"
+    code, _, err = verb(f"{RANGE} 2025-03-30")
+    assert (code, "finished (2 of 2 succeeded, 0 failed, 0 running)" in err) == (0, True)
+    assert json.loads(verb(f"{RANGE} 2025-03-31 --only missing --detach --json").out)["total"] == 1
+    assert "backfill  by cluster, 2025-03-29 to 2025-03-31 running (0 of 1" in verb("cron show Orders").out
+    assert "its backfill continues" in verb("cron pause Orders").err
+    assert "cluster cancelled the backfill" in verb("cron backfill Orders --cancel").err
+    assert verb("cron backfill Orders")[0] == 1
+    run = json.loads(verb("cron run Orders --at 2025-03-01 --with skip=false --json").out)
+    assert (run["state"], run["started_by"]["nominal"]) == ("queued", "2025-03-01T01:30:00.000Z")

@@ -1,0 +1,252 @@
+"""Runs of schedules for past dates, over HTTP: one day, a range, and what they leave alone."""
+
+import asyncio
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.definition import parse_schedule
+from pistage.core.model import Feature
+from pistage.core.quotas import Quota
+from pistage.core.repositories.commits import Commit
+from pistage.master.planning.commits import follow_default_branch
+from pistage.master.state.queries.repositories import repository_queries
+from tests.support.master.api.chains import retry
+from tests.support.master.audit import rows_of
+from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
+from tests.support.master.people import a_user, propose
+from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
+from tests.support.master.triggers.outcomes import until_fired
+
+PATH = "/api/v1/schedules/Orders"
+# No test meets the regular time of this schedule, since it is paused.
+ORDERS = """
+name: Orders
+schedule: {cron: '30 0 * * *', timezone: Europe/Berlin, enabled: false}
+image: busybox
+retry: 0
+inputs: {note: {default: none}}
+run: load {{ .schedule.date }} {{ .note }}
+"""
+ALL = {"features": tuple(Feature)}
+
+
+async def backfill(api: Api, first: int, last: int, path: str = PATH, **more: Any) -> tuple[int, Any]:
+    body = {"from": f"2025-03-{first:02}", "to": f"2025-03-{last:02}"} | more
+    return await api.call("POST", f"{path}/backfill", json=body)
+
+
+async def chosen(api: Api, only: str, first: int = 1, last: int = 4) -> list[int]:
+    status, said = await backfill(api, first, last, only=only, dry_run=True)
+    assert status == 200, said
+    return [int(at[8:10]) for at in said["times"]]
+
+
+async def progress(api: Api, is_wanted: Callable[[Any], bool] = lambda one: one["state"] != "running") -> Any:
+    async with asyncio.timeout(60):
+        while not is_wanted(found := (await api.call("GET", PATH))[1]["backfill"]):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return found
+
+
+async def take(agent: FakeAgent) -> wire.Assign:
+    assign: wire.Assign = await agent.receive(wire.Assign)
+    await agent.accept(assign)
+    return assign
+
+
+async def work(agent: FakeAgent, exit_code: int = 0) -> wire.Assign:
+    await agent.finish(assign := await take(agent), exit_code=exit_code)
+    return assign
+
+
+def script_of(assign: wire.Assign) -> str | None:
+    return next(assign.task.steps()).script
+
+
+async def test_each_day_has_the_result_of_its_newest_run_even_after_that_is_removed(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        assert (await backfill(api, 1, 3))[0] == 201
+        done = [await work(agent, code) for code in (0, 1, 1)]
+        assert [script_of(one) for one in done] == [f"load 2025-03-0{day} none" for day in (1, 2, 3)]
+        assert done[0].scheduled_at == datetime(2025, 2, 28, 23, 30, tzinfo=UTC).timestamp() * 1000
+        assert done[0].scheduled.variables["PISTAGE_SCHEDULE_PREVIOUS"] == "2025-02-28T00:30:00+01:00"
+        found = await progress(api)
+        assert [found[key] for key in ("state", "total", "succeeded", "failed")] == ["finished", 3, 1, 2]
+        assert (await chosen(api, "missing"), await chosen(api, "failed")) == ([4], [2, 3])
+
+        await retry(api, done[1].run_id)
+        assert (await work(agent)).scheduled == done[1].scheduled
+        await api.call("POST", f"{PATH}/run", json={"at": "2025-03-04"})
+        await work(agent)
+        assert (await api.call("DELETE", f"/api/v1/runs/{done[0].run_id}"))[0] < 300
+        await api.call("POST", "/api/v1/runs", data=ORDERS.replace("30 0", "45 6"))
+        assert (await chosen(api, "missing"), await chosen(api, "failed")) == ([], [3])
+        _, page = await api.call("GET", f"{PATH}/days?cursor=2025-03-05&limit=3")
+        assert [one["counts"] for one in page["items"]] == [{"missing": 1}, {"succeeded": 1}, {"failed": 1}]
+        assert (page["items"][2]["run"], page["next"]) == (done[2].run_id, "2025-03-02")
+
+        await backfill(api, 1, 5, only="failed")
+        assert script_of(await work(agent)) == "load 2025-03-03 none"
+        assert (await progress(api))["succeeded"] == 1
+
+
+async def test_a_backfill_that_cannot_be_right_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "TIME_RESULTS_KEPT", 2)
+    ahead = (datetime.now(UTC) + timedelta(days=2)).date().isoformat()
+    async with a_master(tmp_path) as api:
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        for body, text in (
+            ({"to": "2025-02-01"}, "before it begins"),
+            ({"to": ahead}, "in the future"),
+            ({"from": "1970-01-01"}, "at most 10000 times"),
+            ({"from": "2025-02-30"}, "expected a date"),
+            ({"parallel": 0}, "parallel"),
+        ):
+            status, said = await backfill(api, 1, 2, **body)
+            assert (status, text in said["detail"]) == (422, True), said
+        assert "still to come" in (await api.call("POST", f"{PATH}/run", json={"at": ahead}))[1]["detail"]
+        body, key = {"from": "2025-03-01", "to": "2025-03-09", "parallel": 3}, {"Idempotency-Key": "k"}
+        assert [(await api.call("POST", f"{PATH}/backfill", json=body, headers=key))[0] for _ in "12"] == [201, 200]
+        running = (await progress(api, lambda one: len(one["running"]) == 3))["running"]
+        assert (await backfill(api, 1, 2))[0] == 409
+        status, said = await backfill(api, 1, 4, only="missing", dry_run=True)
+        assert (status, said["detail"]) == (409, "the results of times up to 2025-03-01 are no longer known")
+        assert (await api.call("POST", f"/api/v1/runs/{running[0]}/priority", json={"priority": 9}))[0] == 403
+
+        _, cancelled = await api.call("DELETE", f"{PATH}/backfill")
+        assert (cancelled["state"], cancelled["running"], cancelled["failed"]) == ("cancelled", [], 3)
+        assert [one["state"] for one in (await api.call("GET", "/api/v1/runs"))[1]["items"]] == ["cancelled"] * 3
+
+
+@pytest.mark.parametrize("overflow", ["cancel-old", "refuse", "queue", None])
+async def test_a_backfill_and_the_regular_run_leave_each_other_alone(tmp_path: Path, overflow: str | None) -> None:
+    text = "name: Orders\nschedule: {cron: '* * * * * *', enabled: false, once: true}\nimage: busybox\nrun: load\n"
+    text += f"concurrency: {{limit: 1, overflow: {overflow}}}\n" if overflow else ""
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await propose(api, c.PutProject(name="default", quota=Quota(runs=1), owner="cluster"))
+        await api.call("POST", "/api/v1/runs", data=text)
+        for second in (1, 2):
+            assert (await api.call("POST", f"{PATH}/run", json={"at": f"2025-03-01T00:00:0{second}"}))[0] == 201
+        old = await take(agent)
+        await api.call("POST", f"{PATH}/resume")
+        (fire,) = await until_fired(api, "Orders")
+        regular = await take(agent)
+        assert regular.run_id == fire["run"]["id"]
+        await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01T00:00:03"})
+        await agent.finish(old)
+        states = [one["state"] for one in (await api.call("GET", "/api/v1/runs"))[1]["items"]]
+        assert states == ["queued", "running", "queued", "succeeded"]
+        await agent.finish(regular)
+        assert [(await work(agent)).scheduled.at[-3:] for _ in "12"] == ["02Z", "03Z"]
+
+
+async def test_a_backfill_waits_for_another_run_of_the_same_time(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        await api.call("POST", f"{PATH}/run", json={"at": "2025-03-02"})
+        other = await take(agent)
+        await backfill(api, 1, 2, parallel=2)
+        await work(agent)
+        assert (await progress(api, lambda one: one["succeeded"]))["running"] == []
+        await agent.finish(other)
+        assert script_of(await work(agent)) == "load 2025-03-02 none"
+
+
+@pytest.mark.parametrize("change", ["cron", "role", "action"])
+async def test_a_backfill_stops_with_a_reason(tmp_path: Path, change: str) -> None:
+    body = {"action": "Orders", "schedule": {"cron": "@daily", "enabled": False}}
+    async with a_master(tmp_path) as api:
+        await api.call("PUT", "/api/v1/actions/Orders", data=ORDERS)
+        await api.call("PUT", PATH, json=body)
+        await backfill(await a_user(api, "ada", default="runner"), 1, 9)
+        (first,) = (await progress(api, lambda one: one["running"]))["running"]
+        assert (await api.run(first))["owner"] == "ada"
+        (row,) = await rows_of(api, action="schedules.backfill")
+        assert (row["user"], row["target"], row["details"]["last_day"]) == ("ada", "Orders", "2025-03-09")
+        if change == "cron":
+            await api.call("PUT", PATH, json=body | {"schedule": {"cron": "@weekly", "enabled": False}})
+        elif change == "role":
+            await propose(api, c.RemoveMember(project="default", user="ada"))
+        else:
+            await api.call("DELETE", "/api/v1/actions/Orders")
+        await api.call("POST", f"/api/v1/runs/{first}/cancel")
+        found = await progress(api)
+        reason = {"cron": "cron expression", "role": "ada, who started it, has lost", "action": "no action"}[change]
+        assert (found["state"], reason in found["reason"], found["failed"]) == ("stopped", True, 1)
+
+
+async def test_given_values_stay_text_and_leave_the_schedule_as_it_is(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        ada = await a_user(api, "ada", default="runner")
+        for given in ({"note": "$(env)"}, {"note": {"from_secret": "key"}}, {"other": "x"}):
+            status, said = await ada.call("POST", f"{PATH}/run", json={"with": given})
+            assert status in {403, 422}, said
+        await ada.call("POST", f"{PATH}/run", json={"at": "2025-03-01", "with": {"note": "again"}})
+        assign = await work(agent)
+        assert (script_of(assign), assign.scheduled) == ("load 2025-03-01 again", None)  # the agent is an old one
+        assert (await api.call("GET", PATH))[1]["with"] == {}
+        await api.call(
+            "POST", "/api/v1/runs", data=ORDERS.replace("inputs: {note: {default: none}}", "with: {note: a}")
+        )
+        assert (await ada.call("POST", f"{PATH}/run", json={"with": {"note": "b"}}))[0] == 403
+        assert (await api.call("POST", f"{PATH}/run", json={"with": {"note": "b"}}))[0] == 201
+
+
+async def test_a_task_that_reads_the_variables_waits_for_an_agent_that_has_them(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api):
+        run = await api.submit("name: A\nimage: busybox\nrun: load $PISTAGE_SCHEDULE_DATE\n")
+        async with an_agent(api, **ALL) as (agent, _):
+            assign = await work(agent)
+            assert (assign.run_id, assign.scheduled_at, assign.scheduled.timezone) == (run["id"], None, "UTC")
+
+
+async def test_a_pipeline_after_a_backfill_has_its_dates_and_cancels_none(tmp_path: Path) -> None:
+    later = "name: Sum\nretry: 0\nafter: Orders\nimage: busybox\n"
+    later += "concurrency: {overflow: cancel-old}\nrun: sum {{ .schedule.date }}"
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        for text in (ORDERS, later):
+            await api.call("POST", "/api/v1/runs", data=text)
+        await backfill(api, 1, 2, parallel=2)
+        for assign in [await take(agent), await take(agent)]:
+            await agent.finish(assign)
+        assert [script_of(await work(agent, 1)) for _ in "12"] == ["sum 2025-03-01", "sum 2025-03-02"]
+        assert await chosen(api, "failed") == []
+
+
+async def test_times_that_are_caught_up_together_each_have_their_date(tmp_path: Path) -> None:
+    text = "name: Orders\nimage: busybox\nrun: load {{ .schedule.at }}\n"
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        schedule = c.NewSchedule(id="s", name="Orders", schedule=parse_schedule({"cron": "@daily", "catch_up": "all"}))
+        put = {"project": "default", "owner": "cluster", "definition": "Orders", "source": text}
+        await propose(api, c.PutSchedules(since=wire.now_ms() - 3 * 86_400_000, schedules=(schedule,), **put))
+        done = [await work(agent) for _ in "123"]
+        times = [datetime.fromtimestamp(one.scheduled_at / 1000, UTC) for one in done]
+        assert [script_of(one) for one in done] == [f"load {at:%F}T00:00:00Z" for at in sorted(set(times))]
+
+
+async def test_an_old_day_of_a_repository_runs_the_newest_commit_and_leaves_the_branch_alone(tmp_path: Path) -> None:
+    path, git = f"/api/v1/schedules/{NAME.replace('/', '%2F')}%2Fci", a_push(commit="b" * 40, default_branch="main")
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await a_repository(api)
+        await a_run_of(api, git, "name: Orders\nimage: busybox\nrun: test\n")
+        await work(agent)
+        context = api.master.context
+        async with context.replica.reader.single() as snapshot:
+            repository = await repository_queries.named(snapshot, "default", NAME)
+        commit = Commit(git=git, files={git.file: ORDERS.replace("{{ .note }}", "").encode()}, changed=())
+        await follow_default_branch(context.replica, context.planner, repository, commit)
+        before = (await api.call("GET", f"/api/v1/repositories/{NAME.replace('/', '%2F')}/heads"))[1]["items"]
+        assert (await backfill(api, 1, 1, path))[0] == 201
+        assign = await work(agent, 1)
+        assert (assign.git.commit, script_of(assign).strip()) == ("b" * 40, "load 2025-03-01")
+        after = (await api.call("GET", f"/api/v1/repositories/{NAME.replace('/', '%2F')}/heads"))[1]["items"]
+        assert after == before and before[0]["state"] == "succeeded"

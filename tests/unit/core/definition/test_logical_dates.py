@@ -1,0 +1,111 @@
+"""`.schedule` in templates, and inputs of the type `date`."""
+
+import random
+from datetime import date, datetime, timedelta
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from pistage.core.cron import Schedule, days
+from pistage.core.definition import inputs_schema, lint, make_plan
+from pistage.core.plans.plan import Plan, Step
+from pistage.errors import PistageError
+from tests.support.core.definition.documents import library
+
+NIGHT = "name: N\nimage: i\nschedule: {cron: '30 0 * * *', timezone: Europe/Berlin}\n"
+DAY = NIGHT + "inputs: {day: {type: date, default: '{{ .schedule.date }}'}}\nrun: load {{ .day }}\n"
+NOW = int(datetime.fromisoformat("2026-03-29T22:10:00Z").timestamp() * 1000)
+BERLIN = Schedule(cron="30 2 * * *", timezone="Europe/Berlin")
+
+
+def plan_of(text: str, actions: dict[str, str] | None = None, **given: Any) -> Plan:
+    return make_plan(text, actions=library(actions or {}), now_ms=NOW, **given).plan
+
+
+def step_of(text: str, actions: dict[str, str] | None = None, **given: Any) -> Step:
+    return next(plan_of(text, actions, **given).tasks[0].steps())
+
+
+def test_a_run_for_no_time_has_the_present_in_the_zone_of_its_schedule() -> None:
+    run = "run: x {{ .schedule.date }} {{ .schedule.at }} {{ .schedule.previous }}."
+    step = step_of(NIGHT + run)
+    assert (step.script, step.parameters) == ("x 2026-03-30 2026-03-30T00:10:00+02:00 2026-03-29T00:30:00+01:00.", ())
+    assert step_of(f"name: N\n{run}").script == "x 2026-03-29 2026-03-29T22:10:00Z ."
+    found = lint(NIGHT + run, actions=None)
+    assert (found.findings, found.parameters_needed) == ((), ())
+
+
+def test_only_a_plan_that_depends_on_its_time_has_it() -> None:
+    time = days.time_of(BERLIN, "s", days.time_named(BERLIN, "2026-01-02"))
+    assert plan_of(NIGHT + "run: x", scheduled=time).scheduled is None
+    action = {"A": "name: A\nrun: x {{ .schedule.date }}"}
+    assert step_of(NIGHT + "uses: {a: {dep: A}}", action, scheduled=time).script == "x 2026-01-02"
+    for body in (
+        "uses: {a: {dep: A}}",
+        "run: x $PISTAGE_SCHEDULE_DATE",
+        "uses: {a: {when: .schedule.date > '2', run: x}}",
+    ):
+        assert plan_of(NIGHT + body, action, scheduled=time).scheduled == time
+
+
+def test_a_parameter_called_schedule_keeps_its_meaning() -> None:
+    assert step_of("name: N\nwith: {schedule: {date: own}}\nrun: x {{ .schedule.date }}").script == "x own"
+    assert step_of("name: N\nrun: x {{ .schedule.at }}", parameters={"schedule": {"at": "given"}}).script == "x given"
+    assert step_of("name: N\nrun: x {{ .schedule | default('none') }}").script == "x none"
+
+
+def test_lint_reports_a_name_that_does_not_exist_and_a_template_that_is_not_rendered() -> None:
+    (wrong,) = lint(NIGHT + "run: x {{ .schedule.date }} {{ .schedule.day }}", actions=None).errors
+    assert (wrong.message, wrong.hint) == ("there is no '.schedule.day'", ".schedule has at, date, previous")
+    text = "name: N\nschedule: {cron: '@daily', with: {d: '{{ .schedule.date }}'}}\nrun: x {{ .d | q }}"
+    assert "literal-template" in [one.code for one in lint(text, actions=None).findings]
+
+
+def test_the_default_of_an_input_can_be_the_date() -> None:
+    assert step_of(DAY).script == "load 2026-03-30"
+    assert step_of(DAY, parameters={"day": "2024-02-29"}).script == "load 2024-02-29"
+    assert lint(DAY, actions=None).findings == ()
+    assert inputs_schema(DAY)["properties"] == {"day": {"type": "string", "format": "date"}}
+
+
+@pytest.mark.parametrize("day", ["2026-02-29", "2026-1-2", "20260102", 20260102, "2026-01-02; id", "2026-W01-1", ""])
+def test_anything_but_a_calendar_date_is_refused(day: object) -> None:
+    with pytest.raises(PistageError, match="must be a date"):
+        plan_of(DAY, parameters={"day": day})
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/Sao_Paulo", "Australia/Lord_Howe", "Pacific/Kiritimati"])
+@pytest.mark.parametrize(("cron", "per_day"), [("30 2 * * *", 1), ("0 0 * * *", 1), ("15 6,23 * * *", 2)])
+def test_the_times_of_a_range_are_on_its_local_days_and_cover_them(zone: str, cron: str, per_day: int) -> None:
+    schedule, year = Schedule(cron=cron, timezone=zone), [date(2018, 1, 1) + timedelta(days=n) for n in range(365)]
+    before, end = days.bounds_of(schedule, year[0], year[-1])
+    slots = list(days.slots_between(schedule, before, end))
+    local = [datetime.fromtimestamp(slot.nominal / 1000, ZoneInfo(zone)).date() for slot in slots]
+    assert local == [slot.day for slot in slots] == [day for day in year for _ in range(per_day)]
+    assert [slot.since for slot in slots] + [end + 1] == [before + 1] + [slot.until for slot in slots]
+
+
+def test_a_time_is_named_by_its_date_its_local_time_or_its_instant() -> None:
+    gap = {days.time_named(BERLIN, text) for text in ("2026-03-29", "2026-03-29T02:30", "2026-03-29T01:00:00Z")}
+    assert days.local_times(BERLIN, gap) == ["2026-03-29T03:00:00+02:00"]
+    with pytest.raises(PistageError, match="no time at 2026-03-01T04:00") as refusal:
+        days.time_named(BERLIN, "2026-03-01T04:00")
+    assert refusal.value.hint == "name one, such as 2026-03-01T02:30:00+01:00"
+    with pytest.raises(PistageError, match="several times on 2026-03-01"):
+        days.time_named(Schedule(cron="@hourly"), "2026-03-01")
+
+
+def test_any_text_names_a_scheduled_time_or_is_refused() -> None:
+    rng, named = random.Random(1), 0
+    for _ in range(2_000):
+        chars = list(rng.choice(["2026-10-25T02:30:00+02:00", "1970-01-01T00:00+23:59", "2199-12-31", "2026-03-01"]))
+        for _ in range(rng.randrange(3)):
+            chars[rng.randrange(len(chars))] = rng.choice(["", *"0129-:TZ+. \0é"])
+        try:
+            at = days.time_named(BERLIN, "".join(chars))
+        except PistageError:
+            continue
+        named += 1
+        assert days.local_times(BERLIN, [at])[0][11:16] in {"02:30", "03:00"}
+    assert named > 100

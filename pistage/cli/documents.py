@@ -22,20 +22,29 @@ _SUFFIXES = frozenset({".yaml", ".yml", ".json"})
 
 
 def submission(
-    target: str, *, parameters: dict[str, Any], start_node: str | None, mounts: Sequence[Mapping[str, object]] = ()
+    target: str,
+    *,
+    parameters: dict[str, Any],
+    start_node: str | None,
+    mounts: Sequence[Mapping[str, object]] = (),
+    script_name: str | None = None,
 ) -> dict[str, Any]:
     """The body of a submission.
 
-    `target` is a file with a definition or a script, if there is one of that name, else a registered action.
+    `target` is a file with a definition or a script, if there is one of that name, else a registered action. A
+    `script_name` names the runs of a script; PistageError `usage` with anything else, which has a name of its own.
     """
     body: dict[str, Any] = {}
+    is_script = False
     if target == "-" or Path(target).is_file() or Path(target).is_fifo():  # `<(…)` and /dev/stdin are pipes
-        body["definition"] = _definition_in(target)
+        is_script, body["definition"] = _definition_in(target, script_name)
     elif Path(target).suffix in _SUFFIXES or target.startswith(("/", "./", "../", "~")) or target in {".", ".."}:
         what = "is a directory, not a file" if Path(target).is_dir() else "does not exist"
         raise PistageError(Code.NOT_FOUND, f"{target} {what}", hint="name a pipeline file, or - for stdin")
     else:
         body["action"] = target
+    if script_name is not None and not is_script:
+        raise PistageError(Code.USAGE, f"{target} is no script: its runs are named by its key `name`")
     return body | inputs_of(parameters, start_node, mounts)
 
 
@@ -55,17 +64,18 @@ def inputs_of(
     return body
 
 
-def _definition_in(file: str) -> str:
-    """The definition in a file, or the one that runs the script in it."""
+def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
+    """Whether a file is a script; and the definition in it, or the one that runs the script."""
     text = read_text(file)
     suffix = Path(file).suffix
     if suffix in _SUFFIXES or not (suffix or text.startswith("#!")):
-        return text
+        return False, text
     from pistage.core.definition import script_document
     from pistage.core.plans.languages import DEFAULTS, detected
 
     is_script = detected(text, file, DEFAULTS) is not None
-    return script_document(text, {"file": Path(file).name if file != "-" else None}) if is_script else text
+    keys = {"file": Path(file).name if file != "-" else None, "name": script_name}
+    return is_script, script_document(text, keys) if is_script else text
 
 
 def mount(text: str) -> dict[str, object]:

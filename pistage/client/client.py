@@ -21,6 +21,7 @@ from pistage.client.subjects.statistics import StatisticsCalls
 from pistage.client.subjects.triggers import TriggerCalls
 from pistage.client.transport import Request
 from pistage.core import limits
+from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -531,6 +532,8 @@ class Client(
 
 
 def _run_path(run: str) -> str:
+    if not run:
+        raise PistageError(Code.NOT_FOUND, "the name of the run is empty", hint="write NAME#NUMBER, or an ID")
     return f"/runs/{quoted(run)}"
 
 

@@ -10,8 +10,10 @@ from pistage.cli.screen import terminal
 
 
 def caption_of(run: Mapping[str, Any]) -> str:
-    """The title of a run, else its scheduled time and its parameters; "" if it has none of these."""
-    return run.get("title") or " ".join(filter(None, (_scheduled_time(run), _parameters(run))))
+    """The title of a run, else its scheduled time, parameters and schedule; "" if it has none of these."""
+    by = run.get("started_by") or {}
+    schedule = f"({by['name']})" if by.get("kind") == "schedule" and by["name"] != run["name"] else ""
+    return run.get("title") or " ".join(filter(None, (_scheduled_time(run), _parameters(run), schedule)))
 
 
 def caption_lines(run: Mapping[str, Any]) -> Iterator[str]:

@@ -61,7 +61,7 @@ function list(frame) {
 // In the zone of the schedule, so that it is the time that stands in the crontab.
 const nextOf = ({ next: [at], timezone }) => at && [timeIn(at, timezone), h('span', { class: 'reason' }, since(at))]
 const pausedMark = () => stateMark('cancelled', 'paused')
-const whatRuns = ({ action, definition, name, repository, file }) => (file ? inText`runs ${file} in ${repository}` : action ? inText`runs ${action}` : definition ? inText`defined in pipeline ${definition}` : inText`runs the inline pipeline ${name}`)
+const whatRuns = ({ action, definition, repository, file }) => (file ? inText`runs ${file} in ${repository}` : action ? inText`runs ${action}` : definition ? inText`defined in pipeline ${definition}` : 'runs an inline pipeline')
 
 function one(name, query, frame) {
   const path = `/schedules/${encodeURIComponent(name)}`

@@ -89,8 +89,11 @@ class Remotes:
             row = await forge_queries.named(snapshot, project, name)
             sealed = None if row is None else await self._secrets.read(snapshot, project, SECRET_OF_FORGE + name)
         if row is None or sealed is None:
-            hint = "a cluster administrator adds it with pistage forge add; for a plain Git server, use --url"
-            raise PistageError(Code.NOT_FOUND, f"no forge {name[:100]!r}", hint=hint)
+            hint = (
+                "each project has its own forges, which a cluster administrator adds with pistage forge add; "
+                "for a plain Git server, use --url"
+            )
+            raise PistageError(Code.NOT_FOUND, f"no forge {name[:100]!r} in project {project}", hint=hint)
         settings, credentials = codec.from_json(Forge, row["spec"]), codec.from_json(ForgeCredentials, sealed.value)
         known = self._forges.get((project, name))
         if known is None or (known.settings, known.credentials) != (settings, credentials):

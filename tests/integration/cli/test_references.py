@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from pistage.cli.root import execute
 from pistage.cli.screen import terminal
 from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
 
@@ -85,4 +86,10 @@ def test_an_ambiguous_name_lists_the_candidates(call: Verb) -> None:
 def test_nothing_else_is_found(call: Verb, line: str) -> None:
     assert call("project add other").code == 0
     said = call(line)
-    assert said.code == 5 and "pistage ps lists the runs" in said.err
+    assert said.code == 5 and "pistage ps lists the runs of project " in said.err
+
+
+@pytest.mark.parametrize("name", ["approve", "show", "cancel"])
+def test_an_empty_name_of_a_run_is_named_as_such(call: Verb, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert call("ps").code == 0
+    assert execute([name, ""]) == 5 and "the name of the run is empty" in capsys.readouterr().err

@@ -64,6 +64,9 @@ def test_ps_and_show_tell_runs_apart(
     assert pistage("ps", "--since", "2026-01-31T10:00:00+01:00") == 0
     assert "2026-03-01T00:30:00+01:00 shop='a b' and 2 more" in capsys.readouterr().out
     assert master.queries[-1]["since"] == "2026-01-31T09:00:00.000Z"
+    run["started_by"] = {"kind": "schedule", "name": "beat", "nominal": "2026-02-28T23:30:00Z"}
+    assert pistage("ps") == 0
+    assert "2 more (beat)" in capsys.readouterr().out
     run["title"] = "Sales " + "x" * 190
     assert pistage("show", "demo#1") == 0
     shown = [f"  title    {run['title']}", "  for      2026-03-01T00:30:00+01:00", "  with     shop='a b' and 2 more"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 import signal
-import threading
+import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -28,6 +28,8 @@ from pistage.config.layers import Config, read_token
 from pistage.config.texts import expand_home
 from pistage.core.runtimes import RUNTIMES
 from pistage.errors import Code, PistageError
+
+_STOP_CHECK_S = 0.1
 
 
 @click.command(
@@ -100,10 +102,11 @@ async def _dev(
     is_plain: bool,
 ) -> int:
     given = read_token(config.settings)
-    stopped, network = threading.Event(), SocketNetwork()
+    stops: list[object] = []  # no Event: a second signal may come while the handler of the first holds its lock
+    network = SocketNetwork()
 
     def stop(failure: BaseException) -> None:
-        stopped.set()
+        stops.append(failure)
         network.cut(failure)
 
     async with AsyncExitStack() as stack:
@@ -121,8 +124,9 @@ async def _dev(
                 return code
             stdio.say(f"pistage dev keeps running at {cluster.url} (Ctrl-C stops it)")
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: stopped.set())
-        stopped.wait()
+            signal.signal(number, lambda number, _: stops.append(number))
+        while not stops:  # a signal that another thread receives does not wake this one
+            time.sleep(_STOP_CHECK_S)  # noqa: ASYNC251 - the cluster has a thread of its own
         stdio.say("stopping")
     return 0
 

@@ -100,6 +100,7 @@ async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> Non
 @click.option(
     "--jitter", metavar="DURATION", help="Delay runs by up to this duration. The delay differs between schedules."
 )
+@click.option("--run-name", metavar="NAME", help="Name for the runs of a script. Default: its file name.")
 @click.option("--once", is_flag=True, help="Pause the schedule after its first run.")
 @click.option("--paused", is_flag=True, help="Create the schedule paused.")
 @options.submission_options
@@ -116,9 +117,10 @@ def add_schedule(
     paused: bool,
     config: Config[ClientConfig],
     fmt: str = "table",
+    run_name: str | None = None,
     **said: str | None,
 ) -> None:
-    body = documents.submission(target, parameters={}, start_node=start_node)
+    body = documents.submission(target, parameters={}, start_node=start_node, script_name=run_name)
     parameters = documents.parameters(pairs, with_files)
     schedule: dict[str, Any] = {key: value for key, value in said.items() if value is not None}
     schedule |= {"enabled": not paused, "once": once} | ({"with": to_request(parameters)} if parameters else {})

@@ -20,6 +20,7 @@ from pistage.api_types.runs import RunHead
 from pistage.core import codec
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.machine.access.owners import DependentKind
+from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.head_states import HeadRun, head_state_of
 from pistage.core.repositories.settings import Repository
@@ -79,7 +80,15 @@ class RepositoryView(Frozen, kw_only=False):
         """Heads, each with the newest run of each file."""
         newest = [await head_queries.runs_of_head(self.snapshot, self.row, head) for head in heads]
         shown = await runs_of(self.snapshot, [run.id for runs in newest for run in runs])
-        return [self._head(head, runs, shown) for head, runs in zip(heads, newest, strict=True)]
+        found = [self._head(head, runs, shown) for head, runs in zip(heads, newest, strict=True)]
+        for branch in (one for one in found if one["kind"] == "branch" and not one["runs"]):
+            rows = await head_queries.pull_request_runs(self.snapshot, self.row, branch["commit"])
+            # Only words: a run of a pull request gives no branch a state.
+            if row := next((row for row in rows if row["state"] in {State.FAILED, State.LOST}), None):
+                branch["summary"] = f"{row['state']} in pull request #{row['pull_request']}"
+            elif rows:
+                branch["summary"] = f"see pull request #{rows[0]['pull_request']}"
+        return found
 
     async def deliveries(self, rows: Sequence[Row]) -> list[RepositoryDelivery]:
         """Deliveries, each with those of its runs that are not removed."""

@@ -194,7 +194,8 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageEr
         if len(candidates) > _NAMED_MAX:
             break
     if not candidates:
-        return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint="pistage ps lists the runs")
+        hint = f"pistage ps lists the runs of project {project}; --project selects another"
+        return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
     titles = ", ".join(one["title"] for one in candidates[:_NAMED_MAX]) + ", …" * (len(candidates) > _NAMED_MAX)
     if len(candidates) > 1:
         message, hint = f"{reference!r} matches several runs", f"use one of {titles}"

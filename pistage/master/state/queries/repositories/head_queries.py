@@ -49,6 +49,11 @@ WITH RECURSIVE file (path) AS (
             AND priority >= 0)
   FROM file WHERE path IS NOT NULL)
 """
+_IN_PULL_REQUESTS: Final = """
+SELECT MAX(id), pull_request, state FROM run INDEXED BY run_by_commit
+WHERE project = ? AND git_commit = ? AND repository_id = ? AND git_event = 'pull_request' AND is_untrusted IS NULL
+GROUP BY git_file ORDER BY 1 DESC
+"""
 _WITH_IDS: Final = f"{_RUN} WHERE id IN (SELECT value FROM json_each(?))"
 _UNPOSTED: Final = """
 SELECT commit_id, context, run_id, is_final, problem FROM commit_status INDEXED BY commit_status_failing
@@ -116,6 +121,11 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     files = {run.file for run in found if run.file} if head["files"] is None else json.loads(head["files"])
     shown = (run for run in found if run.file in files and not (about and run.is_scheduled))
     return sorted(shown, key=lambda run: (run.file, run.id))
+
+
+async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) -> list[Row]:
+    """`pull_request` and `state` of each file's newest trusted run of a commit in a pull request, the newest first."""
+    return await snapshot.rows(_IN_PULL_REQUESTS, (repository["project"], commit, repository["id"]))
 
 
 def due_files(head: Row) -> dict[str, bool]:

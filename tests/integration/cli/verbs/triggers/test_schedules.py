@@ -115,6 +115,13 @@ def test_a_script_is_scheduled_as_it_is(pistage: Pistage, master: ClockMaster, t
     assert (definition["name"], definition["script"]) == (file.name, file.read_text())
 
 
+def test_the_runs_of_a_scheduled_script_can_be_named(pistage: Pistage, master: ClockMaster, tmp_path: Path) -> None:
+    (script := tmp_path / "backup.sh").write_text("pg_dump shop\n")
+    assert pistage("cron", "add", "beat", str(script), "--cron", "@daily", "--run-name", "beat") == 0
+    assert json.loads(master.requests[-1][2]["definition"])["name"] == "beat"
+    assert pistage("cron", "add", "beat", "An Action", "--cron", "@daily", "--run-name", "beat") == 2
+
+
 def test_a_schedule_is_run_at_once(pistage: Pistage, master: ClockMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("cron", "run", "night") == 0
     assert master.requests[-1][:2] == ("POST", "/schedules/night/run")

@@ -125,6 +125,24 @@ async def test_a_branch_has_the_newest_run_of_each_file_that_it_still_has(api: A
     assert await shown() == ("cancelled", [newest])
 
 
+async def test_a_branch_without_runs_points_to_the_pull_request_in_which_its_commit_ran(api: Api) -> None:
+    async def shown() -> tuple[str | None, str]:
+        (head,) = (one for one in (await read(api, f"{PRICES}/heads"))["items"] if one["name"] == "topic")
+        return head["state"], head["summary"]
+
+    await move(api, c.HeadMove(ref="refs/heads/topic", before="", after=NEXT))
+    fork = await queued(api, a_pull_request(3, NEXT, is_fork=True))
+    assert await shown() == (None, "no runs")
+    run_id = await queued(api, a_pull_request(4, NEXT))
+    assert await shown() == (None, "see pull request #4")
+    await api.call("POST", f"/api/v1/runs/{fork}/cancel")
+    async with an_agent(api, **FEATURES) as (agent, _):
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign, exit_code=1)
+        await api.ended(run_id)
+    assert await shown() == (None, "failed in pull request #4")
+
+
 async def test_a_scheduled_run_does_not_hide_that_of_the_push(api: Api) -> None:
     pushed = await cancelled(api, a_push())
     await queued(api, a_push(event=GitEvent.SCHEDULE))

@@ -72,6 +72,7 @@ nav:
           - guides/console.md
           - guides/notifications.md
           - guides/approvals.md
+          - guides/deployments.md
           - guides/debugging.md
           - guides/statistics.md
   - Operations:

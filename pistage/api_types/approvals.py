@@ -38,6 +38,7 @@ class WaitingApproval(Approval, RunCaption, total=False):
     debugged: Debugged | None  # of its run
     opened_by: str | None  # the login at the forge of who opened the run's pull request; "" if that is not known
     pushed_by: str | None  # the same of who pushed, if a push made the run
+    environment: str | None  # that its task deploys to
     reason: str  # for whom it waits, in words
     demands: dict[str, list[str]]  # whose approval its secrets demand, by their names
     may_approve: bool  # and reject

@@ -83,6 +83,7 @@ VERBS: Final[dict[str, Verb]] = {
     "rm": Verb("runs.retention", "Delete finished runs and their logs.", _CONTROL),
     "forge": Verb("repositories.forges", "Connect a Git provider: GitHub, GitLab, Gitea or Forgejo.", _AUTOMATE),
     "repo": Verb("repositories.repos", "Run a repository's pipelines on pushes and pull requests.", _AUTOMATE),
+    "environment": Verb("repositories.environments", "Show what is deployed, and roll back.", _AUTOMATE),
     "schedule": Verb("triggers.schedules", "Run pipelines on a cron schedule.", _AUTOMATE, "cron"),
     "webhook": Verb("triggers.webhooks", "Start runs from HTTP requests.", _AUTOMATE),
     "after": Verb("triggers.afters", "Manage pipelines that run after other pipelines.", _AUTOMATE),

@@ -14,6 +14,7 @@ from pistage.client.calls import API, fresh_key, quoted
 from pistage.client.subjects.accounts import AccountCalls
 from pistage.client.subjects.approvals import ApprovalCalls
 from pistage.client.subjects.audit import AuditCalls
+from pistage.client.subjects.environments import EnvironmentCalls
 from pistage.client.subjects.logins import LoginCalls
 from pistage.client.subjects.projects import ProjectCalls
 from pistage.client.subjects.shells import ShellCalls
@@ -35,7 +36,15 @@ if TYPE_CHECKING:
 
 
 class Client(
-    TriggerCalls, ProjectCalls, AccountCalls, ApprovalCalls, AuditCalls, LoginCalls, ShellCalls, StatisticsCalls
+    TriggerCalls,
+    ProjectCalls,
+    AccountCalls,
+    ApprovalCalls,
+    AuditCalls,
+    EnvironmentCalls,
+    LoginCalls,
+    ShellCalls,
+    StatisticsCalls,
 ):
     """A client for the masters; see `Calls` for its arguments and errors."""
 

@@ -171,6 +171,11 @@ AFTERS_OF_PIPELINE_MAX: Final = 20  # definitions that run after the same pipeli
 AFTER_DEPTH_MAX: Final = 20  # runs in a chain; a longer one must be an undetected cycle
 AFTERS_AT_ONCE: Final = 100  # in one command
 
+# --- environments ----------------------------------------------------------------------------------------
+ENVIRONMENTS_MAX: Final = 10_000  # of a project; each preview is one
+DEPLOYMENTS_KEPT: Final = 100  # of an environment: they outlive their runs, and new deployments are compared with them
+RELEASES_KEPT: Final = 5  # the last successes of an environment, whose runs and artifacts retention spares
+
 # --- approvals -------------------------------------------------------------------------------------------
 APPROVAL_TIMEOUT_DEFAULT_S: Final = 7 * 86_400.0  # outlasts a long weekend
 APPROVAL_TIMEOUT_MAX_S: Final = 90 * 86_400

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 _NAMED_MAX = 20
 #: States of tasks that must run again. A skipped task is not among them: its state follows from other tasks.
@@ -24,6 +24,7 @@ class EndedTask(Frozen):
     leg_of: str | None = None  # the matrix that it is a leg of; that needs it
     is_skip_planned: bool = False  # skipped by the plan itself: it never runs, and no task waits for it
     lacks_files_of: tuple[str, ...] = ()  # tasks whose artifacts it begins with, and which have been removed
+    is_replaced: bool = False  # it has deployed, and another deployment has begun there since
 
 
 def kept_when_retrying_failed(tasks: Sequence[EndedTask]) -> tuple[str, ...]:
@@ -61,9 +62,37 @@ def kept_when_retrying_from(tasks: Sequence[EndedTask], start: str) -> tuple[str
     return _without(tasks, [start, *legs, *(task.name for task in tasks if task.state in _FAILED)])
 
 
+def kept_when_rolling_back(tasks: Sequence[EndedTask], start: str, title: str) -> tuple[str, ...]:
+    """The tasks to keep when the deployment `start` of the run `title` is repeated: all that succeeded before it.
+
+    PistageError `conflict` if artifacts would have to be made again.
+    """
+    begun = [start, *(task.name for task in tasks if task.leg_of == start)]
+    again = _run_again([replace(task, lacks_files_of=()) for task in tasks], begun)
+    if makers := sorted({maker for task in tasks if task.name in again for maker in task.lacks_files_of} - again):
+        message = f"the artifacts of {makers[0]!r} in {title} were removed, so that run cannot be deployed again"
+        raise PistageError(Code.CONFLICT, message, hint="name another run with --to, or revert the commit and push")
+    return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)
+
+
 def _without(tasks: Sequence[EndedTask], begun: Sequence[str]) -> tuple[str, ...]:
     again = _run_again(tasks, begun)
+    while replaced := _replaced_before(tasks, again):
+        again = _run_again(tasks, [*again, *replaced])
     return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)
+
+
+def _replaced_before(tasks: Sequence[EndedTask], again: set[str]) -> set[str]:
+    """The replaced deployments that `again` would rely on, directly or indirectly. These cannot be kept."""
+    needs = {task.name: list(task.needs) for task in tasks}
+    for task in tasks:
+        if task.leg_of is not None:
+            needs[task.leg_of].append(task.name)
+    before, waiting = set(again), list(again)
+    while waiting:
+        waiting += (new := set(needs.get(waiting.pop(), ())) - before)
+        before |= new
+    return {task.name for task in tasks if task.is_replaced and task.name in before} - again
 
 
 def _run_again(tasks: Sequence[EndedTask], begun: Sequence[str]) -> set[str]:

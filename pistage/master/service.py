@@ -63,6 +63,7 @@ from pistage.master.output.store import OutputStore
 from pistage.master.output.writer import OutputLimits
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
+from pistage.master.repositories.deployer import Deployer
 from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.status_poster import StatusPoster
@@ -506,6 +507,7 @@ async def _leading_when_elected(context: ApiContext, *, is_trial: bool) -> Async
 
 async def _lead(context: ApiContext) -> None:
     replica = context.replica
+    deployer = Deployer(replica, context.watcher.history_of)
     while True:
         await replica.until_leading()
         log.info("term=%d this master leads", replica.term)
@@ -534,6 +536,7 @@ async def _lead(context: ApiContext) -> None:
             context.after_runs_trigger.serve(),
             context.watcher.lead(),
             context.resolver.serve(),
+            deployer.serve(),
             context.approval_timeouts.serve(),
             context.notifier.serve(),
             context.credentials.serve(),

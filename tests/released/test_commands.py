@@ -19,6 +19,8 @@ ADDED[5] = {
     "children[step].shell",
     "children[step].compat",
     *("notify.on_events", "receiver.on_events", "receiver.format", "fires.pipeline", "fires.notify"),
+    "tasks.deploys",
+    "retry_run.rolls_back",
     "put_action.allows_untrusted",
     "put_queue.allows_untrusted",
     "receiver.allows_untrusted",

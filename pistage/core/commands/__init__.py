@@ -56,6 +56,13 @@ from pistage.core.commands.agents import (
 from pistage.core.commands.approvals import ApprovalCommand, DecideApproval, ExpireApprovals
 from pistage.core.commands.attempts import Assignment, AssignTasks, AttemptCommand, RecordEvents
 from pistage.core.commands.audit import AuditCommand, AuditEntry, AuditOutcome, ForgetAudit, RecordAudit
+from pistage.core.commands.environments import (
+    DecideDeployments,
+    DeleteEnvironment,
+    DeploymentVerdict,
+    EnvironmentCommand,
+    PutEnvironment,
+)
 from pistage.core.commands.files import (
     ArtifactKey,
     CacheKey,
@@ -178,6 +185,7 @@ Command = (
     | RunCommand
     | SyncSsoUser
     | ApprovalCommand
+    | EnvironmentCommand
     | QueueCommand
     | RetentionCommand
     | ScheduleCommand

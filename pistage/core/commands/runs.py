@@ -86,7 +86,7 @@ class RetryRun(Tagged, tag="retry_run"):
     """Make a new run of the plan of an ended one. Tasks in `kept` are not run again: their results are taken over.
 
     Refused unless each task in `kept` has succeeded. `request_key` is as in `SubmitRun`. `hold_s` replaces that of
-    its tasks.
+    its tasks. With `rolls_back` it is a rollback of that environment, refused unless that run has deployed there.
     """
 
     at: int = 0
@@ -95,6 +95,7 @@ class RetryRun(Tagged, tag="retry_run"):
     owner: str
     kept: tuple[str, ...] = ()
     hold_s: Annotated[int, Since(4)] = 0
+    rolls_back: Annotated[str, Since(5)] = ""
     request_key: str | None = None
     request_sha256: str = ""
 

@@ -12,6 +12,7 @@ from pistage.core.machine.access import accounts, people
 from pistage.core.machine.cluster import admissions, agents, clock_correction, logins
 from pistage.core.machine.outcome import Outcome, Transaction
 from pistage.core.machine.repositories import commands as repositories
+from pistage.core.machine.repositories import environments
 from pistage.core.machine.runs import (
     approvals,
     assignments,
@@ -162,6 +163,7 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one arm a family
     | c.NoticeCommand
     | c.LoginCommand
     | c.AccountCommand
+    | c.EnvironmentCommand
     | c.ProjectCommand
     | c.RepositoryCommand
     | c.FileCommand
@@ -170,6 +172,8 @@ def _carry_out_other(  # noqa: PLR0911, PLR0912 - one arm a family
 ) -> dict[str, object]:
     if isinstance(command, c.AccountCommand):
         return accounts.carry_out(tx, command)
+    if isinstance(command, c.EnvironmentCommand):
+        return environments.carry_out(tx, command)
     if isinstance(command, c.ProjectCommand):
         return projects.carry_out(tx, command)
     if isinstance(command, c.RepositoryCommand):

@@ -38,6 +38,7 @@ SHOWN: Final = {
     "after_rule": "owner spec.afters",
     "receiver": "owner spec.url spec.on spec.on_approval spec.on_events spec.pipelines spec.allows_untrusted",
     "forge": "spec.kind spec.url spec.authority spec.app_id spec.has_clone_token",
+    "environment": "rule.repositories rule.repository_ids rule.branches rule.tags",
     "suspension": "reason renewed_at",
     "repository": """id owner forge_id spec.url spec.forge spec.path spec.poll_s spec.forks spec.untrusted_branches
         spec.untrusted_authors spec.authority standing""",
@@ -81,6 +82,7 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.PutWebhook, c.DeleteWebhook): (f"webhook {_NAMED}",),
     (c.PutAfter, c.DeleteAfter): ("after_rule WHERE project = {project} AND definition = {definition}",),
     (c.PutReceiver, c.DeleteReceiver): (f"receiver {_NAMED}",),
+    (c.PutEnvironment, c.DeleteEnvironment): (f"environment {_NAMED}",),
     (c.PutForge, c.DeleteForge): (f"forge {_NAMED}",),
     (c.PutRepository, c.DeleteRepository): (f"repository {_NAMED}",),
     (c.RegisterAgent,): ("agent WHERE id = {info.id}",),

@@ -52,6 +52,7 @@ _CONTENTS: Final = {
     "`after` trigger": "SELECT COUNT(*) FROM after_rule WHERE project = ?",
     "forge": "SELECT COUNT(*) FROM forge WHERE project = ?",
     "repo": "SELECT COUNT(*) FROM repository WHERE project = ?",
+    "environment": "SELECT COUNT(*) FROM environment WHERE project = ?",
     "notice receiver": "SELECT COUNT(*) FROM receiver WHERE project = ?",
     "secret": f"""
         SELECT COUNT(*) FROM secret WHERE project = ? AND name NOT GLOB '{SECRET_GIVEN}*'
@@ -66,6 +67,8 @@ _NEWEST_RUNS: Final = "SELECT id FROM run WHERE project = ? ORDER BY id DESC LIM
 #: What goes with the project itself. The keys of requests begin with its name and "/", after which "0" sorts.
 _LEFTOVERS: Final = (
     "DELETE FROM cache WHERE project = ?",
+    "DELETE FROM environment WHERE project = ?",
+    "DELETE FROM deployment WHERE project = ?",
     "DELETE FROM pipeline WHERE project = ?",
     "DELETE FROM retention WHERE project = ?",
     "DELETE FROM request WHERE key >= ?1 || '/' AND key < ?1 || '0'",

@@ -379,6 +379,54 @@ CREATE TABLE approval (
 CREATE INDEX approval_waiting ON approval (project, run_id, position) WHERE state = 'waiting';
 CREATE INDEX approval_by_end ON approval (until, run_id, position) WHERE state = 'waiting';
 
+-- What tasks deploy to, one at a time.
+CREATE TABLE environment (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  fence INTEGER NOT NULL, -- the log index at which a deployment last began, or the rule was set; 0 before that
+  is_known INTEGER NOT NULL, -- 0: no deployment has begun since a restore
+  home_id TEXT, -- the repository of the last protected deployment
+  rule TEXT NOT NULL, -- JSON of the EnvironmentRule
+  PRIMARY KEY (project, name)
+);
+
+-- Tasks with `deploys`. A row that has begun stays when its run is removed, so it repeats some columns of that.
+CREATE TABLE deployment (
+  id INTEGER PRIMARY KEY, -- in the order in which their runs were made
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL, -- of its task; legs have that of their matrix
+  project TEXT NOT NULL,
+  environment TEXT NOT NULL,
+  state TEXT NOT NULL, -- a DeploymentState, or how its task has ended; skipped if it is no part of the history
+  age INTEGER NOT NULL, -- the id of the row that its retries began with; a rollback begins anew
+  release INTEGER NOT NULL, -- the same, through rollbacks too
+  begun INTEGER, -- its number among those of its environment that have taken the lock
+  is_rollback INTEGER NOT NULL,
+  is_protected INTEGER NOT NULL, -- 1: it has begun as one of the default branch, or as one that a rule allows
+  is_stale INTEGER NOT NULL, -- 1: the leader is asked for a verdict
+  is_kept INTEGER NOT NULL, -- 1: one of the last successes, which retention spares
+  pipeline TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  task TEXT NOT NULL,
+  repository_id TEXT,
+  repository TEXT,
+  ref TEXT,
+  commit_id TEXT,
+  started_by TEXT NOT NULL, -- who pushed, if the forge has told; else the owner of the run
+  approved_by TEXT,
+  created_at INTEGER NOT NULL,
+  begun_at INTEGER,
+  finished_at INTEGER,
+  problem TEXT NOT NULL, -- why the leader has no verdict
+  reason TEXT NOT NULL -- of its end
+);
+CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
+CREATE INDEX deployment_by_environment ON deployment (project, environment, id);
+CREATE INDEX deployment_by_number ON deployment (project, environment, begun);
+CREATE INDEX deployment_by_state ON deployment (state, project, environment, begun);
+CREATE INDEX deployment_stale ON deployment (project, environment) WHERE is_stale;
+CREATE INDEX deployment_kept ON deployment (project, environment) WHERE is_kept;
+
 CREATE TABLE attempt (
   id TEXT PRIMARY KEY,
   run_id TEXT NOT NULL,

@@ -336,6 +336,7 @@ class Task(Frozen):
     files: Annotated[tuple[FilesFrom, ...], Since(2)] = ()
     reports: Annotated[ReportPaths | None, Since(2)] = None
     approval: Annotated[Approval | None, Since(4)] = None  # it waits for a person before it is queued
+    deploys: Annotated[str | None, Since(5)] = None  # an environment, whose lock it takes before it is queued
     checkout: Checkout | None = None  # only in a plan that has `git`
     names_env: Annotated[bool, Since(4)] = False  # one of its steps names $PISTAGE_ENV
     hold_s: Annotated[int, Since(4)] = (

@@ -31,7 +31,11 @@ GUARDED: Final = {
         "volumes": "external ones are read-only",
         "networks": "`allow_untrusted` of agents",
     },
-    Task: {"constraints": "`allow_untrusted` of agents", "checkout": "strangers have mirrors of their own"},
+    Task: {
+        "constraints": "`allow_untrusted` of agents",
+        "checkout": "strangers have mirrors of their own",
+        "deploys": "the leader refuses every deployment of an untrusted run",
+    },
     Context: {
         "image": "the rule of the registry's login",
         "mounts": "what outlasts the run is read-only",

@@ -46,6 +46,7 @@ from pistage.master.api.query_checks import with_query_check
 from pistage.master.api.read_consistency import linearizable_read
 from pistage.master.api.repositories.badges import BadgeHandlers
 from pistage.master.api.repositories.deliveries import ForgeDeliveryHandlers
+from pistage.master.api.repositories.environments import EnvironmentHandlers
 from pistage.master.api.repositories.forges import ForgeHandlers
 from pistage.master.api.repositories.pipelines import RepositoryPipelineHandlers
 from pistage.master.api.repositories.setup import RepositorySetupHandlers
@@ -90,6 +91,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Shells": (ShellHandlers,),
     "Statistics": (StatisticsHandlers,),
     "Approvals": (ApprovalHandlers,),
+    "Environments": (EnvironmentHandlers,),
     "Artifacts and caches": (ArtifactHandlers, ShownFileHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
     "Output and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),
     "Definitions and actions": (ActionHandlers,),

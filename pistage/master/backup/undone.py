@@ -27,6 +27,7 @@ def undone(db: sqlite3.Connection) -> Iterator[str]:
         yield f"- these runs had not finished, and are cancelled: {_listed(runs)}"
     if tasks := effects.waiting_approvals:
         yield f"- these tasks wait for an approval, even if they were approved or rejected since: {_listed(tasks)}"
+    yield "- later deployments are unknown, so the next one of each environment needs an admin's approval"
     if count := effects.due_count:
         yield f"- notifications and downstream runs that were pending then are repeated: {count}"
     if count := effects.skipping_schedule_count:

@@ -251,6 +251,8 @@ class Planner:
             now_ms=now_ms(),
             secret_suffix=None if self._given is None else self._given.name,
         )
+        if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):  # of one version
+            raise PistageError(Code.INVALID, "not every master knows `deploys` yet", hint="upgrade the others first")
         plan = with_hold(with_mounts(planned.plan, submission.mounts), submission.hold_s)
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action

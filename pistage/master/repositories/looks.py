@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -32,7 +33,7 @@ from pistage.master.repositories.skipper import Skipper
 from pistage.master.repositories.witness import ForgeWitness
 from pistage.master.state.queries.access import project_queries
 from pistage.master.state.queries.repositories import repository_queries
-from pistage.value import Frozen, replace
+from pistage.value import Frozen, field, replace
 from pistage.wire.git import GitRemote
 
 #: Errors that every look at the same commit would meet again.
@@ -52,6 +53,12 @@ class LookParts(Frozen):
     mirror_bytes_max: int
     free_bytes_min: int  # that a fetch leaves on the disk
     refuse_unless_space: Callable[[], None]
+    #: By the id of a repository; held by whoever fetches into its mirror.
+    mirror_locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+
+    def mirror_of(self, repository: StoredRepository, remote: GitRemote) -> MasterMirror:
+        """The mirror of a repository, which fetches from `remote`."""
+        return MasterMirror(self.mirrors / repository.id, remote, self.mirror_bytes_max, self.free_bytes_min)
 
 
 class Looker:
@@ -105,6 +112,10 @@ class Looker:
         async with self._parts.replica.reader.single() as snapshot:
             project = (await project_queries.settings_of(snapshot, [repository.project]))[repository.project]
         return replace(reader, distrust=Distrust.of(repository.settings, is_strict=project.is_strict))
+
+    def mirror_lock(self, repository: StoredRepository) -> asyncio.Lock:
+        """Hold this for a look and its readers: deployments fetch into the mirror, too."""
+        return self._parts.mirror_locks[repository.id]
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """It follows the listing, so that it speaks of the repository whose heads were listed."""
@@ -175,12 +186,9 @@ class Looker:
     async def _reader_of(self, repository: StoredRepository, sight: _Sight, sender: str = "") -> CommitReader:
         self._parts.refuse_unless_space()
         listed = await asyncio.to_thread(read_advertisement, sight.listing)
-        parts = self._parts
         return CommitReader(
             name=repository.name,
-            mirror=MasterMirror(
-                parts.mirrors / repository.id, sight.remote, parts.mirror_bytes_max, parts.free_bytes_min
-            ),
+            mirror=self._parts.mirror_of(repository, sight.remote),
             at_forge=sight.at_forge,
             seen=heads_of(listed.commits, sight.pull_requests),
             default_branch=listed.default_branch,

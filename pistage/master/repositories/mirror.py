@@ -138,6 +138,25 @@ class MasterMirror:
             return None
         return found if found.startswith(prefix) else None  # the id of a tag leads to a commit, too
 
+    async def is_ancestor(self, commit: str, of: str) -> bool:
+        """Whether `of` is `commit` or descends from it. PistageError unless the mirror has enough of its history."""
+        found = await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode())
+        if not found.endswith(b" missing\n"):
+            newest = (await self._git("merge-base", "--independent", commit, of)).decode().split()
+            if newest == [of]:
+                return True
+        if (self._directory / "shallow").exists():
+            raise PistageError(Code.UNAVAILABLE, "the mirror is shallow")
+        await self._git("rev-list", "--quiet", of, "--")  # fails at a missing commit, as after a shallow server
+        return False
+
+    async def log(self, since: str | None, commit: str, count: int) -> list[tuple[str, str, str]]:
+        """Id, author and subject of the newest commits that `commit` has and `since` has not."""
+        words = ("log", "-z", f"--max-count={count}", "--format=%H%n%an%n%s", commit, *([f"^{since}"] if since else []))
+        entries = (one.split(b"\n", 2) for one in (await self._git(*words, "--")).split(b"\0")[:-1])
+        most = limits.NAME_CHARS_MAX
+        return [(found.decode(), _text(author, most), _text(subject, most)) for found, author, subject in entries]
+
     async def tidy(self, kept: Collection[str]) -> None:
         """Forget all refs but these, and have Git repack if it finds that due."""
         with suppress(GitError):

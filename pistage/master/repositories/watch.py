@@ -115,7 +115,8 @@ class Watch:
             self._must_look.clear()
             is_delivered = bool(self._deliveries)
             is_over, self._next_look_is_over, began_s = self._next_look_is_over, asyncio.Event(), time.monotonic()
-            async with self._slots.deliveries if is_delivered or self._askers else self._slots.polls:
+            slot = self._slots.deliveries if is_delivered or self._askers else self._slots.polls
+            async with self._looker.mirror_lock(self._repository), slot:
                 problem = await _problem_of(self._look(cause))
             await _problem_of(self._note_problem(problem))
             self._is_slow = time.monotonic() - began_s > REFRESH_S

@@ -13,6 +13,7 @@ from pistage.core.machine import Outcome
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.commits import Commit
 from pistage.master.repositories.commit_reader import CommitReader
+from pistage.master.repositories.history import CommitHistory
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.looks import Looker, LookParts
 from pistage.master.repositories.mirror import remove_mirrors
@@ -65,6 +66,10 @@ class Watcher:
                 await self._is_settled.wait()
                 if (watch := self._watches.get(repository_id)) is not None:
                     await watch.refresh()
+
+    def history_of(self, repository: StoredRepository) -> CommitHistory:
+        """The commits of a repository, for one round of questions."""
+        return CommitHistory(self._parts, repository)
 
     async def sweep(self) -> None:
         """Until cancelled: a master that has led keeps its mirrors."""

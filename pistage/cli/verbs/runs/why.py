@@ -74,9 +74,9 @@ def _task_lines(task: Any, title: str) -> Iterator[str]:
 
 def _state(task: Any) -> str:
     running, waiting = task.get("running"), task.get("waiting")
-    if task["state"] == "pending" and not task.get("approval"):
+    if task["state"] == "pending" and not task.get("approval") and not task.get("reason"):
         needs = [f"{need['task']} ({need['state']})" for need in task["needs"] if need["state"] != "succeeded"]
-        return f"pending: needs {', '.join(needs)}" if needs else ended("pending", "", task.get("reason") or "")
+        return f"pending: needs {', '.join(needs)}" if needs else ended("pending", "", "")
     if running:
         return _state_on_agent(task, running)
     if waiting:

@@ -191,7 +191,7 @@ _TABLE: Final = (
     ("shell", "shell", "write shell: bash"),
     ("with", "params parameters arguments", "write with: {name: value}"),
     ("settings", "settings", "write it in the step whose image reads PLUGIN_ variables; parameters are 'with'"),
-    ("env", "environment", "write env: {NAME: value}; where to deploy to is a parameter, in 'with'"),
+    ("env", "environment", "write env: {NAME: value}; where a task deploys to is 'deploys'"),
     ("env", "env variables vars env_file dotenv", "write env: {NAME: value}"),
     ("image", "image container docker", "write for example image: alpine"),
     ("workdir", "workdir working_directory working_dir directory dir cwd", "write for example workdir: web"),

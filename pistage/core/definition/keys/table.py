@@ -191,6 +191,14 @@ _OF_TASKS: Final = (
         more="See [approvals](../guides/approvals.md).",
         home="a task",
     ),
+    KeySpec(
+        "deploys",
+        "The environment that the task deploys to: one deployment at a time, and never an older one.",
+        text(),
+        TASKS,
+        more="See [deployments](../guides/deployments.md).",
+        home="a task",
+    ),
 )
 
 _OF_STEPS: Final = (

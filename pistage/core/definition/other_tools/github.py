@@ -304,7 +304,7 @@ _JOB: Final[Mapping[str, Rule]] = {
     "container": _container,
     "outputs": _outputs,
     "defaults": _defaults,
-    "environment": gone(f"remove it: its reviewers are approve: {{by: […]}}, and {FOR_ONE_BRANCH}"),
+    "environment": gone(f"write deploys: NAME; its reviewers are approve: {{by: […]}}, and {FOR_ONE_BRANCH}"),
     "steps": _steps,
 }
 _STEP: Final[Mapping[str, Rule]] = {

@@ -1,4 +1,4 @@
-"""Checks the approvals of a whole plan."""
+"""Checks the approvals and deployments of a whole plan."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.plans.plan import Plan, Task
+from pistage.core.plans.plan import OnPartition, Plan, Task
 from pistage.core.values.nodes import SourcePosition, shortened
 
 
@@ -18,6 +18,22 @@ def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, a
         report.error(at, "plan-too-large", message, "make them the jobs of a matrix, which has one for all")
     if not are_known and (count or any(one.on_approval for one in plan.notify)):
         report.error(at, "not-yet", "not every master knows approvals yet", "upgrade the others first")
+
+
+def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) -> None:
+    """Report deployments that one lock could not keep apart from others, or that one rollback would not repeat."""
+    first: dict[str, Task] = {}
+    for task in plan.tasks:
+        if task.deploys is None or task.skip_reason is not None:
+            continue
+        name, environment = shortened(task.name, 40), shortened(task.deploys)
+        if (other := first.setdefault(task.deploys, task)) is not task:
+            message = f"the tasks '{shortened(other.name, 40)}' and '{name}' both deploy to '{environment}'"
+            hint = f"make them steps of one task, or name the parts, as in {environment}/api"
+            report.error(at, "bad-deployment", message, hint)
+        if task.on_partition is OnPartition.CONTINUE:
+            message = f"the task '{name}' deploys, so it must stop when its agent is cut off"
+            report.error(at, "bad-deployment", message, "write on_partition: kill in that task")
 
 
 def check_start(

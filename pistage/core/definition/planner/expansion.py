@@ -19,6 +19,7 @@ from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
 from pistage.core.definition.planner.uses import Use, has_own_images
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.conditions import ConditionResult, evaluate_when
+from pistage.core.definition.readers.deployments import deploys_field
 from pistage.core.definition.readers.images import (
     UNKNOWN,
     InheritedImages,
@@ -134,6 +135,9 @@ class Expander(Mutable, kw_only=False):
         if use.skip_reason is None:
             task.add_constraints(own.constraints, use.conditions)
         self._ask_for_approval(use, group, task)
+        if group.deploys is not None and use.skip_reason is None:  # that of an action becomes its caller's, too
+            environment = deploys_field(report, self.renderer.node(group.deploys, use.scope, report, Special.LATE))
+            task.add_environment(environment, *(use.caller or (report, group.node)))
         settings = own.over(use.far)
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
         images = first = self._images_of(use, group)

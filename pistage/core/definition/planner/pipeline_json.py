@@ -32,6 +32,7 @@ from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
+from pistage.core.definition.readers.deployments import deploys_field
 from pistage.core.definition.readers.environment import environment_field, is_variable
 from pistage.core.definition.readers.images import check_image
 from pistage.core.definition.readers.kept_files import FilesReader, names_of_artifacts, workspace_with_files
@@ -170,6 +171,7 @@ class _Pipeline(Frozen, kw_only=False):
         builder = TaskBuilder(self.budget)
         builder.add_constraints(own.constraints)
         builder.add_approval(self._approval(node, late), report, node)
+        builder.add_environment(deploys_field(report, node.get("deploys")), report, node)
         steps_node = node.get("steps")
         items = list_field(report, steps_node, "steps", "a list of steps")
         if not items and (steps_node is None or isinstance(steps_node, ListNode)):

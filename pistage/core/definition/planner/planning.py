@@ -23,7 +23,7 @@ from pistage.core.definition.keys.levels import HOMES, OF_PLAN
 from pistage.core.definition.other_tools.documents import OtherTool, tool_of
 from pistage.core.definition.other_tools.texts import check_texts
 from pistage.core.definition.planner.admission import check_scheduled
-from pistage.core.definition.planner.approvals import check_approvals, check_start
+from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
 from pistage.core.definition.planner.graph import gangs_of, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.known_legs import check_legs
 from pistage.core.definition.planner.late_agents import check_late_agents
@@ -404,6 +404,7 @@ class _Planner:
         )
         plan = plan if self.library.commit is None else _of_commit(plan, self.library.commit)
         check_approvals(plan, report, root, are_known=self.knows_approvals)
+        check_deployments(plan, report, root)
         if len(to_json(Plan, plan).encode()) > limits.PLAN_BYTES_MAX:
             report.error(
                 root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "split it up"

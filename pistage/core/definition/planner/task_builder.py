@@ -128,6 +128,7 @@ class TaskBuilder(Mutable, kw_only=False):
     shared: SharedParameters = field(default_factory=SharedParameters)
     late: list[LateValue] = field(default_factory=list)
     _approval: Approval | None = None
+    _deploys: str | None = None
     _steps: int = 0
     _conditional: list[tuple[_Constraints, tuple[LateString, ...]]] = field(default_factory=list)
 
@@ -167,6 +168,7 @@ class TaskBuilder(Mutable, kw_only=False):
             "timeout_s": settings.timeout_s or limits.TASK_TIMEOUT_DEFAULT_S,
             "shares_workspace": settings.workspace is Workspace.SHARED,
             "approval": self._approval,
+            "deploys": self._deploys,
             "checkout": self.checkout,
         }
 
@@ -252,6 +254,13 @@ class TaskBuilder(Mutable, kw_only=False):
         self._approval = replace(approval, message=str(approval.message))
         if isinstance(approval.message, LateString):
             self.late.append(LateValue(kind=LateKind.MESSAGE, text=approval.message.late))
+
+    def add_environment(self, name: str | None, report: DocumentReport, at: SourcePosition) -> None:
+        """Make the whole task a deployment: by its own `deploys`, or by that of an action which it uses."""
+        if name is not None and self._deploys not in {None, name}:
+            message = f"this action deploys to '{shortened(name)}', and its task to another environment"
+            report.error(at, "bad-deployment", message, "give each environment a task of its own")
+        self._deploys = self._deploys or name
 
     def add_services(self, services: tuple[Service, ...], report: DocumentReport, at: SourcePosition) -> None:
         """Add the sidecars of a step. Several steps may have the same one."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from pistage.core import limits
 from pistage.core.definition.document.fields import (
     boolean_field,
@@ -35,7 +37,8 @@ from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
 #: In a definition that is one step these keys are for the whole.
-_NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {"artifacts", "reports", "approve"}
+_OF_ONLY_TASK = ("artifacts", "reports", "approve", "deploys")
+_NOT_OF_ONLY_STEP = DEFINITION.keys - {*TASKS_KEYS, "image", "description"} | {*_OF_ONLY_TASK}
 
 
 class StepSource(Frozen):
@@ -72,6 +75,7 @@ class GroupSource(Frozen):
     files: Node | None = None
     reports: Node | None = None
     approve: Node | None = None
+    deploys: Node | None = None
     paths: NameFilter | None = None
     checkout: Node | None = None
 
@@ -167,8 +171,8 @@ def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[Group
     step = _step(body if on is None else replace(body, entries={**body.entries, "on": on}), report)
     if step is None:
         return ()
-    artifacts, reports, approve = root.get("artifacts"), root.get("reports"), root.get("approve")
-    return (GroupSource(name="main", node=root, steps=(step,), artifacts=artifacts, reports=reports, approve=approve),)
+    of_task: dict[str, Any] = {key: root.get(key) for key in _OF_ONLY_TASK}
+    return (GroupSource(name="main", node=root, steps=(step,), **of_task),)
 
 
 def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[GroupSource, ...]:
@@ -261,6 +265,7 @@ def _group_with(
         files=keys.get("files"),
         reports=keys.get("reports"),
         approve=keys.get("approve"),
+        deploys=keys.get("deploys"),
         paths=check_paths(report, keys.get("paths"), paths_field(report, keys.get("paths"))),
         checkout=keys.get("checkout"),
     )

@@ -40,7 +40,7 @@ OF_SETTING: Final = (
 #: The columns that say who did something. `run.earlier_owners` is a JSON list.
 OF_HISTORY: Final = (
     *("run.owner", "run.earlier_owners", "approval.decided_by", "approval.first_approver"),
-    *("hold.decided_by", "audit.user"),
+    *("hold.decided_by", "audit.user", "deployment.started_by", "deployment.approved_by"),
 )
 
 #: The role of an operator, above those of projects.

@@ -11,6 +11,7 @@ from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import meta
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
@@ -146,6 +147,7 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
             f"agent {row[0]} is at work on {len(live)} task{'s' * (len(live) != 1)}",
             hint=f"pistage agent drain {row[0]} first, or give its work up with --force",
         )
+    deployments.refuse_to_abandon(tx, row[0], live)
     _lose_attempts(tx, command.agent_id, f"agent {row[0]} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))
     meta.put(tx.db, {_EPOCHS_GONE: str(max(row[1], int(meta.get(tx.db, _EPOCHS_GONE) or 0)))})

@@ -11,6 +11,7 @@ from pistage.core import codec
 from pistage.core.commands import CancelRun, DropOutput
 from pistage.core.machine import meta
 from pistage.core.machine.commit_statuses import IS_AT_HEAD
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import attempts, cancellation, legs, outputs, stored_bytes
 from pistage.core.machine.times import backfill_rows
@@ -75,9 +76,13 @@ def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bo
 
     Unless `is_all`, only those that would go on with the work of an ended task in volumes: if the run has ended since,
     its agent has removed these, and would make empty ones. Attempts with artifacts are lost in any case: their agents
-    do not send again what they have stored since, and would succeed without it.
+    do not send again what they have stored since, and would succeed without it. So are runs that
+    were deploying: a later deployment may have replaced theirs.
     """
     tx = Transaction(db, index, at)
+    for run_id in deployments.distrust_history(tx):
+        reason = "it was deploying in the state that was restored"
+        cancellation.cancel(tx, CancelRun(at=at, run_id=run_id, owner="restore", reason=reason, is_final=True))
     reason = "the masters went back to an older state, which lacks the artifacts that it may have stored since"
     for attempt_id, spec in db.execute(_RUNNING).fetchall():
         task: Task | None = codec.from_json_or_none(Task, spec)

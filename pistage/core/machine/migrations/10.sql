@@ -13,6 +13,50 @@ CREATE TABLE linked_account (
   at INTEGER NOT NULL,
   PRIMARY KEY (user, provider, account_id, login)
 ) WITHOUT ROWID;
+CREATE TABLE environment (
+  project TEXT NOT NULL,
+  name TEXT NOT NULL,
+  fence INTEGER NOT NULL,
+  is_known INTEGER NOT NULL,
+  home_id TEXT,
+  rule TEXT NOT NULL,
+  PRIMARY KEY (project, name)
+);
+CREATE TABLE deployment (
+  id INTEGER PRIMARY KEY,
+  run_id TEXT NOT NULL,
+  position INTEGER NOT NULL,
+  project TEXT NOT NULL,
+  environment TEXT NOT NULL,
+  state TEXT NOT NULL,
+  age INTEGER NOT NULL,
+  release INTEGER NOT NULL,
+  begun INTEGER,
+  is_rollback INTEGER NOT NULL,
+  is_protected INTEGER NOT NULL,
+  is_stale INTEGER NOT NULL,
+  is_kept INTEGER NOT NULL,
+  pipeline TEXT NOT NULL,
+  number INTEGER NOT NULL,
+  task TEXT NOT NULL,
+  repository_id TEXT,
+  repository TEXT,
+  ref TEXT,
+  commit_id TEXT,
+  started_by TEXT NOT NULL,
+  approved_by TEXT,
+  created_at INTEGER NOT NULL,
+  begun_at INTEGER,
+  finished_at INTEGER,
+  problem TEXT NOT NULL,
+  reason TEXT NOT NULL
+);
+CREATE UNIQUE INDEX deployment_by_run ON deployment (run_id, position);
+CREATE INDEX deployment_by_environment ON deployment (project, environment, id);
+CREATE INDEX deployment_by_number ON deployment (project, environment, begun);
+CREATE INDEX deployment_by_state ON deployment (state, project, environment, begun);
+CREATE INDEX deployment_stale ON deployment (project, environment) WHERE is_stale;
+CREATE INDEX deployment_kept ON deployment (project, environment) WHERE is_kept;
 ALTER TABLE head ADD COLUMN skips TEXT;
 ALTER TABLE run ADD COLUMN timezone TEXT;
 ALTER TABLE run ADD COLUMN caption TEXT;

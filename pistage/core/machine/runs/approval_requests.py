@@ -105,6 +105,11 @@ def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
     _ask(tx, key, task, task.approval, f"Asked again: {change}. {message}".strip())
 
 
+def ask_admin(tx: Transaction, key: TaskKey, message: str) -> None:
+    """Ask for an approval that the cluster demands, and not the plan. Any admin may give it; it covers no secret."""
+    _ask(tx, key, None, Approval(by=("role:admin",), allows_self=True), message)
+
+
 def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
     """Whether a task or a leg has `may_fail`, and lacks an approval that it needs."""
     if (row := db.execute(_MAY_FAIL, key.id).fetchone()) is None:
@@ -123,9 +128,9 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
     return task
 
 
-def _ask(tx: Transaction, key: TaskKey, task: Task, approval: Approval, message: str) -> None:
+def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, message: str) -> None:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
-    named = {use.name for step in task.steps() if step.skip_reason is None for use in step.secrets}
+    named = {use.name for step in (task.steps() if task else ()) if step.skip_reason is None for use in step.secrets}
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(
         by=approval.by,

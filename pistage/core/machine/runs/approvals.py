@@ -13,9 +13,10 @@ from pistage.core.approvals import ApprovalState, ApprovalTerms, Approver, appro
 from pistage.core.commands import versions
 from pistage.core.machine.access.group_lapse import as_approver
 from pistage.core.machine.access.rows import account_of
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.runs import approval_requests, cancellation, secret_versions, states
+from pistage.core.machine.runs import approval_requests, cancellation, legs, secret_versions, states
 from pistage.core.machine.strictness import is_strict
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
@@ -45,7 +46,6 @@ UPDATE approval SET state = 'expired', decided_at = ?1
 WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURNING task
 """
 _OF_SAME_COMMIT: Final = f"SELECT run.id, position, task {approval_requests.OF_SAME_COMMIT}"
-_IS_MATRIX: Final = "SELECT legs_max IS NOT NULL FROM task WHERE run_id = ? AND position = ?"
 _TOO_LATE: Final = "nobody approved it in time"
 _AGAIN: Final = "once the run has ended, pistage retry asks again"
 
@@ -151,7 +151,7 @@ def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:
 
 def _release(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute("UPDATE task SET reason = '' WHERE run_id = ? AND position = ?", key.id)
-    if not tx.db.execute(_IS_MATRIX, key.id).fetchone()[0]:
+    if not deployments.note_approval(tx, key) and not legs.is_matrix(tx, key):
         states.release_task(tx, key)
     states.settle(tx, key.run_id)  # which queues legs
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core import commands as c
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import approval_requests, legs, states
 from pistage.core.model import State
@@ -44,7 +45,7 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         elif not one.legs:  # those that may run are queued when the run is settled
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
             _constrain(tx, key, row[3], one.constraints)
-            if not approval_requests.hold_back(tx, key, key):
+            if not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
                 states.release_task(tx, key)
     for run_id in dict.fromkeys(one.run_id for one in command.resolutions):
         states.settle(tx, run_id)

@@ -134,6 +134,13 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
     return demands.to_json(demands.demand_with(task, constraints, gang, **of_run))
 
 
+def is_matrix(tx: Transaction, key: TaskKey) -> bool:
+    """Whether a task is a matrix."""
+    return (
+        tx.db.execute("SELECT legs_max FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()[0] is not None
+    )
+
+
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:
     """The pending legs for which there is room beside those that run."""
     (room,) = tx.db.execute(_ROOM, (run_id, matrix)).fetchone()

@@ -6,15 +6,17 @@ import sqlite3
 from typing import Final
 
 from pistage.core import commands as c
+from pistage.core.machine.environments.deployments import IS_RELEASE
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import kept_files, stored_bytes
 from pistage.core.model import COUNT_MAX
 from pistage.errors import Code, PistageError
 
-#: Whether another run that is pinned or has not ended shows output of `run`, since it kept tasks of it.
-IS_READ: Final = """
-EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
-        WHERE task.kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1))
+#: Whether another run that is pinned or has not ended shows output of `run`, since it kept tasks of it; or a
+#: rollback may need it.
+IS_READ: Final = f"""
+(EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
+         WHERE task.kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
 """
 #: Runs to which retention applies; there is an index for this condition.
 IS_BOUND: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"

@@ -7,6 +7,7 @@ from typing import Final
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.machine import commit_statuses
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import stored_bytes
 from pistage.core.machine.subjects import Subject
@@ -77,6 +78,7 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     (project,) = tx.db.execute("SELECT project FROM run WHERE id = ?", (run_id,)).fetchone()
     stored_bytes.count_for_run(tx, run_id, -stored_bytes.of_run(tx.db, run_id))
     commit_statuses.forget_run(tx, run_id)
+    deployments.forget_run(tx, run_id)
     for sql in _ROWS:
         tx.db.execute(sql, (run_id,))
     told = (run_id, tx.at, reason[: limits.REASON_CHARS_MAX])

@@ -9,9 +9,11 @@ from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core import demand as demands
 from pistage.core.machine import commit_statuses, task_results
-from pistage.core.machine.outcome import Transaction
+from pistage.core.machine.environments import deployments
+from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, strangers
+from pistage.core.machine.runs.dependencies import dependents_of
 from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
 from pistage.core.machine.times import results
 from pistage.core.model import Starter, State, Trigger
@@ -64,6 +66,8 @@ SELECT position, spec, demand FROM task WHERE run_id = :run_id AND (:hold_s OR E
 ORDER BY position
 """
 _SET_HOLD = "UPDATE task SET spec = ?, demand = ? WHERE run_id = ? AND position = ?"
+_UNENDED = "SELECT position, name, leg_of FROM task WHERE run_id = ? AND finished_at IS NULL ORDER BY position"
+_NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
 _KEEP = """
 UPDATE task SET state = 'succeeded', reason = :reason, finished_at = :at, kept_from = (
@@ -124,10 +128,25 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     task_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
     _keep(tx, command, f"kept from {name}#{old_number}")
+    _skip_beside_rollback(tx, *deployments.note_retry(tx, command))
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))
     remember_answer(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
+
+
+def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: list[TaskKey]) -> None:
+    """A rollback changes no other environment. Only the deployments that it needs count as done."""
+    if rollback is None:
+        return
+    rows = tx.db.execute(_UNENDED, (rollback.run_id,)).fetchall()
+    needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (rollback.run_id,))}
+    for other in others:
+        if rollback.name in dependents_of([other.name], needs):
+            tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", other.id)
+        for position, name, _ in (row for row in rows if other.position in {row[0], row[2]}):
+            reason = f"this run only rolls back {rollback.name!r}"
+            states.end_task(tx, TaskKey(other.run_id, position, name), State.PENDING, State.SKIPPED, reason)
 
 
 def _confine(tx: Transaction, project: str, run_id: str, head: Plan) -> None:

@@ -10,6 +10,7 @@ from pistage.core import commands as c
 from pistage.core.changes import RunBegun, RunEnded, RunReprioritised, TaskUnqueued
 from pistage.core.commands import versions
 from pistage.core.machine import idle_time, notices
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
 from pistage.core.machine.repository_runs import APPROVAL_POSITION
@@ -143,7 +144,7 @@ def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State
     ended = legs.end_of(tx, key)
     if ended is None:
         due = legs.next_of(tx, key.run_id, key.position)
-        if due and not approval_requests.hold_back(tx, key, due[0]):
+        if due and not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, due[0]):
             for leg in due:
                 queue_task(tx, leg)
         return State.PENDING
@@ -198,8 +199,10 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
 
 
 _NOT_APPROVED = """
-SELECT task.name, task.reason FROM approval JOIN task USING (run_id, position)
-WHERE approval.run_id = ? AND approval.state IN ('rejected', 'expired') ORDER BY approval.position LIMIT 1
+SELECT name, reason FROM task WHERE run_id = ?1 AND position IN (
+  SELECT position FROM approval WHERE run_id = ?1 AND state IN ('rejected', 'expired')
+  UNION ALL SELECT position FROM deployment WHERE run_id = ?1 AND +state = 'superseded')
+ORDER BY position LIMIT 1
 """
 _ALLOWED_FAILURES = """
 SELECT name FROM task WHERE run_id = ? AND state IN ('failed', 'lost') AND may_fail ORDER BY position
@@ -277,4 +280,5 @@ def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: str)
         "UPDATE task SET state = ?, reason = ?, finished_at = ? WHERE run_id = ? AND position = ? AND state = ?",
         (new, reason, tx.at, key.run_id, key.position, old),
     )
+    deployments.note_end(tx, key, new, reason)
     tx.record(key.run_id, "task_finished", task=key.name, state=new, reason=reason)

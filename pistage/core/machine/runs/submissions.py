@@ -15,6 +15,7 @@ from pistage.core.changes import TaskQueued, WaitingTask
 from pistage.core.commands import versions
 from pistage.core.demand import demands_of
 from pistage.core.machine import commit_statuses, meta, notices, task_results
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, Transaction
 from pistage.core.machine.repository_runs import ref_of, repository_id_of
@@ -175,6 +176,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
         task_results.note_run(tx, run_id, draft.plan)
         results.note_run(tx, run_id, draft.plan)
+        deployments.note_run(tx, run_id, draft.plan)
         tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
         if draft.state.is_terminal:
             tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
@@ -347,7 +349,7 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
 def _is_late(task: Task) -> bool:
     """Whether the leader must make something of it known before it can be queued, or its approval be asked for."""
-    return bool(task.late) or task.matrix is not None or task.approval is not None
+    return bool(task.late) or task.matrix is not None or task.approval is not None or task.deploys is not None
 
 
 def _first_moves(

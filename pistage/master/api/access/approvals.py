@@ -151,6 +151,7 @@ def _listed(
                 "number": row["number"],
                 "owner": row["owner"],
                 "reason": row["reason"],
+                "environment": row["environment"],
                 "demands": {name: list(by) for name, by in own.items()},
                 "debugged": run_queries.debugged_view(row["debugged"]),
                 "may_approve": refusal is None,

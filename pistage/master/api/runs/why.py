@@ -94,6 +94,8 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
         return ""
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
+    if reason := next((task["reason"] for task in facts.tasks if task["position"] == row["leg_of"]), ""):
+        return f"its matrix {reason}"  # for its environment
     if row["legs_at_once"] is not None:
         return f"waits for other matrix jobs: at most {row['legs_at_once']} run at one time"
     return f"{row['legs_open']} of its matrix jobs have not finished" if row["legs_open"] else ""

@@ -12,6 +12,7 @@ from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, approve_command
 from pistage.core.machine.runs import secret_versions
 from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in
+from pistage.core.plans import approvals
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
 from pistage.master.state.database import Snapshot
@@ -28,10 +29,17 @@ _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
 JOIN task ON task.run_id = approval.run_id AND task.position = approval.position
 """
+# The approval that a restore demands of a deployment is not that of its plan, and has no inputs.
+_IS_CONFIRMING: Final = "deployment.state IS 'confirming'"
+_DEPLOYMENT: Final = "LEFT JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = task.position"
+_PLANNED: Final = f"""
+SELECT spec, {_IS_CONFIRMING} FROM task {_DEPLOYMENT} WHERE task.run_id = ? AND name = ? AND leg_of IS NULL
+"""
 _WAITING: Final = f"""
-SELECT {_COLUMNS}, CASE WHEN json_valid(task.spec) THEN json_extract(task.spec, '$.approval.inputs') END AS declared,
-{CAPTION_COLUMNS}
-FROM {_WITH_TASK}
+SELECT {_COLUMNS}, {CAPTION_COLUMNS}, deployment.environment,
+  CASE WHEN json_valid(task.spec) AND NOT {_IS_CONFIRMING} THEN json_extract(task.spec, '$.approval.inputs') END
+  AS declared
+FROM {_WITH_TASK} {_DEPLOYMENT}
 WHERE approval.state = 'waiting' AND approval.project = ? AND (approval.run_id, approval.position) > (?, ?)
 AND approval.run_id <= ? ORDER BY approval.run_id, approval.position LIMIT ?
 """
@@ -75,12 +83,11 @@ async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, Row]:
 
 
 async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | None:
-    """The plan of a task; None for a leg."""
-    spec = await snapshot.value(
-        "SELECT spec FROM task WHERE run_id = ? AND name = ? AND leg_of IS NULL", (run_id, name)
-    )
-    task: Task | None = None if spec is None else codec.from_json(Task, str(spec))
-    return task
+    """The plan of a task, with the approval that it waits for; None for a leg."""
+    if (row := await snapshot.row(_PLANNED, (run_id, name))) is None:
+        return None
+    task: Task = codec.from_json(Task, row[0])
+    return replace(task, approval=approvals.Approval()) if row[1] else task
 
 
 async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:

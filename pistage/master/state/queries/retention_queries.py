@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Final
 
+from pistage.core.machine.environments.deployments import IS_RELEASE
 from pistage.core.machine.runs.outputs import IS_BOUND, IS_READ
 from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, IS_UNPOSTED, KEPT_UNTIL
 from pistage.core.retention import ALL_PIPELINES, EndedRun, Kept, Retention
@@ -137,7 +138,7 @@ async def oldest_runs(
 
 OLDEST_RUNS: Final = f"""
 SELECT run.id, run.finished_at,
-  {IS_SHOWN} OR {IS_FOLLOWED} OR {_IS_TOLD} OR {IS_UNPOSTED} OR {_IS_RESUMED}
+  {IS_SHOWN} OR {IS_FOLLOWED} OR {_IS_TOLD} OR {IS_UNPOSTED} OR {_IS_RESUMED} OR {IS_RELEASE}
   OR COALESCE({KEPT_UNTIL} > ?, 0) AS is_needed
 FROM run WHERE run.project = ? AND run.name = ? AND run.id > ? AND run.finished_at IS NOT NULL AND run.is_pinned = 0
 AND {_IS_OF_TRUST} ORDER BY run.id LIMIT ?

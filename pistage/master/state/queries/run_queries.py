@@ -12,6 +12,7 @@ from pistage.api_types.common import RunCaption
 from pistage.api_types.shells import Debugged
 from pistage.core import codec, ids, limits
 from pistage.core.debugged import mark_in
+from pistage.core.machine.environments.deployments import IS_REPLACED
 from pistage.core.machine.runs.legs import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
@@ -95,7 +96,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     """State and tasks of a run, which must exist."""
     [head] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
     rows = await snapshot.rows(
-        f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of,"
+        f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of, {IS_REPLACED} AS is_replaced,"
         " json_extract(NULLIF(spec, ''), '$.files') AS files FROM task WHERE run_id = ? ORDER BY position",
         (run_id,),
     )
@@ -112,6 +113,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
             leg_of=row["leg_of"],
             is_skip_planned=row["is_skip_planned"] == 1,
             lacks_files_of=tuple(maker for taken in _files_in(row["files"]) for maker in makers.get(taken, ())),
+            is_replaced=bool(row["is_replaced"]),
         )
         for row in rows
     )

@@ -9,6 +9,7 @@ from pistage.core.machine.audited_settings import ROWS_OF, SHOWN, changes_betwee
 from pistage.core.model import AgentInfo
 from pistage.core.notices import Receiver
 from pistage.core.plans.secrets import SecretRule
+from pistage.core.repositories.environments import EnvironmentRule
 from pistage.core.repositories.settings import Forge, Repository
 from pistage.core.trigger_settings import AfterRule, Webhook
 from tests.support.core.machine.cluster import Cluster
@@ -23,11 +24,12 @@ OTHER_COMMANDS = """
     StartBackfill CancelBackfill
     FireSchedules DeliverWebhook FireAfters MoveHeads BeginHeads NoteRepository FollowSchedules RecordStatus RecordTry
     LoseAgent PauseLosses RefreshCredentials NameAgent AdoptAdmissions RemoveArtifacts UseCaches RemoveCaches
+    DecideDeployments
     IdentifyRepository NotePushes SealAnew KeepGiven ForgetGiven ReplaceTexts ForgetLog
 """
 OTHER_TABLES = """
     meta master former_user login login_link data_key request pipeline removed_project project_stored audit
-    untrusted_stored
+    untrusted_stored deployment
     run task run_count task_count task_values approval attempt step hold artifact cache test_report event
     time_result backfill
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
@@ -61,6 +63,7 @@ OTHER = {
     "after_rule": "id definition",
     "receiver": "spec.kept_as spec.format",
     "forge": "owner",
+    "environment": "is_known home_id",
     "repository": "forge default_branch has_heads problem is_lost is_restored status_scope spec.hook_id",
     "suspension": "secret repository_id branch",
     "agent": """id incarnation epoch state reason drain_until cpus_milli memory_bytes gpus slots info.id info.name
@@ -77,6 +80,7 @@ JSON = {
     ("after_rule", "spec"): AfterRule,
     ("receiver", "spec"): Receiver,
     ("forge", "spec"): Forge,
+    ("environment", "rule"): EnvironmentRule,
     ("repository", "spec"): Repository,
     ("agent", "info"): AgentInfo,
 }

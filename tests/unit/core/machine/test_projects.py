@@ -265,4 +265,5 @@ def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> No
     of_definitions = {"action", "secret", "schedule", "webhook", "after_rule", "after_pipeline", "receiver"}
     of_definitions |= {"forge", "repository", "suspension"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}
-    assert {name for (name,) in found} - of_runs - of_definitions - of_access == {"audit"}  # which stays
+    known = of_runs | of_definitions | of_access | {"environment", "deployment"}
+    assert {name for (name,) in found} - known == {"audit"}  # which stays

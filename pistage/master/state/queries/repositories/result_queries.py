@@ -7,13 +7,19 @@ from collections.abc import Sequence
 from typing import Final
 
 from pistage.core.definition.planner.skips import LastResult
+from pistage.core.machine.environments.deployments import IS_REPLACED
 from pistage.core.plans.git import BRANCHES, GitFacts
 from pistage.master.state.database import Snapshot
 
 _COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # for a run that ?4 says is untrusted
+# A deployment has passed only for as long as it is what its environment has.
+_IS_UNDONE: Final = f"""
+EXISTS (SELECT 1 FROM task WHERE task.run_id = result.run_id AND {IS_REPLACED}
+        AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
+"""
 _LAST: Final = f"""
 SELECT result.task, result.run_id, run.name || '#' || run.number AS title, result.commit_id, result.definitions,
-  {_COUNTS} AND COALESCE(task.state, run.state) = 'succeeded' AS has_passed,
+  {_COUNTS} AND COALESCE(task.state, run.state) = 'succeeded' AND NOT {_IS_UNDONE} AS has_passed,
   {_COUNTS} AND task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure')
     AS was_not_needed
 FROM task_result AS result JOIN run ON run.id = result.run_id

@@ -69,6 +69,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
         await look_at_definitions(api)
         await look_at_artifacts(api)
         await reject_an_approval(api)
+        await deploy_and_roll_back(api)
         await let_a_held_task_fail(api)
         await open_a_shell(api)
         await add_and_remove_a_user(api)
@@ -160,6 +161,25 @@ async def reject_an_approval(api: CheckedApi) -> None:
     await waiting(api, run["id"])
     await ask(api, "GET", f"/api/v1/runs/{run['id']}/why")
     await ask(api, "POST", f"/api/v1/runs/{run['id']}/approve", json={"task": "main", "reject": True, "comment": "no"})
+
+
+async def deploy_and_roll_back(api: CheckedApi) -> None:
+    one = "/api/v1/environments/review%2Fa"
+    await ask(api, "PUT", one, json={})
+    async with an_agent(api, features=tuple(Feature)) as (agent, _):
+        run = await api.submit(HELLO_YAML + "deploys: review/a\n")
+        await ask(api, "GET", f"/api/v1/runs/{run['id']}/changes?task=main")
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign)
+        await api.ended(run["id"])
+        again = await ask(api, "POST", f"{one}/rollback", json={"to": run["id"]})
+        await agent.accept(assign := await agent.receive(wire.Assign))
+        await agent.finish(assign)
+        await api.ended(again["id"])
+    await ask(api, "GET", "/api/v1/environments")
+    await ask(api, "GET", one)
+    await ask(api, "DELETE", one)
+    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
 
 
 async def let_a_held_task_fail(api: CheckedApi) -> None:

@@ -1,0 +1,72 @@
+"""Requests for environments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, cast
+
+from pistage.client.calls import Calls, fresh_key, quoted
+from pistage.errors import Code, PistageError
+
+if TYPE_CHECKING:
+    from pistage.api_types.common import Page
+    from pistage.api_types.environments import DeploymentChanges, ShownEnvironment
+    from pistage.api_types.runs import Run
+
+
+class EnvironmentCalls(Calls):
+    """One method for each route. Masters without environments cause PistageError `usage`."""
+
+    async def fetch_environments(
+        self, *, pipeline: str | None = None, limit: int | None = None, cursor: str | None = None
+    ) -> Page:
+        """Fetch one page of the environments; with `pipeline`, of those that it deploys to."""
+        with _known_route():
+            return await self._page("/environments", {"pipeline": pipeline, "limit": limit, "cursor": cursor})
+
+    async def fetch_environment(self, name: str) -> ShownEnvironment:
+        """Fetch an environment with its history."""
+        with _known_route():
+            return cast("ShownEnvironment", await self._get(_path(name)))
+
+    async def put_environment(
+        self, name: str, *, repositories: Sequence[str] = (), branches: Sequence[str] = (), tags: Sequence[str] = ()
+    ) -> ShownEnvironment:
+        """Replace the rule of who may deploy. Without repositories the rule is removed."""
+        body = {"repositories": list(repositories), "branches": list(branches), "tags": list(tags)}
+        with _known_route():
+            return cast("ShownEnvironment", await self._send("PUT", _path(name), body))
+
+    async def delete_environment(self, name: str) -> None:
+        """Forget an environment with its rule and its history."""
+        with _known_route():
+            await self._delete(_path(name))
+
+    async def roll_back(self, name: str, *, to: str | None = None, request_key: str | None = None) -> Run:
+        """Deploy the previous success again, or that of the run `to`. Returns the new run."""
+        headers = {"Idempotency-Key": request_key or fresh_key()}
+        with _known_route():
+            return cast("Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers))
+
+    async def fetch_changes(self, run: str, task: str) -> DeploymentChanges:
+        """Fetch the commits that a task would add to its environment."""
+        with _known_route():
+            return cast("DeploymentChanges", await self._get(f"/runs/{quoted(run)}/changes", {"task": task}))
+
+
+def _path(name: str) -> str:
+    if not name.strip("."):
+        raise PistageError(Code.USAGE, f"{name!r} is not the name of an environment", hint="is a variable not set?")
+    return f"/environments/{quoted(name)}"
+
+
+@contextmanager
+def _known_route() -> Iterator[None]:
+    try:
+        yield
+    except PistageError as error:
+        if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):
+            hint = "upgrade the masters to 0.4.0; `pistage cluster status` shows their versions"
+            raise PistageError(Code.USAGE, "this cluster is too old for environments", hint=hint) from None
+        raise

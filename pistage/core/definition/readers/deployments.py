@@ -1,0 +1,22 @@
+"""Reads `deploys`."""
+
+from __future__ import annotations
+
+from pistage.core.definition.document.fields import text_field
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.templates.late_templates import LateString
+from pistage.core.repositories.environments import ENVIRONMENT_NAMES, is_environment_name
+from pistage.core.values.nodes import Node, shortened
+
+
+def deploys_field(report: DocumentReport, node: Node | None) -> str | None:
+    """The environment in a rendered value of `deploys`."""
+    name = text_field(report, node, "deploys")
+    if node is not None and isinstance(name, LateString):
+        message = "the name of an environment cannot use matrix values or outputs: a matrix is one deployment"
+        report.error(node, "bad-deployment", message, "use a fixed name, or a task for each environment")
+        return None
+    if node is None or name is None or is_environment_name(name):
+        return name
+    report.error(node, "bad-name", f"{shortened(name)!r} cannot be the name of an environment", ENVIRONMENT_NAMES)
+    return None

@@ -1,0 +1,1 @@
+"""What the rest of the state machine needs of environments. Their commands are in `repositories`."""

@@ -1,0 +1,203 @@
+"""Keeps a row for each task with `deploys`, from the creation of its run, and holds the task back until it may begin.
+
+`repositories.environments` applies the leader's verdicts to them. A row that has begun outlives its run, as history.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.machine import meta
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.model import State
+from pistage.core.plans.plan import Plan
+from pistage.core.repositories.environments import DeploymentState
+from pistage.errors import Code, PistageError
+
+#: The key in `meta` of a state that was ever restored.
+WAS_RESTORED: Final = "was_restored"
+#: The states of a deployment whose task waits for nothing but its environment and approvals, for SQL.
+WAITING: Final = "('due', 'confirming', 'asking', 'queued')"
+#: The number of the last deployment that has begun in the environment of `deployment`; NULL if there is none.
+LAST_BEGUN: Final = """
+(SELECT MAX(last.begun) FROM deployment AS last
+ WHERE last.project = deployment.project AND last.environment = deployment.environment)
+"""
+#: Whether `task` has deployed, itself or in the run that it was kept from, and another deployment has begun since.
+IS_REPLACED: Final = f"""
+EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_of, task.position)
+        AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_BEGUN})
+"""
+# A preview is not rolled back once its branch is gone.
+_IS_KEPT: Final = """
+deployment.is_kept AND (deployment.is_protected OR deployment.repository_id IS NULL OR EXISTS (
+  SELECT 1 FROM head WHERE head.repository_id = deployment.repository_id AND head.ref = deployment.ref))
+"""
+#: Whether a rollback may need `run`: it has one of the last successes of an environment, or tasks that one has kept.
+IS_RELEASE: Final = f"""
+(EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {_IS_KEPT})
+ OR EXISTS (SELECT 1 FROM task JOIN deployment USING (run_id) WHERE task.kept_from = run.id AND {_IS_KEPT}))
+"""
+_ADD: Final = """
+INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
+                        is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
+                        started_by, reason, created_at)
+SELECT new.id, run.id, :position, project, :environment, :state, COALESCE(:age, new.id), COALESCE(:release, new.id),
+  :is_rollback, :is_protected, 0, 0, '', name, number, :task, repository_id, repository, git_ref, git_commit,
+  COALESCE(:sender, owner), '', created_at
+FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE run.id = :run_id
+"""
+_FIRST: Final = {"state": DeploymentState.PLANNED, "age": None, "release": None, "is_rollback": 0, "is_protected": 0}
+_COPIED: Final = ("position", "task", "environment", "state", "age", "release", "is_rollback", "is_protected")
+_OF_RUN: Final = f"SELECT {', '.join(_COPIED)} FROM deployment WHERE run_id = ? ORDER BY position"
+_OPEN_ROLLBACK: Final = f"""
+SELECT pipeline || '#' || number FROM deployment
+WHERE project = (SELECT project FROM run WHERE id = ?) AND environment = ? AND is_rollback
+AND (state IN {WAITING} OR state IN ('planned', 'running')) ORDER BY id LIMIT 1
+"""
+# A refusal has cleared it.
+_MAY_FAIL_AGAIN: Final = """
+UPDATE task SET may_fail = IIF(json_valid(spec), NULLIF(json_extract(spec, '$.may_fail'), 0), NULL)
+WHERE run_id = ? AND position = ?
+"""
+_STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
+_MAKE_DUE: Final = "UPDATE deployment SET state = 'due', is_stale = 1 WHERE run_id = ? AND position = ?"
+_CONFIRM: Final = """
+UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2)
+WHERE run_id = ?1 AND position = ?2
+"""
+_END: Final = f"""
+UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, finished_at = ?, is_stale = 0
+WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
+RETURNING project, environment, begun
+"""
+_KEEP: Final = f"""
+UPDATE deployment SET is_kept = begun IN (
+  SELECT MAX(begun) FROM deployment WHERE project = ?1 AND environment = ?2 AND (is_kept OR begun = ?3)
+  GROUP BY release ORDER BY 1 DESC LIMIT {limits.RELEASES_KEPT})
+WHERE project = ?1 AND environment = ?2 AND (is_kept OR begun = ?3)
+"""
+_FORGET: Final = f"""
+DELETE FROM deployment WHERE run_id = ? AND (begun IS NULL OR begun <= {LAST_BEGUN} - {limits.DEPLOYMENTS_KEPT})
+"""
+_ON_AGENT: Final = """
+SELECT environment FROM attempt JOIN task USING (run_id, position)
+JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
+WHERE attempt.id IN (SELECT value FROM json_each(?)) ORDER BY deployment.id LIMIT 1
+"""
+_AFTER_RESTORE: Final = (
+    "UPDATE environment SET is_known = 0",
+    f"""DELETE FROM approval WHERE (run_id, position) IN (
+          SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
+    f"UPDATE deployment SET state = 'due', is_stale = 1, approved_by = NULL WHERE state IN {WAITING}",
+)
+
+
+def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
+    """Add the deployments of a new run, which are younger than all others."""
+    sender = plan.git.sender if plan.git else ""
+    for position, task in enumerate(plan.tasks):
+        if task.deploys is not None and task.skip_reason is None:
+            about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
+            tx.db.execute(_ADD, _FIRST | about | {"sender": sender or None})
+
+
+def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
+    """Add the deployments of a retry, with the age of those that they repeat. A rollback is younger than all others.
+
+    Returns the task that rolls back, if one does, and the other deployments that are not kept.
+    """
+    rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
+    target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
+    if command.rolls_back:
+        _refuse_unless_rollback(tx, command, {row["environment"]: row["state"] for row in rows})
+    rollback, others = None, []
+    for row in rows:
+        key, is_target = TaskKey(command.run_id, row["position"], row["task"]), row["environment"] == target
+        is_kept = key.name in command.kept
+        state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
+        age = None if command.rolls_back and is_target else row["age"]
+        new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target, "sender": None}
+        tx.db.execute(_ADD, row | new)
+        tx.db.execute(_MAY_FAIL_AGAIN, key.id)
+        if is_target:
+            rollback = key
+        elif not is_kept:
+            others.append(key)
+    return rollback, others
+
+
+def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, states: dict[str, str]) -> None:
+    if states.get(command.rolls_back) != State.SUCCEEDED:
+        raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")
+    if (other := tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back)).fetchone()) is not None:
+        message = f"{other[0]} is already rolling back {command.rolls_back!r}"
+        raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
+
+
+def hold_back(tx: Transaction, key: TaskKey) -> bool:
+    """Whether a task that could be queued is a deployment without its lock; asks the leader the first time."""
+    row = tx.db.execute(_STATE, key.id).fetchone()
+    if row is not None and row[0] == DeploymentState.PLANNED:
+        _ask_leader(tx, key)
+    return row is not None and row[0] != DeploymentState.RUNNING
+
+
+def note_approval(tx: Transaction, key: TaskKey) -> bool:
+    """Whether a task that was just approved is a deployment: then the leader decides how it goes on.
+
+    The approval that a restore demands makes room for the task's own, and gets the task no secret.
+    """
+    if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
+        return False
+    tx.db.execute(_CONFIRM, key.id)
+    if row[0] == DeploymentState.CONFIRMING:
+        tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
+    _ask_leader(tx, key)
+    return True
+
+
+def _ask_leader(tx: Transaction, key: TaskKey) -> None:
+    tx.db.execute(_MAKE_DUE, key.id)
+    say(tx, key, "waits for the leader to compare it with the deployments of its environment")
+    tx.has_due_tasks = True
+
+
+def say(tx: Transaction, key: TaskKey, reason: str) -> None:
+    """Set the reason of a task that waits."""
+    tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
+    tx.runs[key.run_id] = None
+
+
+def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: str) -> None:
+    """End the deployment of a task, if it has one that has not ended. That releases its lock."""
+    for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
+        if begun is not None:
+            tx.has_due_tasks = True
+            if state is State.SUCCEEDED:
+                tx.db.execute(_KEEP, (project, environment, begun))
+
+
+def forget_run(tx: Transaction, run_id: str) -> None:
+    """Remove the deployments of a run that is removed, unless they are recent history."""
+    tx.db.execute(_FORGET, (run_id,))
+    tx.db.execute("UPDATE deployment SET is_kept = 0 WHERE run_id = ?", (run_id,))
+
+
+def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:
+    """PistageError `conflict` if one of these attempts deploys: it may go on until the lease of its agent ends."""
+    if (row := tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()) is not None:
+        hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"
+        raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {row[0]!r}", hint=hint)
+
+
+def distrust_history(tx: Transaction) -> list[str]:
+    """After a restore no environment is known, and what waits asks again. Returns the runs that hold locks."""
+    meta.put(tx.db, {WAS_RESTORED: "1"})
+    for statement in _AFTER_RESTORE:
+        tx.db.execute(statement)
+    rows = tx.db.execute("SELECT DISTINCT run_id FROM deployment WHERE state = 'running' ORDER BY run_id")
+    return [run_id for (run_id,) in rows]

@@ -1,0 +1,206 @@
+"""Sets and removes environments, and applies the leader's verdicts: a deployment ends, waits, or takes the lock."""
+
+from __future__ import annotations
+
+import json
+from typing import Final, NamedTuple
+
+from pistage.core import codec, limits
+from pistage.core import commands as c
+from pistage.core.machine import meta
+from pistage.core.machine.environments import deployments
+from pistage.core.machine.environments.deployments import LAST_BEGUN, WAITING
+from pistage.core.machine.outcome import TaskKey, Transaction
+from pistage.core.machine.runs import approval_requests, cancellation, legs, states
+from pistage.core.machine.runs.dependencies import dependents_of
+from pistage.core.model import State
+from pistage.core.repositories.environments import DeploymentState, EnvironmentRule
+from pistage.errors import Code, PistageError
+from pistage.value import replace
+
+_HERE: Final = "project = ?1 AND environment = ?2"
+_NAMED: Final = "project = ?1 AND name = ?2"
+_SELECT: Final = """
+SELECT run_id, position, task, deployment.project, environment, deployment.state, age, approved_by,
+  pipeline || '#' || deployment.number || COALESCE(' (commit ' || substr(commit_id, 1, 7) || ')', ''), run.state
+FROM deployment LEFT JOIN run ON run.id = run_id
+"""
+_STALE_OR_QUEUED: Final = f"{_SELECT} WHERE run_id = ? AND position = ? AND (is_stale OR deployment.state = 'queued')"
+_LAST: Final = f"{_SELECT} WHERE deployment.{_HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1"
+_CREATE: Final = "INSERT INTO environment (project, name, fence, is_known, rule) VALUES (?, ?, 0, ?, '{}')"
+_SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
+_BEGIN: Final = f"""
+UPDATE deployment SET begun = COALESCE({LAST_BEGUN}, 0) + 1, begun_at = ?, is_protected = ?
+WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL)
+"""
+_TAKE: Final = f"UPDATE environment SET fence = ?3, is_known = 1, home_id = COALESCE(?4, home_id) WHERE {_NAMED}"
+_HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
+_TRIM: Final = f"DELETE FROM deployment WHERE {_HERE} AND begun = ?3 - {limits.DEPLOYMENTS_KEPT} AND {_HAS_NO_RUN}"
+# Younger ones that wait for the lock are compared when it is their turn.
+_COMPARE_AGAIN: Final = f"""
+UPDATE deployment SET is_stale = 1 WHERE {_HERE} AND state IN {WAITING} AND (state != 'queued' OR age < ?3)
+"""
+_NAME_HOLDER: Final = f"""
+UPDATE task SET reason = ?3
+WHERE (run_id, position) IN (SELECT run_id, position FROM deployment WHERE {_HERE} AND state = 'queued')
+"""
+_IN_USE: Final = f"""
+SELECT pipeline || '#' || number FROM deployment WHERE {_HERE} AND (state IN {WAITING} OR state = 'running')
+ORDER BY id LIMIT 1
+"""
+_TASKS: Final = "SELECT name, position, state, needs FROM task WHERE run_id = ? AND leg_of IS NULL ORDER BY position"
+
+
+class _Deployment(NamedTuple):
+    """A row of `_SELECT`."""
+
+    run_id: str
+    position: int
+    task: str
+    project: str
+    environment: str
+    state: str
+    age: int
+    approved_by: str | None
+    title: str
+    run_state: str | None
+
+    @property
+    def key(self) -> TaskKey:
+        return TaskKey(self.run_id, self.position, self.task)
+
+    @property
+    def place(self) -> tuple[str, str]:
+        return self.project, self.environment
+
+
+def carry_out(tx: Transaction, command: c.EnvironmentCommand) -> dict[str, object]:
+    """Apply any of these commands."""
+    if isinstance(command, c.PutEnvironment):
+        _put(tx, command)
+    elif isinstance(command, c.DeleteEnvironment):
+        _delete(tx, command)
+    else:
+        for verdict in command.verdicts:
+            _apply(tx, verdict)
+    return {}
+
+
+def _put(tx: Transaction, command: c.PutEnvironment) -> None:
+    place, ids = (command.project, command.name), []
+    for name in command.rule.repositories:
+        if (row := tx.db.execute(f"SELECT id FROM repository WHERE {_NAMED}", (place[0], name)).fetchone()) is None:
+            raise PistageError(Code.NOT_FOUND, f"no repository {name!r}", hint="pistage repo ls lists them")
+        ids.append(row[0])
+    if refusal := _create(tx, place):
+        raise PistageError(Code.CONFLICT, refusal)
+    rule = codec.to_json(EnvironmentRule, replace(command.rule, repository_ids=tuple(ids)))
+    tx.db.execute(f"UPDATE environment SET rule = ?3, fence = ?4 WHERE {_NAMED}", (*place, rule, tx.index))
+    tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {_HERE} AND state IN {WAITING}", place)
+    tx.has_due_tasks = True
+
+
+def _create(tx: Transaction, place: tuple[str, str]) -> str:
+    """Add an environment unless it is there; returns why that is refused, or ""."""
+    if tx.db.execute(f"SELECT 1 FROM environment WHERE {_NAMED}", place).fetchone() is None:
+        (count,) = tx.db.execute("SELECT COUNT(*) FROM environment WHERE project = ?", place[:1]).fetchone()
+        if count >= limits.ENVIRONMENTS_MAX:
+            return f"the project has {count:,} environments, which is the limit: remove some by pistage environment rm"
+        tx.db.execute(_CREATE, (*place, meta.get(tx.db, deployments.WAS_RESTORED) is None))
+    return ""
+
+
+def _delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
+    """Rows of runs that are still there stay, without a place in the history: retries have their age from them."""
+    place = (command.project, command.name)
+    if not tx.db.execute(f"DELETE FROM environment WHERE {_NAMED}", place).rowcount:
+        raise PistageError(Code.NOT_FOUND, f"no environment {command.name!r}", hint="pistage environment ls lists them")
+    if (row := tx.db.execute(_IN_USE, place).fetchone()) is not None:
+        message = f"{row[0]} is deploying to {command.name!r}, or waits for that"
+        raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
+    tx.db.execute(f"DELETE FROM deployment WHERE {_HERE} AND {_HAS_NO_RUN}", place)
+    forget = "UPDATE deployment SET state = 'skipped', begun = NULL, is_kept = 0"
+    tx.db.execute(f"{forget} WHERE {_HERE} AND state != 'planned'", place)
+
+
+def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
+    if (row := tx.db.execute(_STALE_OR_QUEUED, (verdict.run_id, verdict.position)).fetchone()) is None:
+        return
+    own = _Deployment(*row)
+    fence = tx.db.execute(f"SELECT fence FROM environment WHERE {_NAMED}", own.place).fetchone()
+    if verdict.fence != (fence[0] if fence else 0):
+        return
+    if refusal := verdict.refusal or _create(tx, own.place):
+        _stop(tx, own.key, DeploymentState.REFUSED, refusal)
+    elif verdict.superseded:
+        _stop(tx, own.key, DeploymentState.SUPERSEDED, verdict.superseded)
+    elif verdict.problem:
+        tx.db.execute(_SET, (own.state, True, verdict.problem, *own.key.id))
+        if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
+            deployments.say(tx, own.key, verdict.problem)
+    else:
+        tx.db.execute(_SET, (_advance(tx, own, verdict), False, "", *own.key.id))
+    states.settle(tx, own.run_id)  # which queues the legs of a matrix
+
+
+def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) -> DeploymentState:
+    """Take a deployment that is allowed, and not older, as far as it can go; returns its new state."""
+    key, row = own.key, tx.db.execute(_LAST, own.place).fetchone()
+    last = None if row is None else _Deployment(*row)
+    (is_known,) = tx.db.execute(f"SELECT is_known FROM environment WHERE {_NAMED}", own.place).fetchone()
+    if not is_known and own.approved_by is None:
+        if own.state != DeploymentState.CONFIRMING:
+            approval_requests.ask_admin(tx, key, _restore_text(own, last))
+        return DeploymentState.CONFIRMING
+    if own.state == DeploymentState.CONFIRMING:  # another deployment was the first
+        tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
+    is_matrix = legs.is_matrix(tx, key)
+    if approval_requests.hold_back(tx, key, legs.next_of(tx, *key.id)[0] if is_matrix else key):
+        return DeploymentState.ASKING
+    if last is not None and last.state == DeploymentState.RUNNING:
+        if (last.run_state, own.run_state) != (State.QUEUED, State.RUNNING):
+            deployments.say(tx, key, _lock_text(last))
+            return DeploymentState.QUEUED
+        # The holder has not started, and may wait for this very run: for its place in a concurrency group or a queue.
+        _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
+        states.settle(tx, last.run_id)
+    [(begun, home_id)] = tx.db.execute(_BEGIN, (tx.at, verdict.is_protected, *key.id)).fetchall()
+    tx.db.execute(_TAKE, (*own.place, tx.index, home_id))
+    tx.db.execute(_TRIM, (*own.place, begun))
+    tx.db.execute(_COMPARE_AGAIN, (*own.place, own.age))
+    tx.db.execute(_NAME_HOLDER, (*own.place, _lock_text(own)))
+    deployments.say(tx, key, "")
+    tx.has_due_tasks = True
+    if not is_matrix:
+        states.queue_task(tx, key)
+    return DeploymentState.RUNNING
+
+
+def _lock_text(holder: _Deployment) -> str:
+    return f"waits for the environment {holder.environment!r}, to which {holder.title} is deploying"
+
+
+def _restore_text(own: _Deployment, last: _Deployment | None) -> str:
+    known = "The backup has no deployment there" if last is None else f"The last known deployment is {last.title}"
+    return (
+        f"The cluster was restored, so later deployments to {own.environment!r} are unknown. {known}."
+        f" Approve only if {own.title} is not older than what is deployed."
+    )
+
+
+def _stop(tx: Transaction, key: TaskKey, how: DeploymentState, reason: str) -> None:
+    """End a task that may not deploy, and skip all tasks after it, whatever their `when`. Call `settle` afterwards."""
+    reason = reason[: limits.REASON_CHARS_MAX]
+    deployments.note_end(tx, key, how, reason)
+    if how is DeploymentState.REFUSED:
+        tx.db.execute("UPDATE task SET may_fail = NULL WHERE run_id = ? AND position = ?", key.id)
+    cancellation.stop_legs(tx, key, reason)
+    rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
+    after = dependents_of([key.name], {name: json.loads(needs) for name, _, _, needs in rows})
+    for name, position, state, _ in rows:
+        if name == key.name:
+            end = State.FAILED if how is DeploymentState.REFUSED else State.CANCELLED
+            states.end_task(tx, key, State(state), end, reason)
+        elif name in after and state == State.PENDING:
+            why = f"comes after {key.name!r}, whose deployment was {how}"
+            states.end_task(tx, TaskKey(key.run_id, position, name), State.PENDING, State.SKIPPED, why)

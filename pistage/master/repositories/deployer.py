@@ -1,0 +1,76 @@
+"""On the leader: proposes a verdict for each deployment that waits for one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from pistage.core.commands import DecideDeployments
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.errors import PistageError
+from pistage.master.group.due_work import DueWork, wait_after
+from pistage.master.group.replica import Replica
+from pistage.master.repositories.deployment_order import Ancestry, verdict_of
+from pistage.master.state.queries.repositories import deployment_queries
+
+_RETRY_S: Final = 5.0
+_WAITING: Final = "deployments wait for their verdicts"
+_Place = tuple[str, str]  # a project, and an environment
+
+
+class Deployer:
+    """Run `serve` while this master leads. Each environment has its own task, so a slow Git server stalls no other."""
+
+    def __init__(self, replica: Replica, ancestry_of: Callable[[StoredRepository], Ancestry]) -> None:
+        self._replica, self._ancestry_of = replica, ancestry_of
+        self._busy: dict[_Place, bool] = {}  # with whether more may have become due since its last round began
+        self._start: Callable[[_Place], object] = lambda _: None
+        self._work = DueWork(replica, self._start_due, is_new=lambda outcome: outcome.has_due_tasks, waiting=_WAITING)
+
+    async def serve(self) -> None:
+        """Until cancelled."""
+        self._busy.clear()
+        async with asyncio.TaskGroup() as group:
+            self._start = lambda place: group.create_task(self._follow(place))
+            await self._work.serve()
+
+    async def decide_due(self) -> bool:
+        """One round for each environment, in turn. Returns whether a command was proposed."""
+        return any([(await self._decide(place))[0] for place in await self._due()])
+
+    async def _due(self) -> list[_Place]:
+        async with self._replica.reader.single() as snapshot:
+            return await deployment_queries.due_environments(snapshot)
+
+    async def _start_due(self) -> bool:
+        for place in await self._due():
+            if place not in self._busy:
+                self._start(place)
+            self._busy[place] = True
+        return False
+
+    async def _follow(self, place: _Place) -> None:
+        while self._busy[place]:
+            self._busy[place] = False
+            try:
+                has_proposed, has_problem = await self._decide(place)
+            except PistageError as refusal:
+                await wait_after(refusal, _WAITING)
+                has_proposed, has_problem = True, False
+            if has_problem and not has_proposed:
+                await asyncio.sleep(_RETRY_S)
+            self._busy[place] |= has_proposed or has_problem
+        del self._busy[place]
+
+    async def _decide(self, place: _Place) -> tuple[bool, bool]:
+        """Whether a command was proposed, and whether a repository could not be read."""
+        async with self._replica.reader.snapshot() as snapshot:
+            cases = await deployment_queries.due_cases(snapshot, *place)
+        repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}
+        ancestries = {key: self._ancestry_of(one) for key, one in repositories.items()}
+        verdicts = [await verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
+        news = tuple(new for new, case in zip(verdicts, cases, strict=True) if not new.problem or not case.has_problem)
+        if news:
+            await self._replica.propose(DecideDeployments(verdicts=news))
+        return bool(news), any(one.problem for one in verdicts)

@@ -1,0 +1,89 @@
+"""Decides whether a deployment is allowed, and whether it is older than one that has begun."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from pistage.core import limits
+from pistage.core.commands import DeploymentVerdict
+from pistage.core.plans.git import BRANCHES, TAGS
+from pistage.core.repositories.ref_rules import ref_text
+from pistage.errors import PistageError
+from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase, OrderedDeployment
+from pistage.value import replace
+
+_UNTRUSTED: Final = "an untrusted run never deploys; deploy from a branch of the repository, or skip this with `when`"
+_REMOVED: Final = "the repository of this run was removed; add it again, and push"
+
+
+class Ancestry(Protocol):
+    """The history of one repository."""
+
+    async def is_ancestor(self, commit: str, of: str) -> bool:
+        """Whether `of` is `commit` or descends from it. PistageError if that cannot be known."""
+
+
+async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
+    """The verdict for the present state of the environment. `ancestry` is None for a run without a repository."""
+    verdict = DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence)
+    if case.is_untrusted or (case.repository_id is not None and ancestry is None):
+        return replace(verdict, refusal=_UNTRUSTED if case.is_untrusted else _REMOVED)
+    try:
+        is_protected = bool(case.rule.repositories) or await _is_of_default_branch(case, ancestry)
+        if refusal := _refusal_of(case, is_protected=is_protected):
+            return replace(verdict, refusal=refusal)
+        is_above_others = is_protected and not case.rule.repositories
+        rivals = [one for one in case.begun if one.is_protected or not is_above_others]
+        if why := await _superseded_by(case.own, rivals, ancestry):
+            return replace(verdict, superseded=f"superseded in {case.environment!r} by {why}")
+    except PistageError as problem:
+        text = f"waits until the history of its repository can be read, to compare commits: {problem}"
+        return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
+    return replace(verdict, is_protected=is_protected)
+
+
+async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None) -> bool:
+    if ancestry is None or case.own.is_rollback:
+        return case.own.is_protected  # as the deployment was that it repeats
+    if case.ref.startswith(TAGS) and case.default_head is not None:
+        return await ancestry.is_ancestor(case.own.commit, case.default_head)
+    return case.ref == BRANCHES + case.default_branch
+
+
+def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
+    if case.rule.repositories:
+        is_allowed, allowed = case.rule.allows(case.repository_id, case.ref), case.rule.text
+    else:
+        is_allowed = case.home is None or (is_protected and case.home == case.own.repository)
+        allowed = f"the default branch of {case.home} and its tags"
+    if is_allowed:
+        return ""
+    own = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
+    return (
+        f"{own} may not deploy to {case.environment!r}, which is for {allowed}; deploy from there, or ask an admin"
+        f" for pistage environment set {shlex.quote(case.environment)} --repo REPOSITORY --branch PATTERN"
+    )
+
+
+async def _superseded_by(own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None) -> str:
+    """Which of `rivals` is newer, and why; "" if none is. They are in reverse order of their beginnings.
+
+    The order is not transitive, so every one counts, back to the last rollback.
+    """
+    is_ahead = False  # of a rival. That one was no ancestor of earlier rivals, so this commit is none either
+    for rival in rivals:
+        is_later = rival.age > own.age
+        if is_later and (own.is_rollback or rival.is_rollback):
+            return f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
+        if own.is_rollback or (is_ahead and not is_later and not rival.is_rollback):
+            continue
+        git = ancestry if own.repository == rival.repository and own.commit != rival.commit else None
+        if git is not None and await git.is_ancestor(rival.commit, own.commit):
+            is_ahead = True
+        elif is_later or (git is not None and not is_ahead and await git.is_ancestor(own.commit, rival.commit)):
+            return f"{rival.title}, which is newer; only pistage environment rollback goes back"
+        if rival.is_rollback:
+            break
+    return ""

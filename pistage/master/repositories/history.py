@@ -1,0 +1,48 @@
+"""The history of a repository, from the leader's mirror, which fetches the commits that it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from pistage.core.machine.repositories.rows import StoredRepository
+from pistage.errors import PistageError
+from pistage.master.repositories.looks import LookParts
+from pistage.master.repositories.mirror import MasterMirror
+from pistage.wire.git import GitRemote
+
+T = TypeVar("T")
+
+
+class CommitHistory:
+    """For one round of questions: a fetch that has failed is not repeated. Calls raise PistageError."""
+
+    def __init__(self, parts: LookParts, repository: StoredRepository) -> None:
+        self._parts, self._repository = parts, repository
+        self._failures: dict[str, PistageError] = {}
+
+    async def is_ancestor(self, commit: str, of: str) -> bool:
+        """Whether `of` is `commit` or descends from it."""
+        return await self._read(lambda mirror: mirror.is_ancestor(commit, of), of)
+
+    async def log(self, since: str | None, commit: str, count: int) -> list[tuple[str, str, str]]:
+        """Id, author and subject of the newest commits that `commit` has and `since` has not."""
+        return await self._read(lambda mirror: mirror.log(since, commit, count), *filter(None, (since, commit)))
+
+    async def _read(self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
+        """What the mirror has is read without its lock, and without the server."""
+        parts, repository = self._parts, self._repository
+        try:
+            return await read(parts.mirror_of(repository, GitRemote(url=repository.settings.url)))
+        except PistageError:
+            if (failure := next(filter(None, map(self._failures.get, needed)), None)) is not None:
+                raise failure from None
+        async with parts.mirror_locks[repository.id]:
+            mirror = parts.mirror_of(repository, await parts.remotes.remote_of(repository))
+            for commit in needed:
+                try:
+                    await mirror.fetch(commit)
+                except PistageError as problem:
+                    self._failures[commit] = problem
+                    raise
+            return await read(mirror)

@@ -1,0 +1,126 @@
+"""Queries for the leader's verdicts on deployments."""
+
+from __future__ import annotations
+
+from sqlite3 import Row
+from typing import Final
+
+from pistage.core import codec, limits
+from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
+from pistage.core.repositories.environments import EnvironmentRule
+from pistage.master.state.database import Snapshot
+from pistage.value import Frozen
+
+_AT_ONCE: Final = 20  # verdicts in a command; each may skip thousands of tasks
+# A holder whose run has not started gives way to a run that has: see `environments`.
+_HAS_TURN: Final = """
+deployment.state = 'queued' AND NOT EXISTS (
+  SELECT 1 FROM deployment AS holder JOIN run ON run.id = holder.run_id
+  WHERE holder.state = 'running' AND holder.project = deployment.project AND holder.environment = deployment.environment
+  AND (run.state != 'queued' OR (SELECT own.state FROM run AS own WHERE own.id = deployment.run_id) != 'running'))
+"""
+_DUE: Final = f"""
+SELECT project, environment FROM deployment WHERE is_stale
+UNION SELECT project, environment FROM deployment WHERE {_HAS_TURN}
+"""
+_ORDERED: Final = "pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id"
+_CASES: Final = f"""
+SELECT {_ORDERED}, run_id, position, problem, deployment.repository_id, ref, run.is_untrusted
+FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
+  SELECT id FROM deployment WHERE is_stale AND project = ?1 AND environment = ?2
+  UNION ALL SELECT id FROM (
+    SELECT id FROM deployment WHERE project = ?1 AND environment = ?2 AND NOT is_stale AND {_HAS_TURN}
+    ORDER BY is_rollback DESC, age, id LIMIT 1))
+ORDER BY problem != '', is_rollback DESC, age, deployment.id LIMIT {_AT_ONCE}
+"""
+_BEGUN: Final = f"""
+SELECT {_ORDERED} FROM deployment WHERE project = ? AND environment = ? AND begun IS NOT NULL
+ORDER BY begun DESC LIMIT {limits.DEPLOYMENTS_KEPT}
+"""
+_ENVIRONMENT: Final = """
+SELECT fence, rule, (SELECT name FROM repository WHERE id = home_id) FROM environment WHERE project = ? AND name = ?
+"""
+_HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
+
+
+class OrderedDeployment(Frozen):
+    """What orders a deployment. A higher `age` means that its first run was made later."""
+
+    title: str
+    age: int
+    is_rollback: bool = False
+    is_protected: bool = False  # it is of the default branch, or a rule has allowed it
+    repository: str | None = None
+    commit: str = ""
+
+
+class DeploymentCase(Frozen):
+    """A deployment that waits for a verdict, and its environment as it is at `fence`."""
+
+    run_id: str
+    position: int
+    own: OrderedDeployment
+    has_problem: bool
+    is_untrusted: bool
+    repository_id: str | None
+    stored: StoredRepository | None  # None without a repository, or if that was removed
+    ref: str
+    default_branch: str
+    default_head: str | None
+    environment: str
+    fence: int
+    rule: EnvironmentRule
+    home: str | None  # the repository of the last protected deployment
+    begun: tuple[OrderedDeployment, ...]  # the last one first
+
+
+async def due_environments(snapshot: Snapshot) -> list[tuple[str, str]]:
+    """Project and name of the environments in which a deployment waits for a verdict."""
+    return [(project, name) for project, name in await snapshot.rows(_DUE)]
+
+
+async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[DeploymentCase]:
+    """The next deployments of an environment that wait for a verdict, in the order in which they get the lock."""
+    fence, rule, home = await snapshot.row(_ENVIRONMENT, (project, name)) or (0, "{}", None)
+    begun = tuple(map(_ordered, await snapshot.rows(_BEGUN, (project, name))))
+    cases = []
+    for row in await snapshot.rows(_CASES, (project, name)):
+        stored = await repository_of(snapshot, row["repository_id"])
+        head = stored and await snapshot.row(_HEAD, (stored.id, stored.default_branch))
+        case = DeploymentCase(
+            run_id=row["run_id"],
+            position=row["position"],
+            own=_ordered(row),
+            has_problem=bool(row["problem"]),
+            is_untrusted=bool(row["is_untrusted"]),
+            repository_id=row["repository_id"],
+            stored=stored,
+            ref=row["ref"] or "",
+            default_branch=stored.default_branch if stored else "",
+            default_head=head[0] if head else None,
+            environment=name,
+            fence=fence,
+            rule=codec.from_json(EnvironmentRule, rule),
+            home=home,
+            begun=begun,
+        )
+        cases.append(case)
+    return cases
+
+
+async def repository_of(snapshot: Snapshot, repository_id: str | None) -> StoredRepository | None:
+    """The repository of a deployment; None if it has none, or that was removed."""
+    row = await snapshot.row(f"SELECT {COLUMNS} FROM repository WHERE id = ?", (repository_id,))
+    return None if row is None else StoredRepository.of(tuple(row))
+
+
+def _ordered(row: Row) -> OrderedDeployment:
+    commit = row["commit_id"] or ""
+    return OrderedDeployment(
+        title=f"{row['pipeline']}#{row['number']}{commit and f' (commit {commit[:7]})'}",
+        age=row["age"],
+        is_rollback=bool(row["is_rollback"]),
+        is_protected=bool(row["is_protected"]),
+        repository=row["repository"],
+        commit=commit,
+    )

@@ -1,0 +1,190 @@
+"""Deployments against a real Git server: one at a time, never backwards, and back only by a rollback."""
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage import wire
+from pistage.client import Client
+from pistage.core.model import Feature
+from pistage.errors import Code, PistageError
+from pistage.master.repositories import deployer
+from pistage.master.repositories.mirror import MasterMirror
+from pistage.wire.git import GitRemote
+from tests.support.chaos.group import until
+from tests.support.git.watched import Watched, a_watched
+from tests.support.master.fakes import TOKEN, FakeAgent, an_agent
+from tests.support.master.repositories import NOWHERE
+
+HEAD = "on: {push: true, tag: true}\nimage: alpine\ntasks:\n"
+GATED = HEAD + "  ship: {deploys: production, approve: true, run: ./deploy}\n"
+
+
+@dataclass
+class Shop:
+    watched: Watched
+    agent: FakeAgent
+    client: Client
+
+    async def push(self, *files: str) -> str:
+        self.watched.tree.commit({name: wire.new_id() for name in files or ("version",)}, "Change it")
+        await self.watched.look()
+        return self.watched.tree.git("rev-parse", "HEAD")
+
+    async def reaches(self, number: int, state: str) -> str:
+        """Wait for that state of a run's deployment, and return the reason of its task."""
+        sql = f"""SELECT deployment.state, task.reason FROM deployment JOIN task USING (run_id, position)
+                  WHERE number = {number} AND NOT is_stale"""
+        rows = await until(lambda: self.watched.rows(sql), 60, is_there=lambda rows: rows and rows[0][0] == state)
+        return str(rows[0][1])
+
+    async def approve(self, number: int) -> None:
+        await self.reaches(number, "asking")
+        await self.client.approve_task(f"shop/prices/ci#{number}", "ship")
+
+    async def finish(self, number: int) -> None:
+        await self.agent.accept(assign := await self.agent.receive(wire.Assign))
+        await self.agent.finish(assign)
+        await self.agent.send(wire.AgentHeartbeat(number=0))
+        await self.reaches(number, "succeeded")
+
+    async def deploy(self, number: int) -> None:
+        await self.approve(number)
+        await self.finish(number)
+
+    async def current(self) -> Any:
+        return (await self.client.fetch_environment("production"))["current"]
+
+
+@asynccontextmanager
+async def a_shop(directory: Path, text: str = GATED) -> AsyncIterator[Shop]:
+    async with (
+        a_watched(directory, text) as watched,
+        an_agent(watched.api, features=tuple(Feature)) as (agent, _),
+        Client([watched.api.master.url], TOKEN) as client,
+    ):
+        yield Shop(watched, agent, client)
+
+
+async def test_an_older_commit_is_superseded_however_it_comes_late_and_only_a_rollback_goes_back(
+    tmp_path: Path,
+) -> None:
+    async with a_shop(tmp_path) as shop:
+        tree, client = shop.watched.tree, shop.client
+        first = await shop.push()
+        await shop.deploy(1)
+        second, third = await shop.push(), await shop.push()
+        await shop.reaches(3, "asking")
+        changes = await client.fetch_changes("shop/prices/ci#3", "ship")
+        assert [(one["commit"], one["subject"]) for one in changes["commits"]] == [
+            (third, "Change it"),
+            (second, "Change it"),
+        ]
+        assert [one["environment"] for one in (await client.fetch_approvals())["items"]] == ["production"] * 2
+        await shop.deploy(3)
+        assert f"by shop/prices/ci#3 (commit {third[:7]})" in await shop.reaches(2, "superseded")
+        assert (await client.fetch_approvals())["items"] == []
+        await client.retry_run("shop/prices/ci#1")
+        await shop.reaches(4, "superseded")
+        tree.git("tag", "v1", second)
+        await shop.watched.look()
+        await shop.reaches(5, "superseded")
+        shutil.rmtree(tmp_path / "master/mirrors")  # as on a new leader
+        tree.git("reset", "--hard", second)
+        await shop.watched.look()
+        await shop.reaches(6, "superseded")
+
+        made = await client.roll_back("production", request_key="once")
+        assert (await client.roll_back("production", request_key="once"))["id"] == made["id"]
+        with pytest.raises(PistageError, match="ci#7 is already rolling back"):
+            await client.roll_back("production")
+        taken_back = await client.fetch_changes(made["id"], "ship")
+        assert [one["commit"] for one in taken_back["commits"]] == [third, second]
+        await shop.deploy(7)
+        current = await shop.current()
+        assert (current["commit"], current["is_rollback"], current["approved_by"]) == (first, True, "cluster")
+        with pytest.raises(PistageError, match="no earlier success"):
+            await client.roll_back("production")
+        rows = await shop.watched.rows("SELECT target FROM audit WHERE action = 'environments.rollback'")
+        assert rows == [("production",)]
+
+
+async def test_a_deployment_waits_and_says_why_while_the_history_cannot_be_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deployer, "_RETRY_S", 0.1)
+    async with a_shop(tmp_path) as shop:
+        await shop.push()
+        await shop.deploy(1)
+        await shop.push()
+        await shop.reaches(2, "asking")
+        remote, shop.watched.forge.remote = shop.watched.forge.remote, GitRemote(url=NOWHERE)
+        shutil.rmtree(tmp_path / "master/mirrors")
+        await shop.approve(2)
+        why = await until(
+            lambda: shop.client.fetch_why("shop/prices/ci#2"),
+            60,
+            is_there=lambda why: "history of its repository" in why["tasks"][0]["reason"],
+        )
+        assert why["tasks"][0]["state"] == "pending"
+        shop.watched.forge.remote = remote
+        await shop.finish(2)
+
+
+async def test_a_branch_is_refused_where_main_has_deployed_until_a_rule_allows_it(tmp_path: Path) -> None:
+    async with a_shop(tmp_path) as shop:
+        tree, client = shop.watched.tree, shop.client
+        await shop.push()
+        await shop.deploy(1)
+        tree.git("switch", "-c", "hotfix/a")
+        await shop.push()
+        assert "branch hotfix/a of shop/prices may not deploy" in await shop.reaches(2, "refused")
+        tree.git("tag", "v1")
+        await shop.watched.look()
+        await shop.reaches(3, "refused")
+        await client.put_environment("production", repositories=["shop/prices"], branches=["hotfix/*"])
+        await client.retry_run("shop/prices/ci#2")
+        await shop.reaches(4, "asking")
+        await client.put_environment("production", repositories=["shop/prices"], tags=["v*"])
+        assert "which is for tag v* of shop/prices" in await shop.reaches(4, "refused")
+        for wrong, code in (({"branches": ["main"]}, Code.INVALID), ({"repositories": ["no"]}, Code.NOT_FOUND)):
+            with pytest.raises(PistageError) as refusal:
+                await client.put_environment("production", **wrong)
+            assert refusal.value.code is code
+
+
+async def test_paths_skips_a_deployment_only_while_it_is_what_is_deployed(tmp_path: Path) -> None:
+    async with a_shop(tmp_path, HEAD + "  ship: {deploys: production, paths: [api], run: ./deploy}\n") as shop:
+        await shop.push("api/a")
+        await shop.finish(1)
+        await shop.push("docs/a")
+        assert (await shop.client.fetch_run("shop/prices/ci#2"))["tasks"][0]["state"] == "skipped"
+        shop.watched.tree.git("tag", "v1")  # its result is that of another ref
+        await shop.watched.look()
+        await shop.finish(3)
+        await shop.push("docs/a")
+        await shop.finish(4)
+        await shop.client.roll_back("production", to="shop/prices/ci#1")
+        await shop.finish(5)
+        last = await shop.push("docs/a")
+        await shop.finish(6)
+        assert (await shop.current())["commit"] == last
+
+
+async def test_a_mirror_of_a_shallow_server_does_not_guess(tmp_path: Path) -> None:
+    async with a_shop(tmp_path) as shop:
+        first, _, last = await shop.push(), await shop.push(), await shop.push()
+        tree = shop.watched.tree
+        tree.git("clone", "--depth=1", f"file://{tmp_path / 'tree'}", str(tmp_path / "shallow"))
+        (tmp_path / "shallow/.git").rename(tmp_path / "mirror")
+        mirror = MasterMirror(tmp_path / "mirror", GitRemote(url=NOWHERE), 1 << 30, 0)
+        with pytest.raises(PistageError, match="shallow"):
+            await mirror.is_ancestor(first, last)
+        (tmp_path / "mirror/shallow").unlink()  # what a fetch from a shallow server leaves
+        with pytest.raises(PistageError):
+            await mirror.is_ancestor(first, last)

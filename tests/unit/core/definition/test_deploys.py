@@ -1,0 +1,37 @@
+"""The key `deploys`."""
+
+import pytest
+
+from pistage.core.definition import make_plan
+from pistage.errors import PistageError
+
+HEAD = "name: CI\nimage: alpine\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        HEAD + "with: {part: api}\ntasks:\n  ship: {deploys: 'production/{{ .part }}', run: x}",
+        HEAD + "deploys: production/api\nrun: x",
+        '{"name": "CI", "pipelineTasks": [{"name": "a", "deploys": "production/api",'
+        ' "steps": [{"image": "alpine", "command": ["x"]}]}]}',
+    ],
+)
+def test_the_plan_has_the_environment(text: str) -> None:
+    assert [task.deploys for task in make_plan(text, actions=lambda _: None).plan.tasks] == ["production/api"]
+
+
+@pytest.mark.parametrize(
+    ("tasks", "said"),
+    [
+        ("a: {deploys: 'review/', run: x}", "cannot be the name of an environment"),
+        ("a: {deploys: '..', run: x}", "cannot be the name of an environment"),
+        ("a: {deploys: true, run: x}", "a string"),
+        ("a: {deploys: p, run: x}, b: {deploys: p, run: x}", "both deploy to 'p'"),
+        ("a: {deploys: p, on_partition: continue, run: x}", "must stop when its agent is cut off"),
+        ("a: {deploys: 'p/{{ .matrix.n }}', matrix: {n: [a]}, run: x}", "is one deployment"),
+    ],
+)
+def test_what_one_lock_cannot_order_is_refused(tasks: str, said: str) -> None:
+    with pytest.raises(PistageError, match=said):
+        make_plan(f"{HEAD}tasks: {{{tasks}}}", actions=lambda _: None)

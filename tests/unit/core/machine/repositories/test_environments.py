@@ -1,0 +1,239 @@
+"""The state machine with the leader's verdicts: the lock, superseding, rollbacks, restores and history."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.access import Role, UserKind
+from pistage.core.machine.cluster import restores
+from pistage.core.partial_retry import kept_when_retrying_failed, kept_when_rolling_back
+from pistage.core.plans.approvals import Approval
+from pistage.core.plans.late_values import Matrix
+from pistage.core.plans.plan import Concurrency, Task, When
+from pistage.core.retention import Drop
+from pistage.errors import Code, PistageError
+from pistage.master.state.queries import retention_queries, run_queries
+from pistage.master.state.queries.repositories import environment_queries
+from tests.support.core.machine.cluster import DONE, FAILED
+from tests.support.core.machine.deployments import DeployingCluster
+from tests.support.core.plans import a_plan, a_task, retrying
+
+
+@pytest.fixture
+def shop() -> Iterator[DeployingCluster]:
+    shop = DeployingCluster()
+    yield shop
+    shop.db.close()
+
+
+def ship(name: str = "ship", to: str = "production", **fields: Any) -> Task:
+    return replace(a_task(name), deploys=to, **{"retry": retrying()} | fields)
+
+
+async def start(shop: DeployingCluster, run_id: str, *tasks: Task, **fields: Any) -> None:
+    assert shop.submit(a_plan(*tasks or (ship(),)), run_id, **fields).error is None
+    await shop.lead()
+
+
+async def finish(shop: DeployingCluster, run_id: str, task: str = "ship", result: Any = DONE) -> None:
+    assert shop.states(run_id)[task] == "queued"
+    shop.run_to(task, result, run_id)
+    await shop.lead()
+
+
+async def decide(shop: DeployingCluster, run_id: str, owner: str = "cluster") -> None:
+    await shop.propose(c.DecideApproval(run_id=run_id, task="ship", owner=owner, role_max=Role.ADMIN, is_approved=True))
+    await shop.lead()
+
+
+async def roll_back(shop: DeployingCluster, run_id: str, name: str = "production") -> str:
+    async with shop.snapshot() as snapshot:
+        target = await environment_queries.previous_success(snapshot, "default", name)
+        assert target is not None
+        ended = await run_queries.run_to_retry(snapshot, target["run_id"])
+    kept = kept_when_rolling_back(ended.tasks, target["task"], ended.title)
+    await shop.propose(c.RetryRun(run_id=run_id, retry_of=target["run_id"], owner="o", kept=kept, rolls_back=name))
+    await shop.lead()
+    return str(target["run_id"])
+
+
+def reason(shop: DeployingCluster, run_id: str, task: str = "ship") -> str:
+    return str(shop.db.execute("SELECT reason FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()[0])
+
+
+async def test_the_lock_lasts_through_automatic_retries_and_a_cancel_and_is_handed_on_in_order(
+    shop: DeployingCluster,
+) -> None:
+    await start(shop, "r1", ship(retry=retrying(failure=1)))
+    await start(shop, "r2")
+    await start(shop, "r3")
+    await finish(shop, "r1", result=FAILED)
+    shop.now += 60_000
+    fence = shop.assign("ship", "again").value["fence"]
+    await shop.propose(c.CancelRun(run_id="r1", owner="o", reason="stop"))
+    await shop.lead()
+    assert (shop.states("r2")["ship"], "#1 is deploying" in reason(shop, "r2")) == ("pending", True)
+    with pytest.raises(PistageError, match="may still be deploying to 'production'"):
+        await shop.propose(c.RemoveAgent(agent_id="a1", is_forced=True))
+    shop.finish("again", int(str(fence)), FAILED)
+    await shop.lead()
+    assert (shop.states("r2")["ship"], "#2 is deploying" in reason(shop, "r3")) == ("queued", True)
+
+
+async def test_nothing_goes_on_after_a_superseded_deployment_even_if_the_newer_one_failed(
+    shop: DeployingCluster,
+) -> None:
+    after = [replace(a_task(when, needs=("ship",)), when=when) for when in When]
+    await start(shop, "r1", a_task("test"), ship(needs=("test",), may_fail=True), *after)
+    await start(shop, "r2")
+    await finish(shop, "r2", result=FAILED)
+    await finish(shop, "r1", "test")
+    assert list(shop.states().values()) == ["succeeded", "cancelled", "skipped", "skipped", "skipped"]
+    assert shop.run()[0] == "cancelled"
+    assert shop.run()[1].startswith("task 'ship': superseded in 'production' by")
+
+
+async def test_an_untrusted_run_fails_even_with_may_fail_and_creates_no_environment(shop: DeployingCluster) -> None:
+    await start(shop, "r1", ship(may_fail=True), a_task("tell", needs=("ship",)), is_untrusted=True)
+    assert (shop.run()[0], shop.states()) == ("failed", {"ship": "failed", "tell": "skipped"})
+    assert shop.db.execute("SELECT COUNT(*) FROM environment").fetchone() == (0,)
+
+
+async def test_a_verdict_from_before_another_deployment_began_is_ignored(shop: DeployingCluster) -> None:
+    await start(shop, "r1", ship(approval=Approval()))
+    await shop.propose(
+        c.DecideApproval(run_id="r1", task="ship", owner="cluster", role_max=Role.ADMIN, is_approved=True)
+    )
+    shop.submit(a_plan(ship()), "r2")
+    await shop.propose(c.ResolveTasks(resolutions=(c.Resolution(run_id="r2", position=0),)))
+    await shop.propose(c.DecideDeployments(verdicts=(c.DeploymentVerdict(run_id="r2", position=0, fence=0),)))
+    shop.run_to("ship", DONE, "r2")
+    await shop.propose(c.DecideDeployments(verdicts=(c.DeploymentVerdict(run_id="r1", position=0, fence=0),)))
+    assert shop.states()["ship"] == "pending"
+
+
+async def test_a_matrix_holds_one_lock_and_is_superseded_as_a_whole(shop: DeployingCluster) -> None:
+    matrix = ship(matrix=Matrix(lists=(("n", '["a", "b"]'),)))
+    await start(shop, "r1", replace(matrix, approval=Approval()))
+    await start(shop, "r2", matrix)
+    await start(shop, "r3", matrix)
+    assert set(shop.states().values()) == {"cancelled"}
+    await finish(shop, "r2", "ship:a")
+    assert set(shop.states("r3").values()) == {"pending"}
+    await finish(shop, "r2", "ship:b")
+    await finish(shop, "r3", "ship:a")
+    await finish(shop, "r3", "ship:b")
+    assert await roll_back(shop, "r4") == "r2"
+    assert shop.states("r4") == {"ship": "pending", "ship:a": "queued", "ship:b": "queued"}
+
+
+async def test_a_partial_retry_does_not_rely_on_a_deployment_that_was_replaced(shop: DeployingCluster) -> None:
+    async def kept() -> tuple[str, ...]:
+        async with shop.snapshot() as snapshot:
+            return kept_when_retrying_failed((await run_queries.run_to_retry(snapshot, "r1")).tasks)
+
+    await start(shop, "r1", ship(), replace(a_task("smoke", needs=("ship",)), retry=retrying()))
+    await finish(shop, "r1")
+    await finish(shop, "r1", "smoke", FAILED)
+    assert await kept() == ("ship",)
+    await start(shop, "r2")
+    assert await kept() == ()
+
+
+async def test_rollbacks_go_further_back_and_supersede_all_that_was_started_before(shop: DeployingCluster) -> None:
+    for run_id in ("r1", "r2", "r3"):
+        await start(shop, run_id)
+        await finish(shop, run_id)
+    await start(shop, "r4", ship(approval=Approval()))
+    assert await roll_back(shop, "r5") == "r2"
+    assert "a rollback that was started later" in reason(shop, "r4")
+    await finish(shop, "r5", result=FAILED)
+    assert await roll_back(shop, "r6") == "r2"
+    await finish(shop, "r6")
+    assert await roll_back(shop, "r7") == "r1"
+    await finish(shop, "r7")
+    await shop.propose(c.RetryRun(run_id="r8", retry_of="r3", owner="o"))
+    await start(shop, "r9")
+    assert shop.run("r8")[0] == "cancelled"
+    await finish(shop, "r9")
+    assert await roll_back(shop, "ra") == "r7"
+
+
+async def test_a_rollback_changes_no_other_environment(shop: DeployingCluster) -> None:
+    tasks = (ship("stage", "staging"), ship(needs=("stage",)), a_task("tell", needs=("ship",)))
+    for run_id in ("r1", "r2"):
+        await start(shop, run_id, *tasks)
+        for task in tasks:
+            await finish(shop, run_id, task.name)
+    await roll_back(shop, "r3", "staging")
+    await finish(shop, "r3", "stage")
+    assert list(shop.states("r3").values()) == ["succeeded", "skipped", "skipped"]
+    await shop.propose(c.RetryRun(run_id="r4", retry_of="r1", owner="o", rolls_back="production"))  # keeps nothing
+    await shop.lead()
+    assert list(shop.states("r4").values()) == ["skipped", "queued", "pending"]
+
+
+async def test_a_holder_that_cannot_start_gives_way_to_the_run_that_it_waits_for(shop: DeployingCluster) -> None:
+    group = Concurrency(group="one")
+    shop.submit(replace(a_plan(ship()), concurrency=group), "r1")
+    shop.submit(replace(a_plan(a_task("test"), ship()), concurrency=group), "r2")
+    await shop.lead()
+    await finish(shop, "r2", "test")
+    assert (shop.run("r1")[0], shop.states("r2")["ship"]) == ("cancelled", "queued")
+
+
+async def test_after_a_restore_an_admin_approves_the_first_deployment_of_each_environment(
+    shop: DeployingCluster,
+) -> None:
+    for name, role in (("ada", Role.ADMIN), ("bob", Role.RUNNER)):
+        await shop.propose(c.AddUser(name=name, user_kind=UserKind.LOCAL, owner="cluster"))
+        await shop.propose(c.PutMember(project="default", user=name, role=role, owner="cluster"))
+    await start(shop, "r1")
+    await start(shop, "r2", ship(approval=Approval(by=("bob",))))
+    await decide(shop, "r2", "bob")
+    shop.index += 1
+    restores.cancel_unfinished(shop.db, shop.index, shop.now, is_all=False)
+    await start(shop, "r3", ship(to="new"))
+    messages = [text for (text,) in shop.db.execute("SELECT message FROM approval ORDER BY run_id")]
+    assert (shop.run()[0], "restored" in messages[0], "#1." in messages[0]) == ("cancelled", True, True)
+    assert "The backup has no deployment there" in messages[1]
+    with pytest.raises(PistageError) as refusal:
+        await decide(shop, "r2", "bob")
+    assert refusal.value.code is Code.FORBIDDEN
+    await decide(shop, "r2", "ada")
+    assert "by bob" in reason(shop, "r2")
+    await decide(shop, "r2", "bob")
+    await finish(shop, "r2")
+    await start(shop, "r4")
+    assert (shop.states("r4")["ship"], shop.states("r3")["ship"]) == ("queued", "pending")
+
+
+async def test_retention_spares_the_last_successes_and_the_history_is_bounded(shop: DeployingCluster) -> None:
+    ids = [f"r{number:03}" for number in range(limits.DEPLOYMENTS_KEPT + 3)]
+    for run_id in ids:
+        await start(shop, run_id)
+        await finish(shop, run_id)
+    dropped = await shop.propose(c.DropOutput(drops=tuple(Drop(run_id=one, reason="old") for one in ids[-7:])))
+    assert dropped.value["dropped"] == ids[-7:-5]
+    async with shop.snapshot() as snapshot:
+        runs = await retention_queries.oldest_runs(snapshot, ("default", a_plan().name), "", 200, now=0)
+        assert [one.run_id for one in runs if one.is_read] == ids[-5:]
+        await shop.propose(c.RemoveRuns(owner="o", removals=tuple(Drop(run_id=one, reason="old") for one in ids)))
+        shown = await environment_queries.shown(snapshot, "default", "production")
+    assert [(one["run_id"], one["has_run"]) for one in shown["history"]] == [(one, False) for one in ids[:2:-1]]
+    assert shop.db.execute("SELECT COUNT(*) FROM deployment").fetchone() == (limits.DEPLOYMENTS_KEPT,)
+    await shop.propose(c.DeleteEnvironment(project="default", name="production"))
+    assert shop.db.execute("SELECT COUNT(*) FROM deployment").fetchone() == (0,)
+
+
+async def test_a_removed_project_leaves_no_environment_and_no_history(shop: DeployingCluster) -> None:
+    await shop.propose(c.PutProject(name="shop", owner="o"))
+    await shop.propose(c.SubmitRun(run_id="r1", project="shop", owner="o", plan=a_plan(ship()), source=""))
+    await shop.lead()
+    await finish(shop, "r1")
+    await shop.propose(c.RemoveProject(name="shop", is_purged=True))
+    assert shop.db.execute("SELECT project FROM environment UNION SELECT project FROM deployment").fetchall() == []

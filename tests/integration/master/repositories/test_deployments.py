@@ -4,10 +4,13 @@ import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from pistage import wire
 from pistage.client import Client
@@ -15,10 +18,11 @@ from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.repositories import deployer
 from pistage.master.repositories.mirror import MasterMirror
+from pistage.master.web import http
 from pistage.wire.git import GitRemote
 from tests.support.chaos.group import until
 from tests.support.git.watched import Watched, a_watched
-from tests.support.master.fakes import TOKEN, FakeAgent, an_agent
+from tests.support.master.fakes import HELLO_YAML, TOKEN, FakeAgent, a_master, an_agent
 from tests.support.master.repositories import NOWHERE
 
 HEAD = "on: {push: true, tag: true}\nimage: alpine\ntasks:\n"
@@ -188,3 +192,18 @@ async def test_a_mirror_of_a_shallow_server_does_not_guess(tmp_path: Path) -> No
         (tmp_path / "mirror/shallow").unlink()  # what a fetch from a shallow server leaves
         with pytest.raises(PistageError):
             await mirror.is_ancestor(first, last)
+
+
+async def test_masters_without_the_routes_are_called_too_old() -> None:
+    app = web.Application(middlewares=[http.explain_errors])
+    async with TestServer(app) as server, Client([str(server.make_url("")).rstrip("/")]) as client:
+        for call in (client.fetch_environments, partial(client.roll_back, "production")):
+            with pytest.raises(PistageError, match="too old for environments"):
+                await call()
+
+
+async def test_deploys_is_refused_until_every_master_knows_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with a_master(tmp_path) as api:
+        monkeypatch.setattr(type(api.master.context.replica), "command_version", 4)
+        status, said = await api.call("POST", "/api/v1/runs", data=HELLO_YAML + "deploys: production\n")
+        assert (status < 500, "not every master knows `deploys`" in str(said)) == (True, True)

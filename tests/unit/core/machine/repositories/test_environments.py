@@ -10,7 +10,8 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import Role, UserKind
 from pistage.core.machine.cluster import restores
-from pistage.core.partial_retry import kept_when_retrying_failed, kept_when_rolling_back
+from pistage.core.model import State
+from pistage.core.partial_retry import EndedTask, kept_when_retrying_failed, kept_when_rolling_back
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.late_values import Matrix
 from pistage.core.plans.plan import Concurrency, Task, When
@@ -237,3 +238,12 @@ async def test_a_removed_project_leaves_no_environment_and_no_history(shop: Depl
     await finish(shop, "r1")
     await shop.propose(c.RemoveProject(name="shop", is_purged=True))
     assert shop.db.execute("SELECT project FROM environment UNION SELECT project FROM deployment").fetchall() == []
+
+
+def test_a_rollback_keeps_what_was_built_and_is_refused_without_its_artifacts() -> None:
+    lint = EndedTask(name="lint", state=State.FAILED)
+    build = EndedTask(name="build", state=State.SUCCEEDED, needs=("lint",))
+    deploy = EndedTask(name="ship", state=State.SUCCEEDED, needs=("build",))
+    assert kept_when_rolling_back([lint, build, deploy], "ship", "CI#1") == ("build",)
+    with pytest.raises(PistageError, match="the artifacts of 'build' in CI#1 were removed"):
+        kept_when_rolling_back([lint, build, replace(deploy, lacks_files_of=("build",))], "ship", "CI#1")

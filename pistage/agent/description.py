@@ -27,7 +27,7 @@ def described(
         version=__version__,
         runtimes=(runtime.name,),
         capacity=offer.capacity or capacity_of(settings, gpus=len(gpus)),
-        labels={**labels_of(settings, gpus), **offer.labels},
+        labels={"runtime": runtime.name, **labels_of(settings, gpus), **offer.labels},
         languages=runtime.languages(),
         installs=runtime.installs(),
         is_ephemeral=settings.ephemeral,

@@ -63,6 +63,7 @@ VERBS: Final[dict[str, Verb]] = {
     "logs": Verb("runs.logs", "Print or search the logs of a run, task or step.", _START),
     "dev": Verb("cluster.dev", "Start a local server with an agent and the web console.", _START),
     "open": Verb("open", "Open the web console in a browser.", _START),
+    "import": Verb("imports", "Convert GitHub Actions, GitLab CI and cron files.", _WRITE),
     "lint": Verb("definitions", "Check pipeline files without a server.", _WRITE),
     "plan": Verb("definitions", "Preview the tasks, steps, images and commands of a run.", _WRITE),
     "example": Verb("examples", "List, show and copy example pipelines.", _WRITE),

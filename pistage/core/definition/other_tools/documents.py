@@ -32,8 +32,7 @@ _FILES: Final = (
     (
         "a crontab",
         re.compile(rf"(?m)^(?:{_CRON_LINE})"),
-        "give each script its time: pistage schedule add backup backup.sh --cron '30 2 * * *';"
-        " or write a pipeline file with 'schedule'",
+        "convert it with pistage import FILE",
     ),
     (
         "a Dockerfile",

@@ -1,344 +1,425 @@
-"""What a pipeline of GitLab has to change."""
+"""Converts a pipeline of GitLab CI: stages become `needs`, and the scripts of a job become its steps."""
 
 from __future__ import annotations
 
-import posixpath
 import re
-from collections.abc import Iterable, Mapping
-from itertools import islice
+from collections.abc import Mapping
+from functools import partial
+from itertools import product
+from math import prod
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.foreign_hints import FOR_ONE_BRANCH, WAIT_FOR_APPROVAL, hint_for_condition
-from pistage.core.definition.other_tools.documents import jobs_at_the_top
-from pistage.core.definition.other_tools.rules import (
-    Entries,
-    ForeignKey,
-    Rule,
-    all_of,
-    any_of,
-    ask_for_events,
-    gone,
-    is_branch,
-    items_of,
-    lines_of,
-    list_node,
-    listed,
-    map_node,
-    node_at,
-    ported,
-    ported_step,
-    text_at,
-    text_node,
-    texts_of,
-    with_entries,
+from pistage.core.definition.other_tools.conversion import (
+    SECRET_LIKE,
+    Conversion,
+    Draft,
+    KeyRule,
+    NotConvertedError,
+    as_boolean,
+    as_items,
+    as_mapping,
+    as_text,
+    as_texts,
+    check_script,
+    escaped,
+    health_of,
+    report_conversion,
 )
-from pistage.core.paths.selection import root_of
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
-from pistage.value import replace
+from pistage.core.definition.other_tools.documents import GITLAB_SETTINGS
+from pistage.core.definition.other_tools.gitlab_documents import whole_document
+from pistage.core.definition.other_tools.gitlab_rules import JobRule, JobVariables, refs_rule_of, rule_of
+from pistage.core.definition.other_tools.matrix_rows import MatrixRows
+from pistage.core.definition.other_tools.variables import is_of_system
+from pistage.core.definition.other_tools.writer import ORIGINAL
+from pistage.core.plans.compat import is_set_by
+from pistage.core.plans.plan import Compat
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened, text_values
+from pistage.value import Mutable, field, replace
 
-_STAGES: Final = ("build", "test", "deploy")
-_EXTENDS_MAX: Final = 11  # as deep as GitLab goes
-_PARTS_MAX: Final = 20  # rules of a job, and jobs that it extends, for which a hint is worked out
-_NAMED_MAX: Final = 100  # jobs in one hint
-_IS_TAG: Final = ".git.tag != ''"
-_IS_BRANCH: Final = ".git.branch != ''"
-_IS_MERGE: Final = ".git.pull_request"
-_IS_PUSH: Final = ".git.event in ['push', 'tag']"
-_IS_SCHEDULE: Final = ".git.event == 'schedule'"
-_REFS: Final = {
-    "tags": _IS_TAG,
-    "branches": _IS_BRANCH,
-    "merge_requests": _IS_MERGE,
-    "pushes": _IS_PUSH,
-    "schedules": _IS_SCHEDULE,
+_OF_ALL_JOBS: Final = ("image", "services", "cache", "before_script", "after_script")
+_HINTS: Final = {
+    "trigger": "convert that pipeline, and write dep: ./FILE",
+    "release": "write a step that makes the release by the Git provider's API",
+    "secrets": "write secrets: {VARIABLE: name}, and store it with pistage secret set",
+    "id_tokens": "write 'id_tokens', and let its audience trust Pistage",
+    "resource_group": "write 'deploys', or 'concurrency' for the pipeline",
 }
-_IS_SET: Final = {"CI_COMMIT_TAG": _IS_TAG, "CI_COMMIT_BRANCH": _IS_BRANCH, "CI_MERGE_REQUEST_IID": _IS_MERGE}
-_FACTS: Final = {"CI_COMMIT_BRANCH": ".git.branch", "CI_COMMIT_REF_NAME": ".git.branch", "CI_COMMIT_TAG": ".git.tag"}
-_EVENTS: Final = {"merge_request_event": _IS_MERGE, "push": _IS_PUSH, "schedule": _IS_SCHEDULE}
-_OF_CLONE: Final = {
-    "GIT_DEPTH": "checkout: {depth: VALUE}",
-    "GIT_SUBMODULE_STRATEGY": "checkout: {submodules: true}",
-    "GIT_STRATEGY": "checkout: false for none; else remove it",
-}
-_SOURCES: Final = frozenset({"api", "chat", "external", "pipelines", "triggers", "web"})
+_STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
+_ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
+_UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
+#: An artifact begins at the directory that its paths share. With this one they share none, so they stay whole.
+_WHOLE_PATHS: Final = ".keep-whole-paths"
+
+
+class _Job(Mutable):
+    name: str
+    node: MapNode
+    variables: JobVariables
+    task: Draft = field(default_factory=dict)
+    stage: int = 0
+    exports: list[str] = field(default_factory=list)  # assignments that need a shell
+    is_optional: bool = False  # it waits for a person, and later stages do not wait for it
+
+
+def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
+    """The pipeline that means what GitLab's does."""
+    draft: Draft = {"name": "CI", "compat": "gitlab", "on": {"push": True, "tag": True}}
+    has_lfs = "filter=lfs" in (conversion.read(".gitattributes") or "")
+    draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # as GitLab's runner has it
+    root = whole_document(root, conversion, draft)
+    texts = " ".join(one.text for one in below(root) if isinstance(one, ScalarNode))
+    draft["on"] |= {"pull_request": True} if "merge_request" in texts.lower() else {}
+    draft["on"] |= {"manual": True} if re.search(r"\bweb\b(?![/.-])", texts) else {}
+    if re.search(r"\bschedules?\b", texts):
+        conversion.change(root, "schedules are settings at GitLab, and not in the file: add 'schedule'")
+    variables = JobVariables(conversion=conversion, written={})
+    with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
+        variables = replace(variables, written=_variables_in(root.get("variables")))
+    workflow = as_mapping(root.get("workflow"))
+    rules: dict[str, KeyRule] = {"rules": partial(_set_workflow, draft, variables), "name": "it only names pipelines"}
+    conversion.apply(workflow, rules, draft, {})
+    stages = [".pre", *(as_texts(root.get("stages")) or ("build", "test", "deploy")), ".post"]
+    jobs = {}
+    for name in (name for name in root.entries if name not in GITLAB_SETTINGS and not name.startswith(".")):
+        job = _Job(name=name, node=as_mapping(None), variables=variables)
+        with conversion.attempt(job.task, root.keys[name], name):
+            job.node = _with_defaults(as_mapping(root.get(name)), root)
+            if re.search("windows|macos", " ".join(as_texts(job.node.get("tags")))):
+                conversion.drop(root.keys[name], f"the job '{shortened(name)}', by its tags: agents run on Linux")
+                continue
+            _convert(job, stages, has_merges="pull_request" in draft["on"] and not workflow.get("rules"))
+        jobs[name] = job
+    for job in jobs.values():
+        with conversion.attempt(job.task, job.node, "needs"):
+            _connect(job, jobs, root)
+        job.task[ORIGINAL] = text_values(job.node)
+    draft["tasks"] = {name: job.task for name, job in jobs.items()}
+    _share_variables(draft)
+    return draft
 
 
 def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
-    """The definition that the pipeline is after all changes, which are reported."""
-    found = jobs_at_the_top(root)
-    assert found is not None, "by them it was recognised"
-    jobs = {name: _extended(job, found) for name, job in found.entries.items() if not name.startswith(".")}
-    first = root.keys[next(iter(jobs or found.entries))]
-    has_merges = any("merge_request" in text_at(one).lower() for one in below(root))
-    ask_for_events(first, f"push: true, tag: true{', pull_request: true' if has_merges else ''}", report)
-    message = f"'{shortened(first.text, 40)}' has no effect in a pipeline file: jobs go under 'tasks'"
-    report.error(first, "no-dialect", message, "write tasks: {test: {steps: […]}}, with a task for each job")
-    hidden = [name for name in root.entries if name.startswith(".")]
-    for name in hidden:
-        hint = f"call it 'x-{shortened(name[1:])}', above the tasks that use it"
-        report.warn(root.keys[name], "unknown-key", f"the key '{shortened(name)}' is not supported here", hint)
-        ported(root.entries[name], _JOB, report)
-    stages = _Stages(root, jobs)
-    groups = {name: stages.group(root.keys[name], job, report) for name, job in jobs.items()}
-    uses = replace(found, entries=groups or {"main": map_node(first, {"run": text_node(first, "true")})})
-    top = ported(root.without(*found.entries, *hidden), _TOP, report)
-    return with_entries(top, {"uses": with_entries(uses, uses.entries)}) if isinstance(top, MapNode) else top
+    """Report what `pistage import` would say of the pipeline."""
+    return report_conversion(root, report, converted_pipeline, "a pipeline of GitLab CI")
 
 
-def _extended(job: Node, jobs: MapNode) -> MapNode:
-    """A job with the keys of those that it extends. Mappings are taken whole: each is checked where it is written."""
-    assert isinstance(job, MapNode), "jobs are mappings"
-    made, names = job, texts_of(job.get("extends"))
-    for _ in range(_EXTENDS_MAX):
-        bases = [base for name in reversed(names[:_PARTS_MAX]) if isinstance(base := jobs.get(name), MapNode)]
-        for base in bases:
-            made = replace(made, entries=base.entries | made.entries, keys=base.keys | made.keys)
-        names = [name for base in bases for name in texts_of(base.get("extends"))]
-    return made
+def _set_workflow(draft: Draft, variables: JobVariables, node: Node) -> None:
+    rule = rule_of(node, variables, usual="always")
+    if rule.paths:
+        draft["on"]["paths"] = list(rule.paths)
+    draft["when"] = {"true": None, "false": False}.get(rule.condition, rule.condition)
 
 
-class _Stages:
-    """What jobs wait for and begin with. GitLab takes both from the stages, unless a job says it."""
-
-    def __init__(self, root: MapNode, jobs: Mapping[str, MapNode]) -> None:
-        order = [".pre", *(texts_of(root.get("stages") or root.get("types")) or _STAGES), ".post"]
-        self._stages = {name: _stage_of(job, order) for name, job in jobs.items()}
-        self._awaited = [name for name, job in jobs.items() if text_at(job, "when") != "manual"]
-        self._bases = {name: base for name, job in jobs.items() if (base := _base_of_artifacts(job)) is not None}
-
-    def group(self, at: ScalarNode, job: MapNode, report: DocumentReport) -> Node:
-        """The job as a group."""
-        earlier = [name for name in self._awaited if self._stages[name] < self._stages[at.text]]
-        if "needs" in job.entries:
-            earlier = [text_at(one) or text_at(one, "job") for one in items_of(job.get("needs"))]
-        sources = texts_of(job.get("dependencies")) if "dependencies" in job.entries else earlier
-        files = {name: self._bases[name] for name in sources if name in self._bases}
-        if files:
-            message = f"'{shortened(at.text, 40)}' begins with the artifacts of earlier jobs, and here with none"
-            report.error(at, "no-files", message, _hint_for_files(files))
-        if "needs" not in job.entries and earlier:
-            last = max(self._stages[name] for name in earlier)
-            needs = [name for name in earlier if self._stages[name] == last or name in files]
-            message = f"'{shortened(at.text, 40)}' waits for earlier stages, and here tasks start at once"
-            report.error(at, "no-needs", message, f"write needs: {listed(needs[:_NAMED_MAX])}")
-            job = with_entries(job, {"needs": text_node(at, needs[0])})
-        return ported_step(job, _JOB, report)
+def _variables_in(node: Node | None) -> dict[str, str]:
+    found = {}
+    for name, value in as_mapping(node).entries.items():
+        said = as_mapping(value, "value", "description", "options", "expand") if isinstance(value, MapNode) else None
+        text = as_text(said.get("value") if said else value)
+        found[name] = text if not said or as_boolean(said.get("expand"), default=True) else text.replace("$", "$$")
+    return found
 
 
-def _hint_for_files(bases: Mapping[str, str]) -> str:
-    targets: dict[str, str] = {}
-    for number, (name, base) in enumerate(islice(bases.items(), _NAMED_MAX), 1):
-        targets[f"from-{number}" if base in targets else base] = listed([f"{name}.files"])[1:-1]
-    said = ", ".join(f"{target}: {source}" for target, source in targets.items())
-    moved = "" if targets.keys() == set(bases.values()) else "; a directory takes one, so a step has to move from-…"
-    return f"write files: {{{said}}}, each with the directory that its paths share{moved}"
+def _with_defaults(job: MapNode, root: MapNode) -> MapNode:
+    default = as_mapping(root.get("default"))
+    entries = {name: root.entries[name] for name in _OF_ALL_JOBS if name in root.entries} | default.entries
+    taken = {name: node for name, node in entries.items() if _inherits(job, "default", name)}
+    return replace(job, entries=taken | job.entries, keys=root.keys | default.keys | job.keys)
 
 
-def _stage_of(job: MapNode, order: list[str]) -> int:
-    stage = text_at(job, "stage") or text_at(job, "type") or "test"
-    return order.index(stage) if stage in order else 0
+def _inherits(job: MapNode, kind: str, name: str) -> bool:
+    said = as_mapping(job.get("inherit"), "default", "variables").get(kind)
+    return said is None or not {"true", name}.isdisjoint(as_texts(said))
 
 
-def _base_of_artifacts(job: MapNode) -> str | None:
-    """The directory that the artifact of a job begins at, if a name with an ending is a file; None without any."""
-    paths = [posixpath.normpath(path).lstrip("/") for path in texts_of(node_at(job, "artifacts", "paths"))]
-    tops = [
-        posixpath.dirname(path) if root_of(path) == path and posixpath.splitext(path)[1] else root_of(path)
-        for path in paths
-    ]
-    return (posixpath.commonpath(tops) or ".") if tops else None
-
-
-def _artifacts(key: ForeignKey) -> Entries:
-    hints = []
-    if paths := texts_of(node_at(key.value, "paths")):
-        parts = [f"paths: {listed(paths)}", "missing: ignore"]
-        parts += [f"exclude: {listed(texts)}"] if (texts := texts_of(node_at(key.value, "exclude"))) else []
-        parts += [f"when: {when.removeprefix('on_')}"] if (when := text_at(key.value, "when")) else []
-        hints.append(f"write artifacts: {{files: {{{', '.join(parts)}}}}}")
-        hints += ["'expire_in' is for example keep: 7d"] if node_at(key.value, "expire_in") else []
-    if junit := texts_of(node_at(key.value, "reports", "junit")):
-        hints.append(f"write reports: {{junit: {listed(junit)}}} in the task")
-    if coverage := text_at(key.value, "reports", "coverage_report", "path"):
-        hints.append(f"write reports: {{coverage: {listed([coverage])}}} in the task")
-    if node_at(key.value, "reports", "dotenv"):
-        hints.append("the values of 'dotenv' are 'outputs' of the task")
-    key.changes("; ".join(hints) or "write for example artifacts: {site: public/}", "has another form here")
-    kept = node_at(key.value, "paths")
-    return {} if kept is None else {"artifacts": map_node(key.value, {"files": kept})}
-
-
-def _cache(key: ForeignKey) -> Entries:
-    for one in items_of(key.value):
-        name = text_at(one, "key") or text_at(one, "key", "prefix") or "default"
-        parts = [
-            f"paths: {listed(texts_of(node_at(one, 'paths')))}",
-            f"key: {'KEY' if '$' in name else listed([name])[1:-1]}",
-        ]
-        parts += [f"files: {listed(files)}"] if (files := texts_of(node_at(one, "key", "files"))) else []
-        key.changes(f"write it in each step that uses it: cache: {{{', '.join(parts)}}}", "belongs to a step here")
-    return {}
-
-
-def _services(key: ForeignKey) -> Entries:
-    for one in items_of(key.value):
-        image = text_at(one) or text_at(one, "name")
-        host = text_at(one, "alias").partition(",")[0] or image.partition(":")[0].replace("/", "-")
-        hint = f"write services: {{{host}: {{image: '{image}'}}}}; the variables that it reads belong in its own 'env'"
-        if "dind" in image:
-            hint = "remove it: a step has no engine, and dep: Build and Push Image needs none"
-        key.report.error(one, "wrong-kind", "a service has a name here, by which steps reach it", shortened(hint, 300))
-    return {}
-
-
-def _image(key: ForeignKey) -> Entries:
-    if isinstance(key.value, MapNode):
-        key.changes(f"write image: {shortened(text_at(key.value, 'name'), 200)}", "is only a name here")
-    return {"image": node_at(key.value, "name") or key.value}
-
-
-def _variables(key: ForeignKey) -> Entries:
-    entries = key.value.entries if isinstance(key.value, MapNode) else {}
-    values = {name: node_at(item, "value") or item for name, item in entries.items()}
-    for name in filter(values.__contains__, _OF_CLONE):
-        hint = f"write {_OF_CLONE[name].replace('VALUE', shortened(text_at(values[name])))}"
-        key.report.error(entries[name], "no-effect", f"{name} changes no checkout here", hint)
-    more = ", each with its 'value' alone" if values != entries else ""
-    return key.is_called("env", f"write env: {{NAME: value}}{more}", map_node(key.value, values))
-
-
-def _needs(key: ForeignKey) -> Entries:
-    names = [found for one in items_of(key.value) if isinstance(found := node_at(one, "job") or one, ScalarNode)]
-    if any(isinstance(one, MapNode) for one in items_of(key.value)):
-        key.changes(f"write needs: {listed(name.text for name in names)}", "has only names here")
-    return {"needs": list_node(key.value, names)}
-
-
-def _parallel(key: ForeignKey) -> Entries:
-    if isinstance(key.value, ScalarNode):
-        return key.is_called(
-            "matrix", "write matrix: {index: [1, 2, …]}, and env: {CI_NODE_INDEX: '{{ .matrix.index }}'}"
+def _convert(job: _Job, stages: list[str], *, has_merges: bool) -> None:
+    """`has_merges`: merge requests start the file, but only for jobs that ask for them."""
+    task, node, conversion = job.task, job.node, job.variables.conversion
+    if (stage := as_text(node.get("stage")) or "test") not in stages or job.name == "pages":
+        raise NotConvertedError(
+            "there are no Pages here" if job.name == "pages" else f"no stage is '{shortened(stage)}'"
         )
-    rows = [row for row in items_of(node_at(key.value, "matrix")) if isinstance(row, MapNode)]
-    env = ", ".join(dict.fromkeys(f"{name}: '{{{{ .matrix.{name} }}}}'" for row in rows for name in row.entries))
-    lists = ", ".join(f"{name}: {listed(texts_of(one))}" for row in rows[:1] for name, one in row.entries.items())
-    more = "; each combination of the other items is an item of its 'include'" if len(rows) > 1 else ""
-    return key.is_called("matrix", f"write matrix: {{{lists}}} and env: {{{env}}}{more}")
+    conversion.spend(len(job.variables.written) + len(stages))
+    inherited = {name: text for name, text in job.variables.written.items() if _inherits(node, "variables", name)}
+    job.stage, job.variables = (
+        stages.index(stage),
+        replace(job.variables, written=inherited | _variables_in(node.get("variables"))),
+    )
+    with conversion.attempt(task, node, "parallel"):
+        _set_matrix(job)
+    with conversion.attempt(task, node.keys.get("variables", node), "variables"):
+        _set_variables(job)
+    rules: dict[str, KeyRule] = {
+        **dict.fromkeys(("stage", "variables", "inherit", "parallel", "needs", "dependencies", "before_script")),
+        **dict.fromkeys(("rules", "only", "except", "when", "allow_failure")),
+        "image": partial(_set_image, job),
+        "services": partial(_add_services, job),
+        "script": lambda script: _add_step(job, "script", [*as_texts(node.get("before_script")), *as_texts(script)]),
+        "after_script": lambda script: _add_step(job, "after_script", as_texts(script), when="always", may_fail=True),
+        "cache": partial(_set_cache, job),
+        "artifacts": partial(_set_artifacts, job),
+        "environment": partial(_set_environment, job),
+        "timeout": lambda value: task.update(timeout=_duration(as_text(value))),
+        "retry": partial(_set_retry, job),
+        "tags": partial(_check_tags, job),
+        "interruptible": "a new commit cancels the older runs of its pull request",
+        "coverage": "it only shows a number; 'reports' reads coverage here",
+    } | ({"resource_group": "'deploys' lets one task run at a time"} if node.get("environment") else {})
+    conversion.apply(node, rules, task, _HINTS)
+    with conversion.attempt(task, node.keys.get("rules", node), "rules" if node.get("rules") else "only"):
+        said = node.get("rules")
+        _set_rule(
+            job,
+            rule_of(said, job.variables) if said else refs_rule_of(node, job.variables, has_workflow=not has_merges),
+        )
+    if "todo" not in task and not (task.get("steps") and task.get("image")):
+        raise NotConvertedError("it has no script" if task.get("image") else "its runner chose the image: set 'image'")
 
 
-def _when(key: ForeignKey) -> Entries:
-    hint = hint_for_condition(key.text)
-    return key.changes(hint, f"cannot be '{key.text}' here") if hint else {"when": key.value}
+def _set_rule(job: _Job, rule: JobRule) -> None:
+    own = as_text(job.node.get("when"))
+    if (when := rule.when or own) not in _STATES:
+        raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
+    allowed = job.node.get("allow_failure")
+    if isinstance(allowed, MapNode):
+        raise NotConvertedError("'may_fail' knows no exit codes: let the script test them")
+    default = when == "manual" and not job.node.get("rules")
+    may_fail = rule.allow_failure == "true" if rule.allow_failure else as_boolean(allowed, default=default)
+    job.is_optional = when == "manual" and may_fail
+    if job.is_optional:
+        said = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
+        job.variables.conversion.change(job.node, said)
+    condition = {"true": None, "false": False}.get(rule.condition, rule.condition)
+    job.task |= {"when": _STATES[when] or condition, "approve": when == "manual" or None}
+    job.task |= {"may_fail": may_fail or None, "paths": list(rule.paths)}
+    if _STATES[when] and condition is not None:
+        # A task has a state or a condition, so its step gets the condition.
+        if len(job.task.get("steps", ())) != 1 or "deploys" in job.task:
+            raise NotConvertedError(f"a task has either when: {_STATES[when]} or a condition: test it in the scripts")
+        job.task["steps"][0]["when"] = condition
 
 
-def _refs(key: ForeignKey) -> Entries:
-    """`only` and `except`."""
-    has_more = isinstance(key.value, MapNode) and key.value.entries.keys() != {"refs"}
-    names = [] if has_more else texts_of(node_at(key.value, "refs") or key.value)
-    condition = any_of(None if name in _SOURCES else _REFS.get(name) or is_branch(name) for name in names)
-    is_denial = key.at.text == "except"
-    return key.is_condition(
-        f"not ({condition})" if condition and is_denial else condition, [] if is_denial else _changes([key.value])
+def _set_matrix(job: _Job) -> None:
+    if (node := job.node.get("parallel")) is None:
+        return
+    rows: list[dict[str, str]] = []
+    for item in as_items(as_mapping(node, "matrix").get("matrix")) if isinstance(node, MapNode) else ():
+        lists = {name: as_texts(values) for name, values in as_mapping(item).entries.items()}
+        job.variables.conversion.spend(prod(map(len, lists.values())) * 20)
+        rows += (dict(zip(lists, values, strict=True)) for values in product(*lists.values()))
+    if isinstance(node, ScalarNode) and re.fullmatch("[0-9]{1,3}", node.text):
+        rows = [{"CI_NODE_INDEX": str(number + 1), "CI_NODE_TOTAL": node.text} for number in range(int(node.text))]
+    if not 0 < len(rows) <= limits.LEGS_MAX or any("$" in value for row in rows for value in row.values()):
+        raise NotConvertedError("it must be a number, or a matrix of plain values")
+    written = job.variables.written
+    matrix = MatrixRows(rows)
+    if any(name in written and name not in row for row in rows for name in matrix.names):
+        raise NotConvertedError("a variable is in some items of the matrix only: give it a value in each")
+    job.variables = replace(job.variables, written={**written, **rows[0]}, matrix=frozenset(matrix.names))
+    job.task["matrix"] = matrix.written()
+    job.task["env"] = {name: f"{{{{ .matrix.{name} }}}}" for name in matrix.names}
+
+
+def _set_variables(job: _Job) -> None:
+    checkout: Draft = {}
+    for name in (name for name in job.variables.written if name not in job.variables.matrix):
+        value = job.variables.constant(f"${{{name}}}" if name.isidentifier() else job.variables.written[name])
+        if name == "GIT_DEPTH" and re.fullmatch("[0-9]{1,6}", value or ""):
+            checkout["depth"] = int(value or "")
+        elif name == "GIT_SUBMODULE_STRATEGY":
+            checkout["submodules"] = value != "none"
+        elif name in {"GIT_CHECKOUT", "GIT_CLONE_PATH", "GIT_SUBMODULE_PATHS", "GIT_SUBMODULE_UPDATE_FLAGS"}:
+            raise NotConvertedError(f"{name} changes no checkout here: see 'checkout'")
+        elif value is not None:
+            job.task.setdefault("env", {})[name] = escaped(value)
+        else:
+            parts = job.variables.parts(job.variables.written[name], (name,))
+            word = "".join(re.sub(r'[\\$`"]', r"\\\g<0>", plain) + (one and f"${{{one}}}") for plain, one in parts)
+            job.exports.append(f'export {name}="{word}"')
+    job.task["checkout"] = job.variables.written.get("GIT_STRATEGY") not in {"none", "empty"} and checkout
+
+
+def _add_step(job: _Job, name: str, lines: list[str], **keys: object) -> None:
+    """A variable that nothing sets is one of the project's settings. It is taken for a secret if its name says so."""
+    if not lines:
+        return
+    script = "".join(f"{line.rstrip(chr(10))}\n" for line in (*job.exports, *lines))
+    step: Draft = {"name": name, "run": escaped(script), **keys}
+    job.task.setdefault("steps", []).append(step)
+    check_script(script)
+    assigned = re.findall(r"\b(?:for|read(?: -r)?) +([A-Z]\w*)|\b([A-Z]\w{0,99})=", script)
+    known = {*job.variables.written, *job.variables.matrix, *(one or other for one, other in assigned)}
+    for variable, has_default in dict.fromkeys(re.findall(r"(?<!\\)\$\{?([A-Z][A-Z0-9_]*)\b(:?[-=+])?", script)):
+        if variable in known or is_of_system(variable) or is_set_by(Compat.GITLAB, variable):
+            continue
+        if SECRET_LIKE.search(variable) and not variable.startswith("CI_"):
+            step.setdefault("secrets", {})[variable] = job.variables.conversion.secret(variable)
+        elif variable.startswith(("CI_", "GITLAB_")) or not (has_default and f"${{{variable}{has_default}" in script):
+            said = f"nothing in this file sets ${shortened(variable)}: give it a value in 'env' or 'secrets'"
+            job.variables.conversion.todo(job.task, job.node, said)
+
+
+def _set_image(job: _Job, node: Node) -> None:
+    said = as_mapping(node, "name", "entrypoint") if isinstance(node, MapNode) else None
+    if said and any(as_texts(said.get("entrypoint"))):
+        raise NotConvertedError("scripts do not run through an entrypoint: call it in the script")
+    job.task["image"] = job.variables.template(as_text(said.get("name") if said else node))
+
+
+def _add_services(job: _Job, node: Node) -> None:
+    for item in as_items(node):
+        said = as_mapping(item, "name", "alias", "command", "variables") if isinstance(item, MapNode) else None
+        image = job.variables.template(as_text(said.get("name") if said else item))
+        if "dind" in image:
+            raise NotConvertedError("steps have no Docker engine: use dep: Build and Push Image")
+        hosts = as_text(said and said.get("alias")).replace(",", " ").split()
+        hosts = hosts or [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
+        if len(hosts) > 1 or not hosts[0]:
+            raise NotConvertedError("a service has an image, and one name: choose one of its aliases")
+        own = {
+            name: job.variables.template(text) for name, text in _variables_in(said and said.get("variables")).items()
+        }
+        service = {"image": image, "env": job.task.get("env", {}) | own, "health": health_of(image)}
+        service["command"] = [escaped(word) for word in as_texts(said and said.get("command"))]
+        job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
+        if not service["health"]:
+            job.variables.conversion.change(item, f"steps do not wait for the port of '{hosts[0]}': give it a 'health'")
+
+
+def _set_cache(job: _Job, node: Node) -> None:
+    caches = [as_mapping(one, "paths", "key", "policy", "when", "fallback_keys") for one in as_items(node)]
+    paths = [job.variables.template(path) for one in caches for path in as_texts(one.get("paths"))]
+    if not paths or not job.task.get("steps"):
+        return
+    keys = [one.get("key") for one in caches]
+    files = [
+        file
+        for key in keys
+        if isinstance(key, MapNode)
+        for file in as_texts(as_mapping(key, "files", "prefix").get("files"))
+    ]
+    name = "-".join(as_text(key.get("prefix") if isinstance(key, MapNode) else key) for key in keys)
+    # Each ref has caches of its own anyway.
+    name = re.sub(
+        r"\$\{?CI_COMMIT_REF_(?:SLUG|NAME)\}?", "", re.sub(r"\$\{?CI_JOB_NAME(?:_SLUG)?\}?", lambda _: job.name, name)
+    )
+    cache = {"paths": paths, "key": job.variables.template(name.strip("-")) or "default"}
+    job.task["steps"][0]["cache"] = cache | ({"files": files} if files else {})
+    said = "it is saved after each success, and an older one is restored if no exact one exists"
+    job.variables.conversion.change(node, f"'cache': {said}")
+
+
+def _set_artifacts(job: _Job, node: Node) -> None:
+    said = as_mapping(node, "paths", "exclude", "when", "expire_in", "reports", "name", "expose_as")
+    keep, when = as_text(said.get("expire_in")), as_text(said.get("when")).removeprefix("on_")
+    files: Draft = {
+        key: [job.variables.template(one) for one in as_texts(said.get(key))] for key in ("paths", "exclude")
+    }
+    files |= {"when": when.removesuffix("success"), "keep": keep and _duration(keep), "missing": "ignore"}
+    job.task["artifacts"] = {"files": {key: value for key, value in files.items() if value}} if files["paths"] else {}
+    for kind, report in as_mapping(said.get("reports")).entries.items():
+        if kind == "dotenv":
+            raise NotConvertedError("write the values of 'dotenv' as 'outputs' of the task")
+        if kind in {"junit", "coverage_report"}:
+            paths = as_texts(report.get("path") if isinstance(report, MapNode) else report)
+            job.task.setdefault("reports", {})[kind.removesuffix("_report")] = list(map(job.variables.template, paths))
+        else:
+            job.variables.conversion.drop(report, f"the report '{shortened(kind)}': it is only shown")
+    if said.entries.keys() & {"name", "expose_as"}:
+        job.variables.conversion.drop(node, "'name' and 'expose_as' of artifacts: they only name downloads")
+
+
+def _set_environment(job: _Job, node: Node) -> None:
+    name = as_text(
+        as_mapping(node, "name", "url", "deployment_tier").get("name") if isinstance(node, MapNode) else node
+    )
+    job.task["deploys"] = job.variables.template(name)
+    said = "who may deploy is a setting at GitLab: add 'approve' and see pistage environment set"
+    job.variables.conversion.change(
+        node, f"the environment '{shortened(name)}' has no address and no protection; {said}"
     )
 
 
-def _rules(key: ForeignKey) -> Entries:
-    """The first rule that holds decides, so each depends on the denials before it."""
-    rules = items_of(node_at(key.value, "rules") or key.value)
-    denials: list[str | None] = []
-    ways: list[str | None] = []
-    for rule in rules if len(rules) <= _PARTS_MAX else ():
-        is_plain = isinstance(rule, MapNode) and rule.entries.keys() <= {"if", "when"}
-        condition = _condition(text_at(rule, "if")) if is_plain else None
-        if text_at(rule, "when") == "never":
-            denials.append(condition and f"not ({condition})")
-        else:
-            is_usual = text_at(rule, "when") in {"", "on_success"} or key.at.text == "workflow"
-            ways.append(all_of([*denials, condition]) if is_usual else None)
-    notes = [WAIT_FOR_APPROVAL] if any(text_at(rule, "when") == "manual" for rule in rules) else []
-    return key.is_condition(any_of(ways), [*notes, *_changes(rules)])
+def _set_retry(job: _Job, node: Node) -> None:
+    said = as_mapping(node, "max", "when") if isinstance(node, MapNode) else None
+    count = as_text(said.get("max") if said else node)
+    if said and (causes := as_texts(said.get("when"))) and {"always", "script_failure"}.isdisjoint(causes):
+        job.variables.conversion.drop(node, "'retry' for failures of the runner: such tasks are retried anyway")
+    else:
+        job.task["retry"] = int(count) if re.fullmatch("[0-9]", count) else count
 
 
-def _changes(rules: Iterable[Node]) -> list[str]:
-    """What to write for `changes`, if the rules have any."""
-    said = (node_at(rule, "changes", "paths") or node_at(rule, "changes") for rule in rules)
-    paths = dict.fromkeys(path for one in said for path in texts_of(one))
-    return [f"for 'changes' write paths: {listed(paths)}"] if paths else []
+def _check_tags(job: _Job, node: Node) -> None:
+    if not all(map(_ANY_RUNNER.fullmatch, as_texts(node))):
+        raise NotConvertedError("if the job needs a certain machine, write 'agent' with its labels")
+    job.variables.conversion.drop(node, "'tags': they ask for any Linux runner")
 
 
-def _condition(text: str) -> str | None:
-    ways = (all_of(_comparison(part.strip()) for part in way.split("&&")) for way in text.split("||"))
-    return any_of(ways) if text else "true"
+def _duration(text: str) -> str:
+    parts = re.findall(r"([0-9]{1,9}) *(?:(mo|[dhmswy])[a-z]*)?(?:[ ,]|and)*", text.lower())
+    if text == "never" or not parts or re.search(r"[^\w ,]", text):
+        return "forever" if text == "never" else text
+    seconds = sum(int(number) * _UNITS[unit or "s"] for number, unit in parts)
+    return next(f"{seconds // _UNITS[unit]}{unit}" for unit in "dhms" if seconds % _UNITS[unit] == 0)
 
 
-def _comparison(text: str) -> str | None:
-    found = re.fullmatch(r"""\$\{?(\w+)\}?(?:\s*([=!]=)\s*(?:["']([\w./-]+)["']|(\$CI_DEFAULT_BRANCH)))?""", text)
-    if found is None:
-        return None
-    name, sign = found[1], found[2]
-    if sign is None:
-        return _IS_SET.get(name)
-    if name in _FACTS:
-        return f"{_FACTS[name]} {sign} {'.git.default_branch' if found[4] else repr(found[3])}"
-    event = _EVENTS.get(found[3]) if name == "CI_PIPELINE_SOURCE" else None
-    return event if event is None or sign == "==" else f"not ({event})"
+def _connect(job: _Job, jobs: Mapping[str, _Job], root: MapNode) -> None:
+    """Give the task its `needs`, and the artifacts of earlier jobs at the paths that they had there."""
+    job.variables.conversion.spend(len(jobs))
+    if job.node.get("needs") is None:
+        sources = sorted(
+            (one for one in jobs.values() if one.stage < job.stage and not one.is_optional), key=lambda one: one.stage
+        )
+        last = max((one.stage for one in sources if _waits_for_stages(one)), default=0)
+        needs = [one.name for one in sources if one.stage >= last]
+    else:
+        items = [
+            as_mapping(one, "job", "artifacts", "optional") if isinstance(one, MapNode) else one
+            for one in as_items(job.node.get("needs"))
+        ]
+        named = {as_text(one.get("job") if isinstance(one, MapNode) else one): one for one in items}
+        needs = [
+            name
+            for name, one in named.items()
+            if name in jobs or not (name in root.entries or _says(one, "optional", "true"))
+        ]
+        sources = [jobs[name] for name in needs if name in jobs and not _says(named[name], "artifacts", "false")]
+    if (chosen := job.node.get("dependencies")) is not None:
+        sources = [one for one in sources if one.name in as_texts(chosen)]
+    files: dict[str, str] = {}
+    directories = []
+    for one in (one for one in sources if one.task.get("artifacts")):
+        paths = one.task["artifacts"]["files"]["paths"]
+        paths += [] if _WHOLE_PATHS in paths else [_WHOLE_PATHS]
+        directory = f".artifacts/{len(files) + 1}-{re.sub('[^A-Za-z0-9]+', '-', one.name)}"
+        files[directory] = escaped(f"{one.name}.files")
+        directories.append(directory + ("/*" if one.task.get("matrix") else ""))
+        needs.append(one.name)
+    job.task |= {"needs": list(dict.fromkeys(needs)), "files": files}
+    if files and job.task.get("steps"):
+        copy = (
+            f'for one in {" ".join(directories)}; do [ ! -d "$one" ] || cp -RPf "$one/." .; done; rm -rf .artifacts\n'
+        )
+        job.task["steps"][0]["run"] = copy + job.task["steps"][0]["run"]
 
 
-def _default(key: ForeignKey) -> Entries:
-    ported(key.value, _JOB, key.report)
-    return key.changes("write its keys in each task that has none of its own")
+def _waits_for_stages(job: _Job) -> bool:
+    """Whether it runs only after all earlier stages have passed. A later job then need not name those."""
+    return job.node.get("needs") is None and job.task.get("when") not in {"always", "failure"}
 
 
-def _retry(key: ForeignKey) -> Entries:
-    if isinstance(key.value, MapNode):
-        return key.changes(f"write retry: {shortened(text_at(key.value, 'max')) or 0}", "has another form here")
-    return {"retry": key.value}
+def _says(node: Node, key: str, word: str) -> bool:
+    return isinstance(node, MapNode) and as_text(node.get(key)) == word
 
 
-def _may_fail(key: ForeignKey) -> Entries:
-    hint = f"write may_fail: {key.text}" if key.text else "write may_fail: true, or let the script test the exit code"
-    return key.is_called("may_fail", hint)
-
-
-_ORDER: Final = gone("remove it: 'needs' of each task says what it waits for")
-_SHARED: Final[Mapping[str, Rule]] = {
-    "image": _image,
-    "services": _services,
-    "variables": _variables,
-    "cache": _cache,
-    "before_script": gone("put its lines first in 'run' of each job that has it: they run in the same shell"),
-    "after_script": gone("write a last step with its lines as 'run', when: always and may_fail: true"),
-}
-_TOP: Final[Mapping[str, Rule]] = {
-    **_SHARED,
-    "stages": _ORDER,
-    "types": _ORDER,
-    "default": _default,
-    "workflow": _rules,
-    "include": gone("copy the jobs of those files into this one, and lint it again"),
-}
-_JOB: Final[Mapping[str, Rule]] = {
-    **_SHARED,
-    "script": lambda key: key.is_called("run", "write 'run', with all lines in one list", lines_of(key.value)),
-    "stage": _ORDER,
-    "type": _ORDER,
-    "needs": _needs,
-    "dependencies": gone("remove it: 'files' says which artifacts a task begins with"),
-    "artifacts": _artifacts,
-    "parallel": _parallel,
-    "when": _when,
-    "only": _refs,
-    "except": _refs,
-    "rules": _rules,
-    "retry": _retry,
-    "allow_failure": _may_fail,
-    "extends": gone("give that an anchor and write <<: *NAME, or copy its keys; inner mappings are not merged"),
-    "environment": gone(f"write deploys: NAME; approve: true waits for a person, and {FOR_ONE_BRANCH}"),
-    "resource_group": gone("write deploys: NAME for one deployment at a time, or concurrency: 1 for the whole file"),
-    "coverage": gone("remove it: reports: {coverage: FILE} reads a report"),
-    "release": gone("write a step that makes the release by the Git provider's API"),
-    "trigger": gone("port that pipeline to a file in .pistage/, and write dep: ./FILE"),
-    "tags": gone("remove it, or choose a machine by its labels: agent: gpu=true"),
-    "secrets": gone("write secrets: {VARIABLE: name}, and keep it by pistage secret set"),
-}
+def _share_variables(draft: Draft) -> None:
+    """Write the variables that all tasks have only once."""
+    first, *others = [task.get("env", {}) for task in draft["tasks"].values()] or [{}]
+    draft["env"] = {
+        name: text
+        for name, text in first.items()
+        if ".matrix" not in text and all(one.get(name) == text for one in others)
+    }
+    for task in draft["tasks"].values():
+        task["env"] = {name: text for name, text in task.get("env", {}).items() if name not in draft["env"]}

@@ -15,6 +15,7 @@ from pistage.core.definition.document.foreign_expressions import EXPRESSION
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
 from pistage.core.definition.keys.levels import DEFINITION, HOMES
 from pistage.core.definition.other_tools import dagu, github, gitlab, woodpecker
+from pistage.core.definition.other_tools.conversion import as_mapping
 from pistage.core.definition.other_tools.documents import OtherTool, work_key_of
 from pistage.core.definition.other_tools.rules import Entries, ForeignKey, map_node, ported, text_node, with_entries
 from pistage.core.definition.other_tools.texts import check_texts
@@ -28,7 +29,11 @@ _LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the 
 
 
 def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
-    """The definition that a document of the tool is after the changes that are reported."""
+    """The definition that a document of the tool is after the changes that are reported; empty if it is imported."""
+    if tool in {OtherTool.GITHUB, OtherTool.GITLAB}:
+        return as_mapping(
+            (github.ported_workflow if tool is OtherTool.GITHUB else gitlab.ported_pipeline)(root, report)
+        )
     if tool is OtherTool.DAGU and root.get("retry") is None:  # the others get an `on`, which has no retries
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
         report.warn(at, "no-retry", "a task that fails is tried once more here", "write retry: 0 in the pipeline")
@@ -69,8 +74,6 @@ def _with_texts_of_here(node: Node, key: str = "") -> Node:
 
 
 _PORTS: Final[Mapping[OtherTool, Callable[[MapNode, DocumentReport], Node]]] = {
-    OtherTool.GITHUB: github.ported_workflow,
-    OtherTool.GITLAB: gitlab.ported_pipeline,
     OtherTool.WOODPECKER: woodpecker.ported_workflow,
     OtherTool.DAGU: dagu.ported_dag,
 }

@@ -12,7 +12,7 @@ from pistage.core.definition.document.declaration import NOTE
 from pistage.core.definition.document.findings import PORTING_FINDINGS_MAX, DocumentReport
 from pistage.core.definition.document.foreign_expressions import EXPRESSION, translated
 from pistage.core.definition.other_tools.documents import OtherTool
-from pistage.core.definition.other_tools.variables import hint_for_variable, is_of_system, variable_for
+from pistage.core.definition.other_tools.variables import hint_for_variable, variable_for
 from pistage.core.definition.templates.template import is_template
 from pistage.core.plans.compat import is_set_by
 from pistage.core.plans.environment import matrix_variable_of, variable_of
@@ -106,7 +106,7 @@ def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = 
 
 
 def _findings(root: MapNode, top: _Place) -> Iterator[tuple[ScalarNode, bool, tuple[str, str]]]:
-    for node, place in _texts_in(root, top, has_names=top.tool is OtherTool.GITLAB):
+    for node, place in _texts_in(root, top):
         text = node.text if top.tool is not None else _RAW.sub("", node.text)
         for check in (_expressions, _variables, _references, _signs, _guesses):
             yield from ((node, check is not _guesses, found) for found in check(text, place))
@@ -130,8 +130,7 @@ def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator
     is_plugin = "settings" in node.entries
     place = replace(place, compat=getattr(node.get("compat"), "text", place.compat))
     for key, item in node.entries.items():
-        is_job = isinstance(item, MapNode) and key not in {"variables", "workflow", "cache", "image"}  # of GitLab's top
-        use = None if has_names and (place.section or is_job) else _use_of(key, node, place.tool)
+        use = None if has_names else _use_of(key, node, place.tool)
         if use is not _Use.UNREAD and (has_names or not re.match(NOTE, key)):
             inner = replace(place, use=use, section=key, key=key, variables=variables, is_plugin=is_plugin)
             yield from _texts_in(item, inner, has_names=key in _OF_NAMES and not has_names)
@@ -214,8 +213,8 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 
 
 def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """Other variables, where no shell reads them. GitHub Actions leaves them, too, and Woodpecker without braces."""
-    if place.use is not _Use.LITERAL or place.tool is OtherTool.GITHUB:
+    """Other variables, where no shell reads them. Woodpecker leaves those without braces, too."""
+    if place.use is not _Use.LITERAL:
         return
     if place.tool is None and (not place.has_templates or place.section == "image"):  # an image has its own check
         return
@@ -247,9 +246,5 @@ def _guesses(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     if place.tool is None or place.use is not _Use.SCRIPT:
         return
     if found := _OF_BASH.search(EXPRESSION.sub("", text)):
-        hint = "write it as 'script' with language: bash, and set -e in its first line"
+        hint = "write shell: bash"
         yield f"'{found[0].strip(';& ') or found[0]}' needs bash, and 'run' is a script for /bin/sh", hint
-    for name in dict.fromkeys(_VARIABLE.findall(text)) if place.tool is OtherTool.GITLAB else ():
-        if name not in place.variables and not is_of_system(name) and hint_for_variable(name) is None:
-            hint = f"if the project's settings have it, write secrets: {{{name}: NAME}} or env: {{{name}: VALUE}}"
-            yield f"nothing in this file sets ${name}", hint

@@ -288,6 +288,8 @@ class _Planner:
         try:
             for root, tool in documents.items():
                 draft = draft_of(root, tool, report)
+                if not draft.entries:
+                    continue
                 if tool.is_of_repository:
                     self.library.is_of_repository, self.renderer.git = True, git_parameter(None)
                 _plan_fields(draft.without("notify"), report, "pistages")  # other tools have a `notify` of their own

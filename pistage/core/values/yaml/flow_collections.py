@@ -66,8 +66,10 @@ class FlowReader(ScalarReader):
             fault.hint = "write out what it names, or give that an anchor and write *NAME"
         self.bounds.refuse(fault)
         self.at = tag.end()
-        self.flow(path, depth)
-        return ScalarNode(text="", is_unknown=True, line=place.line, column=place.column, path=path)
+        listed = self.flow(path, depth)
+        items = getattr(listed, "items", ()) if tag[0].rstrip() == "!reference" else ()
+        rows = tuple(getattr(item, "text", "") for item in items)  # what it names, for `pistage import`
+        return ScalarNode(text="", rows=rows, is_unknown=True, line=place.line, column=place.column, path=path)
 
     def refuse_second_anchor(self, behind_first: int, path: Path) -> None:
         """UnreadableError if another anchor follows in this row."""

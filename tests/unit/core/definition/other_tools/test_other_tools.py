@@ -53,27 +53,10 @@ def findings_in(text: str) -> dict[str, str]:
     return {str(found["path"]): f"{found['message']}: {found['hint']}" for found in refused(text)}
 
 
-def test_all_that_a_workflow_of_github_has_to_change_is_said_at_once() -> None:
-    said = findings_in(GITHUB)
-    assert "'jobs' is called 'tasks' here" in said["jobs"]
-    assert "on: {push: true, tag: true}" in said["on"] and "pistage repo add" in said["on"]
-    assert "'image' says what it runs in" in said["jobs.test.runs-on"]
-    assert "matrix: {" in said["jobs.test.strategy"]
-    assert "begins with the files of the commit" in said["jobs.test.steps[0].uses"]
-    assert "'actions/setup-python@v5' is an action of GitHub" in said["jobs.test.steps[1].uses"]
-    assert "image: python" in said["jobs.test.steps[1].uses"]
-    assert "workdir" in said["jobs.test.steps[2].working-directory"]
-    assert "when: " in said["jobs.publish.if"]
-    assert said["jobs.publish.steps[1].if"].endswith("write 'when: always'")
-    assert len(said) == 9
-
-
-def test_all_that_a_pipeline_of_gitlab_has_to_change_is_said_at_once() -> None:
-    said = findings_in(GITLAB)
-    assert "write tasks: {" in said["test"]
-    assert "write 'run'" in said["test.script"]
-    assert "may_fail: true" in said["test.allow_failure"]
-    assert {"stages", "variables", "test.stage"} < said.keys()
+@pytest.mark.parametrize(("text", "what"), [(GITHUB, "GitHub Actions"), (GITLAB, "GitLab CI")])
+def test_a_file_that_can_be_imported_is_refused_with_that_hint(text: str, what: str) -> None:
+    first = refused(text)[0]
+    assert what in str(first["message"]) and "pistage import" in str(first["hint"])
 
 
 def test_steps_at_the_top_are_read_as_those_of_one_group() -> None:
@@ -226,20 +209,3 @@ def test_a_group_or_a_job_may_be_called_as_a_key(name: str) -> None:
 
 def test_the_script_of_a_plugin_may_read_variables() -> None:
     assert lint("name: a\nimage: ssh\nsettings: {script: [cd $HOME]}", actions=None).findings == ()
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "is_named"),
-    [
-        ("github.ref == 'refs/heads/main'", "", True),
-        ("github.ref == 'refs/heads/main'", "inputs.deploy", True),
-        ("inputs.deploy", "inputs.deploy", False),
-        ("inputs.deploy", "always()", False),
-        ("always()", "", False),
-        ("", "", False),
-    ],
-)
-def test_a_job_that_github_skips_with_one_that_it_needs_is_named(first: str, second: str, is_named: bool) -> None:
-    text = f"on: push\njobs:\n  build:\n    if: {first}\n  publish:\n    needs: [build]\n    if: {second}\n"
-    named = [one.path for one in lint(text, actions=None).findings if "skipped there if 'build' is" in one.message]
-    assert named == ["jobs.publish.needs[0]"] * is_named

@@ -74,46 +74,6 @@ def test_a_port_runs_what_the_original_would(port: Port) -> None:
 @pytest.mark.parametrize(
     ("text", "path", "expected"),
     [
-        ("on: push\njobs: {a: {steps: [{}], services: {Db: {image: x}}}}", "jobs.a.services.Db", "host name"),
-        ("on: push\njobs: {a: {needs: b, steps: [{run: x}]}}", "jobs.a.needs", "there is no task 'b'"),
-        ("on: push\njobs: {a: {steps: [{run: 'docker ps -f {{.ID}}'}]}}", "jobs.a.steps[0].run", "{% raw %}"),
-        ("on: push\njobs: {a: {steps: [{run: 'source x'}]}}", "jobs.a.steps[0].run", "needs bash"),
-        ("on: push\njobs: {a: {steps: [{run: x, if: always() && env.A}]}}", "jobs.a.steps[0].if", "either a condition"),
-        ("on: push\ndefaults: {run: {working-directory: a}}\njobs: {a: {}}", None, "workdir: /workspace/a"),
-        ("on: {push: {tags: ['v*']}}\njobs: {a: {}}", "on", 'write on: {tag: ["v*"]}, and keep the file in .pistage/'),
-        ("on: {push: {tags: ['v[0-9]+']}}\njobs: {a: {}}", "on.push.tags[0]", "is a regular expression"),
-        ("on: {pull_request: {paths-ignore: [docs]}}\njobs: {a: {}}", "on", 'pull_request: true, paths: ["!docs"]}'),
-        ("on: {push: {paths: [a]}, pull_request: }\njobs: {a: {}}", None, "'paths' is for all events"),
-        ("on: issues\njobs: {a: {}}", "on", "pistage webhook add NAME FILE --event issues"),
-        ("on: push\njobs: {a: {environment: live}}", None, "--repo REPOSITORY --branch main"),
-        ("on: push\njobs: {a: {steps: [{run: echo A=1 >>$GITHUB_ENV}]}}", None, '>"$PISTAGE_ENV/VERSION"'),
-        ("on: push\njobs: {a: {steps: [{run: 'echo ${{ github.head_ref }}'}]}}", None, "$PISTAGE_GIT_PULL_REQUEST_BR"),
-        (
-            "on: push\njobs: {a: {steps: [{uses: actions/checkout@v4, with: {fetch-depth: 0, lfs: true}}]}}",
-            "jobs.a.steps[0].uses",
-            "write checkout: {depth: 0, lfs: true}",
-        ),
-        ("a: {script: [x], rules: [{changes: [web/**]}]}", "a.rules", 'write paths: ["web/**"]'),
-        ("a: {script: [x], only: [merge_requests]}", "a", "on: {push: true, tag: true, pull_request: true}"),
-        ("a: {script: [x], variables: {GIT_DEPTH: 0}}", None, "write checkout: {depth: 0}"),
-        ("on: {push: {branches: [main], paths: [a/]}}\njobs: {a: {}}", "on", "on: {push: [main], paths: [a/]}"),
-        ("on: {schedule: [{cron: 0 1 * * *}]}\njobs: {a: {}}", "on.schedule", "schedule: '0 1 * * *'"),
-        ("on: push\njobs: {a: {uses: ./b.yml, with: {c: d}}}", "jobs.a.uses", "dep: ./FILE"),
-        (
-            "on: push\njobs: {a: {strategy: {matrix: {v: [1]}}, steps: [{working-directory: '${{ matrix.v }}'}]}}",
-            "jobs.a.steps[0].working-directory",
-            "too late for this key",
-        ),
-        ("a: {script: [x], when: manual}", "a.when", "write approve: true"),
-        ("a: {script: x, timeout: 3 hours}", "a.timeout", "must be a duration"),
-        ("a: {script: [echo $TOKEN]}", "a.script[0]", "nothing in this file sets $TOKEN"),
-        ("a: {script: [x], variables: {A: $B/c}}", "a.variables.A", "'$B' stays in the string"),
-        ("a: {script: [x], except: [tags]}", "a.except", "when: not (.git.tag != '')"),
-        ("a: {script: [x], only: [/^v/]}", "a.only", "write it anew"),
-        ("a: {script: [x], parallel: {matrix: [{V: [1, 2]}]}}", "a.parallel", "env: {V: '{{ .matrix.V }}'}"),
-        ("default: {tags: [x]}\nrun: {script: [x]}", "default.tags", "agent: gpu=true"),
-        ("include: b.yml\na: {variables: {A: b}}", "a.variables", "is called 'env'"),
-        (".b: {script: [x]}\na: {extends: .b, allow_failure: true}", "a.allow_failure", "may_fail: true"),
         (
             "when: {event: [push, pull_request], branch: main}\nsteps: [{image: i, commands: [x]}]",
             "when",
@@ -144,7 +104,7 @@ def test_values_are_in_the_first_list(text: str, path: str | None, expected: str
 )
 def test_yaml_that_only_the_other_tool_reads_is_one_more_finding(text: str, fault: str) -> None:
     assert [one.code for one in findings(text)].count(fault) == 1
-    assert "is called 'run' here" in said(text)
+    assert ("is called 'run' here" if "steps:" in text else "pistage import") in said(text)
 
 
 def test_an_anchor_of_woodpecker_is_checked_as_what_it_is_used_for() -> None:
@@ -157,7 +117,7 @@ def test_a_definition_with_such_yaml_has_that_error_alone() -> None:
 
 
 def test_the_list_for_a_long_file_does_not_end_at_a_hundred() -> None:
-    checked = lint("".join(f"job{number}: {{script: [x]}}\n" for number in range(300)), actions=None)
+    checked = lint("steps:\n" + "- {image: i, commands: [x]}\n" * 300, actions=None)
     assert len(checked.errors) > 300 and not checked.is_cut
     assert lint("name: a\nuses: {a: [" + "{run: 5}," * limits.FINDINGS_MAX + "]}", actions=None).is_cut
 
@@ -181,23 +141,6 @@ def test_a_translated_condition_holds_when_the_original_does(expression: str, ho
     text = f'name: a\nwith: {{dry_run: false}}\nrun: x\nwhen: "{translated(expression).text}"'
     plans = [make_plan(text, actions=actions, commit=commit_of(ref, text)).plan for ref in (MAIN, TAG)]
     assert [plan.tasks[0].skip_reason is None for plan in plans] == holds
-
-
-@pytest.mark.parametrize(
-    "rule",
-    [
-        '$CI_PIPELINE_SOURCE == "push"',
-        '$CI_PIPELINE_SOURCE != "merge_request_event"',
-        "$CI_COMMIT_BRANCH == $CI_DEFAULT_BRANCH",
-        "$CI_MERGE_REQUEST_IID || $CI_COMMIT_BRANCH",
-    ],
-)
-def test_a_rule_of_gitlab_for_a_push_to_main_holds_for_one(rule: str) -> None:
-    condition = said(f"a: {{script: [x], rules: [{{if: '{rule}'}}]}}", "a.rules").partition("write when: ")[2]
-    text = f"name: a\nrun: x\nwhen: {condition}"
-    assert (
-        condition and make_plan(text, actions=actions, commit=commit_of(MAIN, text)).plan.tasks[0].skip_reason is None
-    )
 
 
 @pytest.mark.parametrize("expression", ["format('{0}', 1)", "'it''s'", "steps.a.outputs.b", "matrix['a']", ""])
@@ -236,20 +179,3 @@ def test_a_definition_is_warned_of_what_another_tool_would_expand(keys: str, exp
     assert [(one.severity, expected in f"{one.message} {one.hint}") for one in named] == [("warning", True)] * bool(
         expected
     )
-
-
-@pytest.mark.parametrize(
-    ("condition", "when"),
-    [
-        ("always()", "always"),
-        ("${{ !cancelled() }}", "always"),
-        ("success() || failure()", "always"),
-        ("failure()", "failure"),
-        ("${{ !failure() }}", ""),
-    ],
-)
-def test_an_upload_after_a_failure_becomes_an_artifact_that_is_kept_then(condition: str, when: str) -> None:
-    step = f"{{uses: actions/upload-artifact@v4, if: '{condition}', with: {{name: shots, path: shots/}}}}"
-    hints = " ".join(one.hint or "" for one in findings(f"{{on: push, jobs: {{test: {{steps: [{step}]}}}}}}"))
-    kept = f"{{paths: [shots/], when: {when}, missing: ignore}}" if when else "[shots/]"
-    assert f"artifacts: {{shots: {kept}}}" in hints

@@ -1,0 +1,77 @@
+"""Converts the text of another tool's file to pipeline files, each of which passes `lint` or has a `todo`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.other_tools.conversion import (
+    Conversion,
+    ConversionRemark,
+    Draft,
+    FileReader,
+    NotConvertedError,
+    draft_by,
+    read_foreign,
+)
+from pistage.core.definition.other_tools.crontab import CronMachine, converted_crontab, is_crontab
+from pistage.core.definition.other_tools.documents import OtherTool, tool_of
+from pistage.core.definition.other_tools.github import converted_workflow
+from pistage.core.definition.other_tools.gitlab import converted_pipeline
+from pistage.core.definition.other_tools.writer import yaml_of
+from pistage.core.definition.planner.planning import lint
+from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, shortened
+from pistage.errors import Code, PistageError
+from pistage.value import Frozen
+
+_CRON_LINES_MAX: Final = 1_000
+
+
+class ImportedFile(Frozen):
+    """A pipeline file. `name` is that of a crontab's command, and empty where the original file gives the name."""
+
+    name: str
+    text: str
+    remarks: tuple[ConversionRemark, ...]
+    secrets: tuple[str, ...]
+
+
+def imported(text: str, origin: str, *, read: FileReader, machine: CronMachine) -> list[ImportedFile]:
+    """Convert the file `origin`. PistageError `invalid` if it is of no tool that has a converter."""
+    if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
+        raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
+    if is_crontab(text):
+        made, names = [], set[str]()
+        for draft, conversion in converted_crontab(text, machine):
+            draft["name"] += f"-{len(names) + 1}" if draft["name"] in names else ""
+            names.add(draft["name"])
+            made.append(_checked(draft["name"], draft, conversion, origin))
+        return made
+    try:
+        root = read_foreign(text)
+    except NotConvertedError as error:
+        raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
+    tool = tool_of(root)
+    if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
+        message = f"{origin} is no workflow of GitHub Actions, no pipeline of GitLab CI and no crontab"
+        raise PistageError(Code.INVALID, message, hint="pistage lint FILE lists what files of other tools must change")
+    conversion = Conversion(read)
+    draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
+    return [_checked("", draft, conversion, origin)]
+
+
+def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> ImportedFile:
+    """What `lint` refuses in the result is left to do, too."""
+    draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
+    errors = [one for one in lint(yaml_of(draft, []), actions=None).errors if one.code != "todo"]
+    remarks = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
+    for error in errors[:20]:
+        message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")
+        remarks.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
+        draft.setdefault("todo", []).append(message)
+    remarks.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))
+    comments = [f"Converted from {origin} by pistage import."]
+    comments += (f"{one.kind.capitalize()}: {one.message}" for one in remarks if one.kind != "todo")
+    return ImportedFile(
+        name=name, text=yaml_of(draft, comments), remarks=tuple(remarks), secrets=tuple(conversion.secrets)
+    )

@@ -1,0 +1,49 @@
+"""Files of other tools, converted, and what the results would run."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from pistage.core.definition import lint
+from pistage.core.definition.other_tools.crontab import CronMachine
+from pistage.core.definition.planner.importing import ImportedFile, imported
+from pistage.core.definition.planner.resolution import resolved
+from pistage.core.plans.environment import matrix_variable_of
+from pistage.core.plans.plan import Step
+from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.values.parameters import loads
+from pistage.value import replace
+from tests.support.core.definition.commits import a_commit, plan_at
+
+
+def converted(text: str, files: Mapping[str, str] | None = None) -> ImportedFile:
+    (one,) = imported(text, "ci.yml", read=(files or {}).get, machine=CronMachine())
+    return one
+
+
+def said(text: str, kind: str = "todo", files: Mapping[str, str] | None = None) -> str:
+    return "\n".join(one.message for one in converted(text, files).remarks if one.kind == kind)
+
+
+def workflow(steps: str = "{run: x}", job: str = "", top: str = "on: [push, pull_request]") -> str:
+    """A workflow with the job `a`. `job` has further keys of it, each with a comma behind."""
+    runner = "" if "runs-on" in job else "runs-on: ubuntu-latest, "
+    return f"{top}\njobs:\n  a: {{{runner}{job} steps: [{steps}]}}\n"
+
+
+def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -> dict[str, list[Step]]:
+    """The steps that are not skipped, by the name of their task or matrix job. Their `context` is their image."""
+    pipeline = converted(text, files).text
+    assert lint(pipeline, actions=None).errors == (), pipeline
+    parameters = facts.pop("parameters", None)
+    found: dict[str, list[Step]] = {}
+    for task in plan_at(a_commit(pipeline, **facts), parameters=parameters).tasks:
+        if task.skip_reason is not None or (made := resolved(task, ())).skip_reason is not None:
+            continue
+        for name, matrix, own in [(f":{one.label}", one.matrix, one.task) for one in made.legs or ()] or [
+            ("", "{}", made)
+        ]:
+            leg = with_late_values(task, own.values)
+            env = {matrix_variable_of(key): value for key, value in texts_of(loads(matrix)).items()}
+            steps = (step for step in leg.steps() if step.skip_reason is None)
+            found[task.name + name] = [replace(s, env={**s.env, **env}, context=leg.context_of(s).image) for s in steps]
+    return found

@@ -1,0 +1,73 @@
+"""`pistage import`, and runs of what it writes, with steps as plain processes."""
+
+import os
+import re
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from pistage.cli.root import execute
+from tests.support.core.definition.foreign_files import CRONTAB, GITHUB, GITLAB
+from tests.support.core.definition.imports import workflow
+
+Call = Callable[..., tuple[int, str]]
+HOST = ("--plain", "--runtime", "host")
+
+
+@pytest.fixture
+def call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Call:
+    for name in [name for name in os.environ if name.startswith(("PISTAGE_", "XDG_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("PISTAGE_IGNORE_IMAGES", "true")
+    (tmp_path / "tree/.github/workflows").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "tree")
+    Path("tracked.txt").write_text("tracked\n")
+    who = "git -c user.name=a -c user.email=a@example.org"
+    subprocess.run(f"git init -qb main && git add . && {who} commit -qm a", shell=True, check=True)
+    return lambda *words: (execute(words), "".join(capfd.readouterr()))
+
+
+def seen_in(printed: str) -> list[str]:
+    return sorted(re.findall(r"(?m)(?:^|\| )saw (.*)", printed))
+
+
+def test_a_workflow_runs_as_it_would_at_github(call: Call) -> None:
+    Path(".github/workflows/ci.yml").write_text(GITHUB)
+    code, printed = call("import")
+    assert code == 0 and "dropped: 'test' with runs-on windows-latest" in printed, printed
+    code, printed = call("run", *HOST)
+    expected = ["V1 handed main", "V1 in V1 handed main", "V1 in V1 handed main", "the failure", "tool {{.ID}}"]
+    assert (code, seen_in(printed)) == (1, expected), printed
+
+
+def test_a_pipeline_runs_as_it_would_at_gitlab(call: Call) -> None:
+    Path(".gitlab-ci.yml").write_text(GITLAB)
+    assert call("import")[0] == 0
+    code, printed = call("run", *HOST)
+    assert (code, seen_in(printed)) == (1, ["after alone", "before main before main tracked", "the failure"]), printed
+
+
+def test_a_line_of_a_crontab_runs_as_it_would_in_cron(call: Call) -> None:
+    Path("mine").write_text(CRONTAB)
+    Path("system").write_text("@daily nobody-else true\n")
+    assert call("import", "mine")[0] == call("import", "--system", "system")[0] == 0
+    code, printed = call("run", "false.yaml", "--now", *HOST)
+    assert (code, seen_in(printed)) == (0, ["100% one two home"]), printed
+    code, printed = call("run", "true.yaml", "--now", *HOST)
+    assert code == 1 and "an agent that runs as nobody-else" in printed
+
+
+def test_nothing_is_overwritten_and_a_todo_does_not_run(call: Call) -> None:
+    Path(".github/workflows/a.yml").write_text(workflow("{uses: a/b@v1}, {run: 'echo ${{ secrets.KEY }}'}"))
+    code, printed = call("import")
+    assert code == 1 and "a.yml:3: todo: 'a/b'" in printed and "pistage secret set key" in printed
+    assert call("lint")[0] == call("run", *HOST)[0] == 2
+    Path(".pistage/a.yaml").write_text("mine")
+    Path(".github/workflows/b.yml").write_text(workflow())
+    Path(".github/workflows/c.yml").write_text("jobs: [")
+    code, printed = call("import")
+    assert code == 2 and "a.yaml already exists" in printed and "c.yml cannot be read" in printed
+    assert Path(".pistage/a.yaml").read_text() == "mine" and Path(".pistage/b.yaml").exists()

@@ -53,6 +53,7 @@ async def test_a_runner_starts_the_newest_commit_once_and_is_on_record(tmp_path:
         again = await start(rita, key="k", **{"with": {"note": "a; b", "count": "2"}})
         assert (again[0], again[1]["id"]) == (200, run["id"])
         assert (await rita.call("GET", f"/api/v1/runs/{run['id']}/source"))[1]["with"] == {"note": "a; b", "count": "2"}
+        assert (await rita.call("GET", "/api/v1/statistics"))[1]["items"][0]["runs"][0]["id"] == run["id"]
         (row,) = await rows_of(watched.api, action="repositories.run", outcome="done")
         assert (row["user"], row["details"]["ref"], row["details"]["commit"]) == ("rita", "refs/heads/main", commit)
 
@@ -133,6 +134,8 @@ async def test_a_manual_success_turns_nothing_green_and_is_no_result_for_paths(t
         assert await ci.work() == ["test"]
         assert (await ci.status(context="Pistage/ci (manual)")).startswith("success #3")
         assert ((await ci.status())[:10], (await ci.head())["state"]) == ("failure #1", "failed")
+        (shown,) = (await ci.watched.api.call("GET", "/api/v1/statistics"))[1]["items"]
+        assert (shown["branch"], [run["state"] for run in shown["runs"]]) == ("main", ["failed"])
         await ci.push({"docs": "1"}, message="[skip ci]")
         await start(ci.watched.api)
         assert await ci.work() == ["test"]

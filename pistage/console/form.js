@@ -102,7 +102,7 @@ function textControl(field, value, props, change) {
     change(value.slice(0, from) + text + value.slice(to))
   }
   const isNumber = field.type === 'integer' || field.type === 'number'
-  const kind = field.writeOnly ? { type: 'password', autocomplete: 'new-password' } : { type: 'text', autocomplete: 'off' }
+  const kind = field.writeOnly ? { type: 'password', autocomplete: 'new-password' } : { type: field.format === 'date' ? 'date' : 'text', autocomplete: 'off' }
   return h('input', { ...props, ...kind, inputmode: isNumber ? 'decimal' : null, value, on: { input, paste } })
 }
 

@@ -10,6 +10,7 @@ import { watched } from './watched.js'
  * @typedef {object} Frame What `main.js` lends to every page.
  * @property {() => void} draw
  * @property {(text: string) => void} say
+ * @property {(error: any) => void} miss Tells of a read that has failed.
  * @property {(said: string, method: string, path: string, body?: object, query?: object) => Promise<any>} act Null after an error.
  */
 

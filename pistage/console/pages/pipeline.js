@@ -1,12 +1,14 @@
 // @ts-check
-// One pipeline: how long its runs and its tasks take, its slowest steps and its flaky tests.
+// One pipeline: its latest runs and its setup; then how long its runs and its tasks take, its slowest steps and its flaky tests.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
 import { empty } from '../pieces.js'
 import { bars, wordOfRun } from '../pipelines/charts.js'
 import { lasting, NONE, secondsOf, successOf, trendOf } from '../pipelines/figures.js'
+import { setupOf } from '../pipelines/setup.js'
 import { address, link } from '../router.js'
+import { runRow } from '../runs/row.js'
 import { stateMark } from '../states.js'
 import { table } from '../table.js'
 import { since } from '../time.js'
@@ -20,30 +22,53 @@ import { watched } from '../watched.js'
  * @typedef {import('../pipelines/figures.js').Pipeline & {tasks: Task[], more_tasks: number, slowest_steps: Step[], flaky_tests: Test[]}} Details
  */
 
+const RUNS_SHOWN = 8
+const COLUMNS = ['', 'State', 'Run', 'Commit', 'Started', 'Duration']
+
 /** @param {{path: string[], query: URLSearchParams}} place @param {import('../listed.js').Frame} frame */
 export function open({ path: [, name], query }, frame) {
+  const branch = query.get('branch')
   /** @param {AbortSignal} signal */
-  const load = (signal) => get(`/statistics/${encodeURIComponent(name)}`, { branch: query.get('branch') }, { signal })
-  /** @type {{value: Details?, isGone: boolean, close: () => void}} */
+  const load = async (signal) => {
+    const { items: runs } = await get('/runs', { name, branch, limit: RUNS_SHOWN }, { signal })
+    const ofRuns = () => get(`/statistics/${encodeURIComponent(name)}`, { branch }, { signal })
+    return { runs, statistics: runs.length ? await ofRuns().catch((error) => { if (error.code !== 'not_found') throw error }) : null }
+  }
+  /** @type {{value: {runs: any[], statistics: Details?}?, close: () => void}} */
   const known = watched(frame, load, ['run', 'schedule'])
+  const setup = setupOf(name, frame)
   return {
     title: name,
-    close: known.close,
-    view: () => (known.isGone ? gone(name) : known.value ? details(known.value) : h('h1', {}, h('bdi', {}, name))),
+    close() {
+      known.close()
+      setup?.close()
+    },
+    view() {
+      const { runs, statistics } = known.value ?? {}
+      return [
+        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name), ' ', branch && h('bdi', { class: 'label' }, branch)),
+          h('div', { class: 'actions' }, link(address('runs', { name, branch }), 'View runs', { class: 'button' }), setup?.startButton())),
+        runs && (runs.length ? runList(runs) : empty('This pipeline has no runs', link(address(''), 'All pipelines', { class: 'button' }))),
+        runs && setup?.view(),
+        statistics && h('section', { key: 'statistics', class: 'part' },
+          h('h2', {}, 'Statistics', statistics.branch && [' of ', h('bdi', {}, statistics.branch)]), details(statistics)),
+      ]
+    },
   }
 }
 
-/** @param {string} name */
-const gone = (name) => [h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name))),
-  empty('This pipeline has no runs', link(address(''), 'All pipelines', { class: 'button' }))]
+/** @param {any[]} runs */
+function runList(runs) {
+  const hasCommits = runs.some(({ git }) => git)
+  const rows = runs.map((run) => runRow(run, { hasCommits, isChosen: false, choose: null, waiting: null }))
+  return table(COLUMNS.filter((name) => hasCommits || name !== 'Commit'), rows, { key: 'runs', class: 'runs', 'aria-label': 'Latest runs' })
+}
 
 /** @param {Details} pipeline */
 function details(pipeline) {
-  const { name, branch, runs, tasks, slowest_steps: steps } = pipeline
+  const { runs, tasks, slowest_steps: steps } = pipeline
   const numbers = new Map(runs.map(({ id, number }) => [id, number]))
   return [
-    h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name), ' ', branch && h('bdi', { class: 'label' }, branch)),
-      link(address('runs', { name, branch }), 'View runs', { class: 'button' })),
     figures(pipeline),
     h('section', { class: 'sheet' }, h('h2', {}, runs.length === 1 ? 'Duration of the last run' : `Duration of the last ${runs.length} runs`),
       bars(runs.map((run) => ({ ...run, took_s: secondsOf(run) })), 'large')),

@@ -74,7 +74,8 @@ export function open({ path: [, name] }, frame) {
       const { head } = repository
       const others = branch.items.filter((/** @type {Head} */ one) => one.ref !== head?.ref)
       return [
-        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), link(address('runs', { repository: name }), 'View runs', { class: 'button' })),
+        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
+          link(address('runs', { repository: name }), 'View runs', { class: 'button' }), link(address('start'), 'Start a run', { class: 'button main' }))),
         problemOf(repository), stopped(repository),
         repository.suspended?.map((/** @type {{secret: string, reason: string}} */ { secret, reason }) => h('p', { class: 'is-failed' }, h('bdi', {}, `The secret ${secret} is suspended: ${reason}`))),
         repository.unposted.map(unposted),

@@ -12,18 +12,19 @@ import { address, go, link } from '../router.js'
 import { checking } from '../start/checking.js'
 import { choice } from '../start/choice.js'
 import { addressOfText, draftFor, forget, isChanged, keep, ofText } from '../start/draft.js'
+import { addressAgain, manualSheet } from '../start/manual.js'
 import { planOf } from '../start/order.js'
 import { duration, time } from '../time.js'
 
 const MISSING = ['missing-input', 'missing-parameter']
 const HOLDS_S = [600, 1800, 7200, 28_800]
-const SOURCES = ['action', 'run', 'schedule', 'example', 'new']
+const SOURCES = ['action', 'run', 'schedule', 'example', 'new', 'repository']
 
 const hasSource = ({ query }) => SOURCES.some((name) => query.has(name))
 
 export function open(place, frame) {
   const isChoice = !hasSource(place)
-  const page = isChoice ? choice(frame) : sheet(place.query, frame)
+  const page = isChoice ? choice(frame) : (place.query.has('repository') ? manualSheet : sheet)(place.query, frame)
   const drop = (event) => {
     event.preventDefault()
     if (!may('editor')) return
@@ -136,7 +137,8 @@ function sheet(query, frame) {
     const does = schedules.length ? 'Save schedule' : 'Save trigger'
     return [
       draft.commit !== undefined && h('p', {}, `This run is not tied to commit ${draft.commit.slice(0, 7)}. It has no checkout, posts no commit status, `,
-        'and cannot use the repository’s secrets or caches. To run the commit again, ', link(address(['runs', query.get('run')]), 'retry the original run'), '.'),
+        'and cannot use the repository’s secrets or caches. To run the commit again, ', link(address(['runs', query.get('run')]), 'retry the original run'),
+        draft.git?.repository && (draft.git.branch || draft.git.tag) && [' or ', link(addressAgain({ id: query.get('run'), git: draft.git }), 'start it by hand with other inputs')], '.'),
       draft.isUntrusted && h('p', {}, 'This run will be untrusted because the original run is untrusted.'),
       isTriggered && h('p', {}, schedules.length ? 'This pipeline has a schedule.' : `This pipeline runs after ${after.map(apart).join(', ')}.`, ' “Run once now” does not change any trigger.'),
       h('p', { class: 'actions' },
@@ -161,9 +163,10 @@ function sheet(query, frame) {
     if (!draft) return [h('h1', {}, 'Start a run'), problem ? errorView(problem) : h('p', { class: 'quiet' }, 'Loading …')]
     if (setUp) return setUpView(setUp)
     const { found } = checked
-    const faults = checked.faults.filter(({ code }) => isTried || !MISSING.includes(code))
     const findings = found?.findings ?? []
     const shown = fields()
+    const isAsking = !isTried && unfilled(shown, draft).length > 0 // what no field asks for is an error at once
+    const faults = checked.faults.filter(({ code }) => !(isAsking && MISSING.includes(code)))
     const own = faults.filter(({ path }) => !path?.startsWith('with.'))
     const submit = (event) => { event.preventDefault(); start(true) }
     const keydown = (event) => { if (event.key === 'Enter' && (event.ctrlKey || event.metaKey)) { event.preventDefault(); event.currentTarget.requestSubmit() } }
@@ -189,8 +192,10 @@ function sheet(query, frame) {
   }
 }
 
-function planless(found, faults, fields, { values }) {
-  const missing = fields.filter(({ name, isRequired, default: known }) => isRequired && known === undefined && !values.get(name))
+const unfilled = (fields, { values }) => fields.filter(({ name, isRequired, default: known }) => isRequired && known === undefined && !values.get(name))
+
+function planless(found, faults, fields, draft) {
+  const missing = unfilled(fields, draft)
   if (!found) return h('p', { class: 'quiet' }, 'Loading …')
   if (missing.length) return h('p', { class: 'quiet' }, `To see the plan, enter a value for ${missing.map(({ name }) => apart(name)).join(', ')}.`)
   return faults.length ? findingList(faults, 'definition') : h('p', { class: 'quiet' }, 'Fix the errors to see the plan.')

@@ -4,9 +4,10 @@
 import { h } from '../dom.js'
 import { address, go } from '../router.js'
 import { colourOf, shownState, wordOf } from '../states.js'
+import { day } from '../time.js'
 import { lasting } from './figures.js'
 
-/** @typedef {{id: string, number: number, state: string, took_s?: number?, is_debugged?: boolean}} Point */
+/** @typedef {{id: string, number: number, state: string, created_at?: string, took_s?: number?, is_debugged?: boolean}} Point */
 
 /** Its state, with its mark. @param {Point} point */
 export const wordOfRun = (point) => `${wordOf(shownState(point))}${point.is_debugged ? ' (debugged)' : ''}`
@@ -32,6 +33,13 @@ export const marks = (newestFirst) => h('div', { class: 'marks', role: 'img', 'a
 export function bars(newestFirst, size) {
   const longest = Math.max(0, ...newestFirst.map(({ took_s: took }) => took ?? 0))
   return h('div', { class: ['bars', size], role: 'img', 'aria-label': `${inWords(newestFirst)}; the longest took ${lasting(longest)}` },
-    h('div', { class: 'scale' }, h('span', {}, lasting(longest)), h('span', {}, '0')),
-    h('div', { class: 'marks' }, newestFirst.toReversed().map((point) => mark(point, { '--share': (point.took_s ?? 0) / (longest || 1) }))))
+    size !== 'large' && h('div', { class: 'scale' }, h('span', {}, lasting(longest)), h('span', {}, '0')),
+    h('div', { class: 'marks' }, newestFirst.toReversed().map((point) => {
+      const bar = mark(point, { '--share': (point.took_s ?? 0) / (longest || 1) })
+      return size === 'large' ? labelled(point, bar) : bar
+    })))
 }
+
+/** A bar with its duration above it, and the number and the day of its run below. @param {Point} point @param {unknown} bar */
+const labelled = ({ id, number, created_at: at, took_s: took }, bar) => h('div', { key: id, class: 'labelled' },
+  h('span', {}, typeof took === 'number' && lasting(took).replaceAll(' ', '')), bar, h('span', { class: 'below' }, `#${number}`, h('br', {}), at && day(at).slice(5)))

@@ -5,6 +5,7 @@ import { confirm, dialog } from '../dialog.js'
 import { h } from '../dom.js'
 import { inText } from '../marks.js'
 import { address, go, link } from '../router.js'
+import { addressAgain } from '../start/manual.js'
 import { isOver } from '../states.js'
 import { failures } from './choice.js'
 import { textOf } from './name.js'
@@ -70,7 +71,7 @@ export function actionsOf(frame, changed) {
 export function actionBar(run, actions) {
   if (!may('runner')) return null
   const button = (text, does, props) => h('button', { key: text, ...props, on: { click: does } }, text)
-  const again = link(address('start', { run: run.id }), 'Edit and rerun', { key: 'again', class: 'button' })
+  const again = link(run.git?.event === 'manual' ? addressAgain(run) : address('start', { run: run.id }), 'Edit and rerun', { key: 'again', class: 'button' })
   const pin = may('editor') && button('Pin', () => actions.pin(run), { 'aria-pressed': run.is_pinned, title: 'Keep the logs regardless of the retention policy' })
   if (!isOver(run.state)) {
     return h('div', { class: 'actions' },

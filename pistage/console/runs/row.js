@@ -22,7 +22,7 @@ export function runRow(run, { hasCommits, isChosen, choose, waiting }) {
   const starter = startedBy(run)
   const subject = captionOf(run) || git?.subject
   return h('tr', { key: run.id, on: { click: openRun } },
-    h('td', { class: 'choose' }, may('runner') && h('input', { type: 'checkbox', 'aria-label': `Select ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
+    h('td', { class: 'choose' }, choose && may('runner') && h('input', { type: 'checkbox', 'aria-label': `Select ${textOf(run)}`, checked: isChosen, on: { change: ({ target }) => choose(run.id, target.checked) } })),
     h('td', { class: 'how' }, stateMark(shownState(run)), !isOver(run.state) && progress(run.task_counts ?? {})),
     h('td', { class: 'name' },
       h('div', { class: 'parts-of-line' }, link(address(['runs', run.id]), nameOf(run), { title: textOf(run) }),

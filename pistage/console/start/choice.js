@@ -1,4 +1,4 @@
-// What can be started: the actions, found by a few letters; the examples; a text that is written, pasted or dropped.
+// What can be started: the project's pipelines; the actions, found by a few letters; the examples; a text that is written, pasted or dropped.
 
 import { may, mayStart } from '../access.js'
 import { get, send } from '../api.js'
@@ -8,6 +8,7 @@ import { withCode } from '../said.js'
 import { address, go, link } from '../router.js'
 import { watched } from '../watched.js'
 import { addressOfText } from './draft.js'
+import { ownPipelines } from './pipelines.js'
 
 const RECENT = 20 // runs that tell whether somebody has got beyond the examples
 
@@ -17,8 +18,9 @@ export function choice(frame) {
     const [actions, examples, runs] = await Promise.all([get('/actions', {}, { signal }), get('/examples', {}, { signal }), get('/runs', { limit: RECENT }, { signal })])
     const shipped = [...examples.items].sort((one, other) => (other.name === 'demo') - (one.name === 'demo'))
     const titles = shipped.map(titleOf)
-    return { actions: actions.items, examples: shipped, isNew: runs.items.every(({ name }) => titles.includes(name)) }
+    return { actions: actions.items.toSorted((one, other) => one.is_predefined - other.is_predefined), examples: shipped, isNew: runs.items.every(({ name }) => titles.includes(name)) }
   }, ['action'])
+  const pipelines = ownPipelines(frame)
   const find = finder('Find an action', () => {
     const [first] = find.among(known.value.actions.filter(mayStart))
     if (first) go(address('start', { action: first.name }))
@@ -59,10 +61,14 @@ export function choice(frame) {
   const openFile = async ({ target }) => { if (target.files[0]) go(addressOfText(await target.files[0].text())) }
 
   return {
-    close: known.close,
+    close() {
+      known.close()
+      pipelines.close()
+    },
     view: () => [
       h('div', { class: 'title' }, h('h1', {}, 'Start a run')),
-      may('editor') && h('section', { class: 'sheet own', 'aria-label': 'Your own pipeline' },
+      known.isKnown && pipelines.view([...known.value.actions.map(({ name }) => name), ...known.value.examples.map(titleOf)]),
+      may('editor') && h('section', { key: 'own', class: 'sheet own', 'aria-label': 'Your own pipeline' },
         h('p', {}, link(address('start', { new: 1 }), 'Write a pipeline', { class: 'button' }), ' ',
           h('label', { class: 'button file' }, 'Open a file', h('input', { type: 'file', accept: '.yaml,.yml,.json,text/*', on: { change: openFile } }))),
         h('p', { class: 'hint' }, 'or paste or drop a pipeline file anywhere on this page')),

@@ -14,7 +14,7 @@ export const ofText = (text, given = {}) => ({ ...ofAction(null, given), text: p
 
 function ofSource(source) {
   const draft = source.action ? ofAction(source.action, source.with) : ofText(source.definition, source.with)
-  return { ...draft, startNode: source.start_node, isUntrusted: source.untrusted, commit: source.git?.commit }
+  return { ...draft, startNode: source.start_node, isUntrusted: source.untrusted, commit: source.git?.commit, git: source.git }
 }
 
 // The draft that an address asks for: `action`, `run`, `schedule`, `example` or `new`; null if it asks for none.

@@ -29,7 +29,7 @@ uses:
 BUTTONS = "main :is(.title, .actions) :is(button, a.button)"
 #: Of each page: who may open it, a text that says that it has come, and its buttons with who is offered them.
 PAGES = {
-    "/pipelines/Failing": ("visitor", "Slowest steps", "View runs=visitor"),
+    "/pipelines/Failing": ("visitor", "Slowest steps", "View runs=visitor, Start=editor"),
     "/": ("visitor", "Recent runs", "Start a run=runner"),
     "/runs": ("visitor", "Failing#1", "Start a run=runner"),
     "/runs/{failed}": (

@@ -1,0 +1,88 @@
+// @ts-check
+// What a pipeline is, beside its runs: how it is started, its definition, its schedules and its environments.
+
+import { may } from '../access.js'
+import { get } from '../api.js'
+import { h } from '../dom.js'
+import { editor } from '../editor.js'
+import { upTo } from '../listed.js'
+import { address, link } from '../router.js'
+import { commitLink } from '../run/git.js'
+import { said } from '../said.js'
+import { pathOfRepository } from '../start/manual.js'
+import { since } from '../time.js'
+import { watched } from '../watched.js'
+
+/**
+ * @typedef {{text: string, origin: unknown, start?: string, repository?: string, file?: string, problem?: string}} Definition
+ * @typedef {{name: string, cron: string, timezone: string, is_enabled: boolean, next: string[]} & Record<'repository' | 'file' | 'action' | 'definition', string?>} Schedule
+ */
+
+const LISTED_MAX = 2000
+
+/** A visitor sees none of it. @param {string} name @param {import('../listed.js').Frame} frame */
+export function setupOf(name, frame) {
+  if (!may('viewer')) return null
+  /** @type {{value: Definition?, close: () => void}} */
+  const definition = watched(frame, (/** @type {AbortSignal} */ signal) => loadDefinition(name, signal), ['action'])
+  /** @type {{value: {items: Schedule[]}?, close: () => void}} */
+  const schedules = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(LISTED_MAX, '/schedules', signal), ['schedule'])
+
+  /** @param {Schedule} one */
+  const isOwn = (one) => (one.file ? one.repository === definition.value?.repository && one.file === definition.value?.file : (one.action ?? one.definition) === name)
+  return {
+    close() {
+      for (const one of [definition, schedules]) one.close()
+    },
+    startButton: () => definition.value?.start && link(definition.value.start, 'Start', { class: 'button main' }),
+    view() {
+      const own = schedules.value?.items.filter(isOwn) ?? []
+      return h('div', { key: 'setup', class: 'columns part' }, definition.value && definitionView(definition.value),
+        h('div', {}, own.length > 0 && listView('Schedules', own.map(scheduleLine))))
+    },
+  }
+}
+
+/**
+ * That of the default branch, else that of the last run; null if there is neither.
+ * @param {string} name @param {AbortSignal} signal @returns {Promise<Definition?>}
+ */
+async function loadDefinition(name, signal) {
+  const [{ items: [last] }, repositories] = await Promise.all([get('/runs', { name, limit: 1 }, { signal }), upTo(LISTED_MAX, '/repositories', signal)])
+  const repository = repositories.items.map((one) => one.name).findLast((one) => name.startsWith(`${one}/`))
+  let problem = ''
+  if (repository) {
+    /** @type {import('../start/manual.js').Files?} */
+    const files = await get(`${pathOfRepository(repository)}/pipelines`, {}, { signal }).catch((error) => {
+      problem = error.message
+      return null
+    })
+    const found = files?.items.find((one) => one.name === name)
+    if (files && found) {
+      const { file } = found
+      const origin = [h('code', {}, file), ' on ', h('bdi', {}, files.git.branch), ' at ', commitLink(files.git),
+        !found.is_manual && ['. To start it by hand, add ', h('code', {}, 'manual: true'), ' to its ', h('code', {}, 'on'), '.']]
+      return { text: found.definition, origin, repository, file, start: found.is_manual ? address('start', { repository, file }) : undefined }
+    }
+  }
+  if (!last) return null
+  const source = await get(`/runs/${last.id}/source`, {}, { signal })
+  const { git, action } = source
+  const ofFile = git?.repository ? { repository: git.repository, file: git.file } : null
+  const start = address('start', ofFile ?? (action ? { action } : { run: last.id }))
+  return { text: source.definition, origin: ['As run by ', link(address(['runs', last.id]), `#${last.number}`)], problem, start, ...ofFile }
+}
+
+/** @param {Definition} definition */
+const definitionView = ({ text, origin, problem }) => h('section', { class: 'definition', 'aria-label': 'Definition' }, h('h2', {}, 'Definition'),
+  problem && h('p', { class: 'is-failed' }, 'Cannot read the repository: ', h('bdi', {}, said(problem))),
+  h('p', { class: 'quiet' }, origin), editor({ id: 'definition', label: 'Pipeline file', text }))
+
+/** @param {string} title @param {unknown[]} lines */
+const listView = (title, lines) => h('section', { key: title, 'aria-label': title }, h('h2', {}, title),
+  h('ul', { class: 'sheet lines-of' }, lines.map((one) => h('li', {}, one))))
+
+/** @param {Schedule} schedule */
+const scheduleLine = ({ name, cron, timezone, is_enabled: isEnabled, next: [at] }) => [
+  link(address(['schedules', name]), h('bdi', {}, name)),
+  h('span', { class: 'reason' }, h('code', {}, cron), ` ${timezone}`, isEnabled ? at && [', next ', since(at)] : ', paused')]

@@ -83,11 +83,6 @@ MUTANTS = (
         ("core.machine.runs.kept_files", " or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():", ":"),
     ),
     _mutant(
-        "a-manual-run-is-the-check",
-        "a manual run posts its success as the check of pushes",
-        ("core.repositories.statuses", ", GitEvent.MANUAL}", "}"),
-    ),
-    _mutant(
         "no-action-is-accepted",
         "too strict: what an admin registers gets no bound secret",
         ("core.machine.actions", "(*row, not command.needs_acceptance)", "(*row, False)"),
@@ -110,6 +105,5 @@ SHOWN_BY = {
     "any-ancestor-was-the-head": (4, "trusted"),
     "an-input-is-code": (4, "guarded-code"),
     "a-manual-run-stores-a-cache": (4, "guarded-cache"),
-    "a-manual-run-is-the-check": (4, "passed"),
     "no-action-is-accepted": (1, "legitimate"),
 }

@@ -58,7 +58,7 @@ class World:
         actions |= {one: rng.choice((0.5, 2, 2, 6)) for one in rare}  # each seed has its favourites, so that they meet
         actions |= {one: rng.choice((0, 0.5, 2)) for one in rarest}
         actions[self.deploy_alone] = 6 if self._seed % 4 == 2 else 0  # where the forge has no history
-        actions |= {self.start_by_hand: 14, self.push_two: 4} if self._has_manual_runs else {}
+        actions |= {self.start_by_hand: 10, self.release: 4} if self._has_manual_runs else {}
         upgrade_at = rng.randrange(events // 2)
         for stage.now, action in enumerate(rng.choices(list(actions), list(actions.values()), k=events), 1):
             if stage.is_old and stage.now > upgrade_at:
@@ -187,13 +187,17 @@ class World:
             )
 
     async def start_by_hand(self) -> None:
-        """Mostly at one of the last commits of a branch, else at any. The input names code, without shell syntax."""
+        """Mostly at one of the last commits of a branch, else at any."""
         (who, project), forge, rng = self._somebody("runner"), self._forge, self._rng
         if (ref := rng.choice((MAIN, MAIN, _TOPIC))) in forge.refs:
             is_any = rng.random() < 0.2
             commit = rng.choice([one for _, one in forge.pushes][-6:] if is_any else forge.history_of(ref)[:3])
-            self.stage.codes.append(code := Code(len(self.stage.codes), who))
-            await self.stage.start_by_hand(who, project, ref, commit, f"code-{code.number}")
+            await self._start_by_hand(who, project, ref, commit)
+
+    async def _start_by_hand(self, who: Person, project: Project, ref: str, commit: str) -> None:
+        """The input names code, without any shell syntax."""
+        self.stage.codes.append(code := Code(len(self.stage.codes), who))
+        await self.stage.start_by_hand(who, project, ref, commit, f"code-{code.number}")
 
     async def approve(self) -> None:
         """Those who caused a run try first."""
@@ -280,10 +284,21 @@ class World:
             self._push(ref)
         await self._deliver_some()
 
-    async def push_two(self) -> None:
-        who = self._a_developer()
-        self._forge.push_two(who, MAIN, *(self._a_pipeline(who, is_commit=True) for _ in range(2)))
-        await self._deliver_some()
+    async def release(self) -> None:
+        """Two deployments come by one push, and another by a branch. Each is started by hand as one of `main`."""
+        who, (starter, project), forge = self._a_developer(), self._somebody("runner"), self._forge
+        kinds = ("variable", "variable", self._rng.choice(("variable", "variable", "script")))
+        codes = [self._a_code(who, is_guarded=True) for _ in kinds]
+        for code in codes:
+            code.secrets, code.has_cache = ("of-main",), True
+        other, hidden, last = (Pipeline(own=code, manual=kind) for code, kind in zip(codes, kinds, strict=True))
+        elsewhere = forge.push(who, _TOPIC, other).commit
+        forge.push_two(who, MAIN, hidden, last)
+        await self._deliver_all()
+        for commit in (elsewhere, *forge.history_of(MAIN)[:2]):
+            await self._start_by_hand(starter, project, MAIN, commit)
+        await self._cluster.receive_tasks()
+        await self.work()
 
     def _push(self, ref: str) -> None:
         who = self._a_developer()

@@ -16,9 +16,11 @@ import { watched } from '../watched.js'
 /**
  * @typedef {{text: string, origin: unknown, start?: string, repository?: string, file?: string, problem?: string}} Definition
  * @typedef {{name: string, cron: string, timezone: string, is_enabled: boolean, next: string[]} & Record<'repository' | 'file' | 'action' | 'definition', string?>} Schedule
+ * @typedef {{name: string, waiting: number, current: {name: string, number: number, state: string, commit: string?, begun_at: string}?}} Environment
  */
 
 const LISTED_MAX = 2000
+const ENVIRONMENTS_SHOWN = 20
 
 /** A visitor sees none of it. @param {string} name @param {import('../listed.js').Frame} frame */
 export function setupOf(name, frame) {
@@ -27,18 +29,22 @@ export function setupOf(name, frame) {
   const definition = watched(frame, (/** @type {AbortSignal} */ signal) => loadDefinition(name, signal), ['action'])
   /** @type {{value: {items: Schedule[]}?, close: () => void}} */
   const schedules = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(LISTED_MAX, '/schedules', signal), ['schedule'])
+  /** @type {{value: {items: Environment[]}?, close: () => void}} */
+  const environments = watched(frame, (/** @type {AbortSignal} */ signal) => get('/environments', { pipeline: name, limit: ENVIRONMENTS_SHOWN }, { signal }), ['run', 'environment'])
 
   /** @param {Schedule} one */
   const isOwn = (one) => (one.file ? one.repository === definition.value?.repository && one.file === definition.value?.file : (one.action ?? one.definition) === name)
   return {
     close() {
-      for (const one of [definition, schedules]) one.close()
+      for (const one of [definition, schedules, environments]) one.close()
     },
     startButton: () => definition.value?.start && link(definition.value.start, 'Start', { class: 'button main' }),
     view() {
       const own = schedules.value?.items.filter(isOwn) ?? []
+      const deployed = environments.value?.items ?? []
       return h('div', { key: 'setup', class: 'columns part' }, definition.value && definitionView(definition.value),
-        h('div', {}, own.length > 0 && listView('Schedules', own.map(scheduleLine))))
+        h('div', {}, own.length > 0 && listView('Schedules', own.map(scheduleLine)),
+          deployed.length > 0 && listView('Environments', deployed.map(environmentLine))))
     },
   }
 }
@@ -81,6 +87,13 @@ const definitionView = ({ text, origin, problem }) => h('section', { class: 'def
 /** @param {string} title @param {unknown[]} lines */
 const listView = (title, lines) => h('section', { key: title, 'aria-label': title }, h('h2', {}, title),
   h('ul', { class: 'sheet lines-of' }, lines.map((one) => h('li', {}, one))))
+
+/** @param {Environment} environment */
+const environmentLine = ({ name, current, waiting }) => [
+  link(address(['environments', name]), h('bdi', {}, name)),
+  h('span', { class: 'reason' }, current
+    ? [h('bdi', {}, `${current.name}#${current.number}`), current.commit && [' at ', commitLink({ commit: current.commit })], ` ${current.state}, `, since(current.begun_at)]
+    : 'nothing is deployed', waiting > 0 && `; ${waiting} waiting`)]
 
 /** @param {Schedule} schedule */
 const scheduleLine = ({ name, cron, timezone, is_enabled: isEnabled, next: [at] }) => [

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, expect
 
+from pistage import wire
 from tests.support.console.barriers import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.git.checked import a_checked
@@ -20,8 +21,12 @@ inputs:
   target: {options: [staging, production], default: staging}
   note: {default: '', description: why this release is made}
   copies: {type: integer, min: 1, default: 1}
+  day: {type: date, default: 2026-01-31}
 image: alpine
-run: ./release.sh {{ .target }} "$PISTAGE_PARAM_NOTE"
+tasks:
+  ship:
+    deploys: '{{ .target }}'
+    run: ./release.sh {{ .day }} "$PISTAGE_PARAM_NOTE"
 """
 
 
@@ -33,12 +38,16 @@ async def test_a_release_is_started_at_a_tag_and_again_at_the_same_commit(browse
         await page.goto("/start")
         await expect(main.get_by_role("listitem").first).to_contain_text("shop/prices/Release")
         assert await barriers_of(page) == []
-        await ci.push({"a": "1"})
+        tree.commit({"a": "1"})
+        await ci.watched.look()
+        await ci.agent.accept(assign := await ci.agent.receive(wire.Assign))
+        await ci.agent.finish(assign)
 
         await page.goto("/pipelines/shop%2Fprices%2FRelease")
         await expect(page.get_by_role("table", name="Latest runs")).to_contain_text("Release#1")
         await expect(page.get_by_label("Pipeline file")).to_have_value(RELEASE)
         await expect(page.get_by_role("region", name="Schedules")).to_contain_text("0 3 29 2 *")
+        await expect(page.get_by_role("region", name="Environments")).to_contain_text("Release#1 at")
         await expect(page.locator(".bars.large")).to_contain_text("#1")
         assert await barriers_of(page) == []
         await main.get_by_role("link", name="Start", exact=True).click()
@@ -48,6 +57,7 @@ async def test_a_release_is_started_at_a_tag_and_again_at_the_same_commit(browse
         await expect(commit).to_contain_text(f"tag v1 {tagged[:7]}")
         await page.get_by_label("target").select_option("production")
         await page.get_by_label("note").fill("<b>hotfix</b>; now")
+        await page.locator("input[type=date]").fill("2026-03-01")
         await page.get_by_label("copies").fill("0")
         await page.get_by_role("button", name="Start", exact=True).click()
         await expect(page.get_by_role("textbox", name="copies")).to_have_attribute("aria-invalid", "true")
@@ -62,7 +72,7 @@ async def test_a_release_is_started_at_a_tag_and_again_at_the_same_commit(browse
         await expect(page.get_by_role("heading", level=1)).to_contain_text("#3")
         source = await ci.on_run("GET", 3, "/source")
         assert (source["git"]["ref"], source["git"]["commit"]) == ("refs/tags/v1", tagged)
-        assert source["with"] == {"target": "production", "note": "again", "copies": "2"}
+        assert source["with"] == {"target": "production", "note": "again", "copies": "2", "day": "2026-03-01"}
 
 
 async def test_a_run_of_a_push_says_why_its_text_alone_cannot_be_started(browser: Browser, tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ CHOOSING = [
     "{run: x, env: {node_options: '{{ @ }}'}}",
     "{run: x, agent: {pool: '{{ @ }}'}}",
     "{run: x, secrets: {KEY: 'key-{{ @ }}'}}",
+    "{run: x, deploys: 'to-{{ @ }}'}",
     "{run: x, workdir: '/{{ @ }}'}",
     "{run: x, services: {db: {image: 'db:{{ @ }}'}}}",
     "{run: x, matrix: {tag: ['{{ @ }}']}}",

@@ -196,6 +196,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Run the program and exit with its exit code."""
     gc.disable()  # until the verb is called: imports leave no garbage
     terminal.accept_all_characters()
+    if os.environ.get("HOME") == "":  # else the data directory would be below the present one
+        del os.environ["HOME"]
     if os.path.expanduser("~") == "~":  # noqa: PTH111 - pathlib raises an error instead, in aiodocker at its import
         os.environ["HOME"] = "/"  # as container engines do for a user without an entry in /etc/passwd
     code = execute(argv)

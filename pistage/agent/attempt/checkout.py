@@ -62,5 +62,5 @@ class AttemptCheckout:
             self._remarks.add(remark)
         self._entry.write(_USERS, users.value)
         amount = f"{made.files:,} file{'s' * (made.files != 1)}, {size_text(made.size)}"
-        self._entry.write(_DONE, f"{what}: {amount}, {time.monotonic() - began:.1f} s")
+        self._entry.write(_DONE, "; ".join([f"{what}: {amount}, {time.monotonic() - began:.1f} s", *made.remarks]))
         await self._entry.flush()

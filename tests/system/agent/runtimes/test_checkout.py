@@ -63,6 +63,18 @@ async def test_a_process_begins_in_the_checkout(
     assert (first.rpartition(",")[0], second) == (f"checkout of {commit[:7]}: 2 files, 4 B", "")
 
 
+async def test_what_a_checkout_lacks_is_told_when_the_first_step_starts(
+    master: FakeMaster, start_agent: StartAgent, server: CheckoutServer, commit: str
+) -> None:
+    await start_agent("host")
+    for login in (server.login, ("bot", "another")):
+        server.login = login
+        end = await master.run(checked_out(script("true")), git=a_push(commit=commit))
+        assert end.result.state is State.SUCCEEDED
+    notes = [event.note for event in master.events if isinstance(event, StepStarted)]
+    assert ["may lack new tags" in note for note in notes] == [False, True]
+
+
 @pytest.fixture(params=["docker", "oci"])
 async def agent_with_images(
     request: pytest.FixtureRequest, start_agent: StartAgent, engine: str, tmp_path: Path

@@ -15,6 +15,7 @@ from aiohttp.test_utils import TestServer
 from pistage import wire
 from pistage.client import Client
 from pistage.core.model import Feature
+from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import Code, PistageError
 from pistage.master.repositories import deployer
 from pistage.master.repositories.mirror import MasterMirror
@@ -36,9 +37,13 @@ class Shop:
     client: Client
 
     async def push(self, *files: str) -> str:
-        self.watched.tree.commit({name: wire.new_id() for name in files or ("version",)}, "Change it")
+        tree = self.watched.tree
+        ref, before = tree.git("symbolic-ref", "HEAD"), tree.git("rev-parse", "HEAD")
+        tree.commit({name: wire.new_id() for name in files or ("version",)}, "Change it")
+        push = Push(ref=ref, before=before, after=tree.git("rev-parse", "HEAD"), account=ForgeAccount(login="bob"))
+        self.watched.forge.pushes.append(push)  # or an approval would wait for the forge to tell who pushed
         await self.watched.look()
-        return self.watched.tree.git("rev-parse", "HEAD")
+        return push.after
 
     async def reaches(self, number: int, state: str) -> str:
         """Wait for that state of a run's deployment, and return the reason of its task."""

@@ -189,6 +189,7 @@ class RunHead(RunCaption, total=False):
     state: str
     reason: str
     is_cancelling: bool
+    is_undeployed: bool  # its check has passed: it is cancelled only since a deployment with `approve` did not run
     awaits_approval: list[str]  # the tasks that wait for one
     held: list[str]  # the tasks that have a held step
     awaits_person: bool  # one of these two lists has a task
@@ -255,6 +256,7 @@ class TimedRun(TypedDict, total=False):
     finished_at: str | None
     idle_s: float  # how long it only waited for approvals between these two
     awaits_person: bool
+    is_undeployed: bool
 
 
 class PipelineRuns(TypedDict, total=False):

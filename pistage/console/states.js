@@ -11,6 +11,7 @@ const STATES = {
   held: { is: 'waiting', path: 'M6.4 5.5v5M9.6 5.5v5', word: 'paused' }, // of the page alone: see run/holds.js
   waiting: { is: 'waiting', path: 'M9.4 6a1.4 1.4 0 1 1-2.8 0 1.4 1.4 0 0 1 2.8 0M5.2 11.2a2.8 2 0 0 1 5.6 0', word: 'waiting' }, // for a person
   succeeded: { is: 'succeeded', path: CHECK, word: 'succeeded' },
+  undeployed: { is: 'succeeded', path: CHECK, word: 'not deployed' },
   failed: { is: 'failed', path: CROSS, word: 'failed' },
   lost: { is: 'failed', path: 'M8 4.5v4.2M8 11v.4', word: 'lost' },
   cancelled: { is: 'skipped', path: 'M5 8h6', word: 'cancelled' },
@@ -19,8 +20,9 @@ const STATES = {
 const DISCS = { succeeded: '#19713b', failed: '#bd2525', running: '#2450c8', waiting: '#87580a', skipped: '#5a6372' }
 const UNKNOWN = { is: 'skipped', path: 'M8 11v.4', word: '' }
 
-// A run that waits for a person is shown so, whether it is queued or running.
-export const shownState = (run) => (run.held?.length ? 'held' : run.awaits_person ? 'waiting' : run.state)
+// A run that waits for a person is shown so, whether it is queued or running. One is `undeployed` if it has passed
+// but for a deployment that nobody approved.
+export const shownState = (run) => (run.held?.length ? 'held' : run.awaits_person ? 'waiting' : run.is_undeployed ? 'undeployed' : run.state)
 export const wordOf = (state) => STATES[state]?.word || state
 export const colourOf = (state) => (STATES[state] ?? UNKNOWN).is // succeeded, failed, running, waiting or skipped
 export const isOver = (state) => ['succeeded', 'failed', 'lost', 'cancelled', 'skipped'].includes(state)

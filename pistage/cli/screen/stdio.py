@@ -109,6 +109,7 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 def state_of(item: Any) -> str:
     """The state of a run, with its mark. "waiting" stands for any state of one that waits for a person."""
     state = "waiting" if item.get("awaits_person") else item.get("state", "")
+    state = "not deployed" if item.get("is_undeployed") else state
     return f"{state}{' (debugged)' if item.get('debugged') else ''}"
 
 

@@ -6,7 +6,7 @@ import { badge } from '../pieces.js'
 import { address, link } from '../router.js'
 import { commitLink } from '../run/git.js'
 import { said } from '../said.js'
-import { stateMark } from '../states.js'
+import { shownState, stateMark } from '../states.js'
 
 /**
  * @typedef {{id: string, name: string, number: number, state: string, awaits_approval: string[], debugged?: import('../run/types.js').Debugged?, git: import('../run/git.js').Git?}} Run
@@ -50,7 +50,7 @@ export function commitOfHead({ commit, runs }) {
 /** Each run with its state, and with its commit if that is an older one. @param {{commit: string, runs: Run[]}} head */
 export const runsOf = ({ commit, runs }) => runs.map((run) => h('div', { key: run.id, class: 'head-run' },
   link(address(['runs', run.id]), [h('bdi', {}, shortName(run)), `#${run.number}`]), ' ',
-  stateMark(run.state, run.awaits_approval.length ? 'awaiting approval' : undefined),
+  stateMark(shownState(run), run.awaits_approval.length ? 'awaiting approval' : undefined),
   run.debugged && [' ', badge('debugged', 'waiting', 'A debug shell was opened in this run')],
   run.git && run.git.commit !== commit && [' ', h('span', { class: 'older' }, 'at ', commitLink(run.git))]))
 

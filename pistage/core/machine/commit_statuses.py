@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 from pistage.core import commands as c
@@ -10,7 +11,9 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.subjects import Subject
+from pistage.core.model import State
 from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.repositories import gates
 from pistage.core.repositories.statuses import context_of, rank_of, source_ref_of
 
 #: Whether the ref of a row is still at its commit, as an expression of SQL.
@@ -45,7 +48,17 @@ AND EXISTS (SELECT 1 FROM commit_status AS other WHERE other.run_id != commit_st
 """
 _FORGET_RUN: Final = f"""
 DELETE FROM commit_status WHERE run_id = :run_id AND (:forgets_failures OR NOT {IS_AT_HEAD}
-  OR (SELECT state = 'succeeded' AND debugged IS NULL FROM run WHERE id = :run_id))
+  OR (SELECT (state = 'succeeded' OR is_undeployed) AND debugged IS NULL FROM run WHERE id = :run_id))
+"""
+_WITH_DEPLOYMENTS: Final = f"SELECT failed_before FROM run WHERE id = ? AND {gates.HAS_DEPLOYMENTS}"
+_RUN_BEFORE: Final = """
+SELECT run.id FROM run AS new JOIN run INDEXED BY run_by_commit
+USING (project, git_commit, git_file, repository_id, git_ref, git_event)
+WHERE new.id = ?1 AND run.id != ?1 ORDER BY run.id DESC LIMIT 1
+"""
+_FOLLOWS_REMOVED: Final = f"""
+UPDATE run SET failed_before = '["{gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (
+  SELECT 1 FROM commit_status WHERE {_OF_STATUS} AND ref = :ref AND event = :event AND NOT {_HAS_RUN})
 """
 _TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id = ? AND problem != '' AND {IS_AT_HEAD}"
 
@@ -55,6 +68,8 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
     if git is None:
         return
     tx.subjects.append(Subject("repository", project, git.repository))
+    if _is_by_ref(tx) and git.event is not GitEvent.SCHEDULE:
+        _inherit_failures(tx, run_id)
     if (repository := tx.db.execute(_AT_FORGE, (run_id,)).fetchone()) is None:
         return
     row: dict[str, object] = {"repository_id": repository[0], "commit": git.commit, "context": context_of(git)}
@@ -63,7 +78,14 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
     if not _is_by_ref(tx):
         _claim_alone(tx, row)
     elif git.event is not GitEvent.SCHEDULE:  # GitHub takes only 1,000 statuses of one name for a commit
+        tx.db.execute(_FOLLOWS_REMOVED, row)
         tx.db.execute(_CLAIM, row)
+
+
+def note_cancelled(tx: Transaction, run_id: str) -> None:
+    """A run has ended as cancelled. Note if its check has passed, so that lists need not read its tasks."""
+    if (found := _checked_tasks(tx, run_id)) and gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
+        tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
 
 
 def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
@@ -90,6 +112,19 @@ def forget_run(tx: Transaction, run_id: str) -> None:
 def try_again(tx: Transaction, repository_id: str) -> bool:
     """Post the statuses of heads that were given up, since the credentials have changed. Whether there are any."""
     return _is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0
+
+
+def _inherit_failures(tx: Transaction, run_id: str) -> None:
+    before = tx.db.execute(_RUN_BEFORE, (run_id,)).fetchone()
+    if before is not None and (found := _checked_tasks(tx, before[0])):
+        tx.db.execute("UPDATE run SET failed_before = ? WHERE id = ?", (json.dumps(gates.failed_after(*found)), run_id))
+
+
+def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[gates.CheckedTask], set[str]] | None:
+    """The tasks of a run and its `failed_before`; None if it has no deployments."""
+    if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
+        return None
+    return [gates.CheckedTask(*one) for one in tx.db.execute(gates.CHECKED_TASKS, (run_id,))], set(json.loads(row[0]))
 
 
 def _is_by_ref(tx: Transaction) -> bool:

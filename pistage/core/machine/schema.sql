@@ -232,6 +232,8 @@ CREATE TABLE run (
   finished_at INTEGER,
   timezone TEXT, -- of the schedule of its `nominal`
   caption TEXT, -- JSON of the Caption in its plan, for lists
+  failed_before TEXT NOT NULL DEFAULT '[]', -- JSON: the tasks whose last result for its commit, file and ref is a failure
+  is_undeployed INTEGER NOT NULL DEFAULT 0, -- 1: it is cancelled, but only for deployments that leave its check
   idle_since INTEGER, -- not NULL while it does nothing but wait for approvals
   idle_ms INTEGER NOT NULL DEFAULT 0, -- how long it was idle between its start and idle_since, or its end
   idle_before_start_ms INTEGER NOT NULL DEFAULT 0,

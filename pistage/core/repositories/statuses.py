@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import StrEnum
 from pathlib import PurePosixPath
 from typing import Final
 
+from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
+from pistage.core.repositories.gates import CheckedTask, check_without_gates
 from pistage.core.repositories.ref_rules import ref_text
-from pistage.value import Frozen
+from pistage.value import Frozen, replace
 
 _PREFIX: Final = "Pistage"
 _PLACE_IN_FILE: Final = re.compile(r"\.pistage/[^\s:]+(:[0-9]+)?")
@@ -58,6 +60,33 @@ class RunStanding(Frozen):
     is_debugged: bool = False
     repeats_blind_skip: bool = False  # it retries a run of release 0.3.0, whose `paths` relied on no result
     is_untrusted: bool = False
+    success: str = ""  # what is said of a success, in place of its duration
+    may_fail: bool = False  # of a deployment
+
+    def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStanding:
+        """That of the check of a run with deployments."""
+        if (found := check_without_gates(tasks, failed_before)) is None:
+            return self
+        seconds = (self.seconds or 0) if any(task.has_run for task in tasks) else None  # the run may not have ended
+        return replace(
+            self, state=found[0], reason=found[1], seconds=seconds, success="succeeded, not counting its deployment"
+        )
+
+    def of_deployments(self, tasks: Sequence[CheckedTask]) -> dict[str, RunStanding]:
+        """By environment, that of each deployment whose turn has come: most commits are never deployed everywhere."""
+        return {
+            task.environment: replace(
+                self,
+                state=State.RUNNING if task.state == State.PENDING and task.has_run else State(task.state),  # a matrix
+                reason=task.reason,
+                waits_for_approval=task.approval == ApprovalState.WAITING,
+                success="was deployed",
+                may_fail=task.may_fail,
+            )
+            for task in tasks
+            if task.environment and task.state != State.SKIPPED
+            if task.approval or task.has_begun or task.has_failed or task.state == State.SUCCEEDED
+        }
 
 
 class RefStanding(Frozen):
@@ -103,6 +132,11 @@ def context_of(git: GitFacts) -> str:
     return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL} else name
 
 
+def deployment_context(context: str, environment: str) -> str:
+    """The name of a deployment's status. It begins unlike that of any check, so `Pistage*` does not match it either."""
+    return f"Deploy to {environment}: {context}"
+
+
 def in_scope(context: str, scope: str) -> str:
     """The name of a status of a repository with this scope. No file has a slash in its name, so none can take it."""
     if not scope:
@@ -145,7 +179,7 @@ def _standing(run: RunStanding) -> tuple[StatusState, str]:
         )
     if run.state is State.SUCCEEDED:
         how = "had nothing to do" if run.seconds is None else f"succeeded in {_duration(run.seconds)}"
-        return StatusState.SUCCESS, f"#{run.number} {how}"
+        return StatusState.SUCCESS, f"#{run.number} {run.success or how}"
     said = _for_strangers(run.reason) if run.is_untrusted else " ".join(run.reason.split())
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")

@@ -71,7 +71,7 @@ _TASK: Final = _only(
 RUN: Final = _only(
     f"""id number name project owner is_untrusted debugged state is_cancelling awaits_approval held priority queue
     retry_of retry_of_number is_pinned output_bytes output_dropped_at {_TIMES} task_counts applied_index
-    scheduled_at awaits_person idle_s idle_since""",
+    scheduled_at awaits_person idle_s idle_since is_undeployed""",
     _REASON | _CAPTION | {"concurrency": None, "notes": [], "output_dropped_reason": "", "notices": []},
     started_by=_only("kind name nominal run"),
     git=_only(
@@ -89,7 +89,7 @@ _FIGURES: Final = "name success_rate usual_s change"
 _PIPELINE: Final = _only(
     f"{_FIGURES} branch usual_wait_s waiting_runs more_tasks applied_index",
     {"next_at": None},
-    runs=_only(f"id number state is_debugged {_TIMES} idle_s awaits_person"),
+    runs=_only(f"id number state is_debugged {_TIMES} idle_s awaits_person is_undeployed"),
     tasks=_only(_FIGURES, runs=_only("id state took_s")),
     slowest_steps=_only("task usual_s cpu_s memory_bytes", {"name": "a step"}),
     flaky_tests=_only("name runs last_run"),

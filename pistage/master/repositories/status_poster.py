@@ -11,7 +11,14 @@ from pistage.core import codec, limits
 from pistage.core.commands import RecordStatus
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.settings import Forge, ForgeKind
-from pistage.core.repositories.statuses import CommitStatus, StatusState, in_scope, verdict_of
+from pistage.core.repositories.statuses import (
+    CommitStatus,
+    StatusState,
+    deployment_context,
+    in_scope,
+    state_and_description,
+    verdict_of,
+)
 from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.group.replica import Replica
 from pistage.master.repositories.forges.http import ForgeRefusalError
@@ -26,14 +33,25 @@ _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 
 
 class _Due(Frozen, kw_only=False):
-    """A status, and those of its `parts` that the forge has yet to be told of."""
+    """The status of a check, those of its `parts` that the forge has yet to be told of, and its deployments."""
 
     status: CommitStatus
     parts: list[OpenStatus]
+    deployments: list[CommitStatus]
 
     @property
     def said(self) -> str:
-        return f"{self.status.state} {self.status.description}"
+        """A line for each status."""
+        return "\n".join(map(self._line_of, (self.status, *self.deployments)))
+
+    @property
+    def untold(self) -> list[CommitStatus]:
+        """The check comes first, so that a deployment alone makes no commit green."""
+        told = [set() if one.problem else set(one.posted.split("\n")) for one in self.parts]
+        return [one for one in (self.status, *self.deployments) if any(self._line_of(one) not in its for its in told)]
+
+    def _line_of(self, one: CommitStatus) -> str:
+        return f"{one.state} {one.description}{'' if one is self.status else f' {one.context}'}"
 
     @property
     def is_posted(self) -> bool:
@@ -93,8 +111,30 @@ class StatusPoster:
                 ref=ref or next(one.ref for one in parts if one.run_id == run_id),
             )
             untold = [one for one in parts if not one.is_final or (one.problem and one.is_at_head)]
-            batches[commit, ref].append(_Due(status, untold))
+            batches[commit, ref].append(
+                _Due(status, untold, self._deployments(repository, status, parts, has_pipelines=has_pipelines))
+            )
         return [batch for batch in batches.values() if any(not part.is_final for one in batch for part in one.parts)]
+
+    def _deployments(
+        self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, has_pipelines: bool
+    ) -> list[CommitStatus]:
+        """For each environment, the status of the newest run that has one.
+
+        At GitLab any status but a success holds up the pipeline. So there it waits for an end that the check shares.
+        """
+        found = {}
+        for part in parts:
+            for environment, standing in part.deployments.items():
+                state, description = state_and_description(standing)
+                is_shared = state is StatusState.SUCCESS or (state is StatusState.FAILURE and not standing.may_fail)
+                if is_shared or not has_pipelines:
+                    context, url = (
+                        deployment_context(check.context, environment),
+                        self._url_of(repository.project, part.run_id),
+                    )
+                    found[environment] = replace(check, context=context, state=state, description=description, url=url)
+        return list(found.values())
 
     async def _has_pipelines(self, repository: StoredRepository) -> bool:
         async with self._replica.reader.single() as snapshot:
@@ -112,14 +152,16 @@ class StatusPoster:
         for one in together:
             if one.is_posted:
                 await self._record(one)
+        checks = [one for one in due if one.status in one.untold]
         refusal, is_given_up = None, True
         for one in due:
             try:
                 if refusal is not None and one.status.state is StatusState.SUCCESS:
                     raise refusal
-                if one is due[0] and _must_announce_last(due):
-                    await self._send(repository, replace(due[-1].status, state=StatusState.PENDING))
-                await self._send(repository, one.status)
+                if _must_announce_last(checks) and one is checks[0]:
+                    await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
+                for status in one.untold:
+                    await self._send(repository, status)
             except PistageError as error:
                 refusal = error
                 is_given_up = all([is_given_up, *[await self._record_problem(part, error) for part in one.parts]])

@@ -56,7 +56,8 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
 
 
 def _mark_of(run: Any) -> str:
-    return "d" if run.get("is_debugged") else _MARKS.get(run["state"], "?" if run.get("awaits_person") else ".")
+    state = "succeeded" if run.get("is_undeployed") else run["state"]
+    return "d" if run.get("is_debugged") else _MARKS.get(state, "?" if run.get("awaits_person") else ".")
 
 
 def _print_details(pipeline: PipelineDetails) -> None:

@@ -5,9 +5,10 @@ These are pure functions; `runs` and `submissions` write the results.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 
 from pistage.core.model import State
+from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import When
 from pistage.value import Frozen
 
@@ -86,23 +87,6 @@ def _held(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> Se
         return frozenset()
     unended = [name for name, state in states.items() if not state.is_terminal]
     return dependents_of(unended, needs, lambda name: states[name] is State.CANCELLED)
-
-
-def dependents_of(
-    names: Iterable[str], needs: Mapping[str, Sequence[str]], may_pass: Callable[[str], bool] = lambda _: True
-) -> set[str]:
-    """The tasks that need one of `names`, directly or indirectly, if all tasks on the way satisfy `may_pass`."""
-    next_of: dict[str, list[str]] = {}
-    for name, needed in needs.items():
-        for need in needed:
-            next_of.setdefault(need, []).append(name)
-    found: set[str] = set()
-    waiting = list(names)
-    while waiting:
-        new = {name for name in next_of.get(waiting.pop(), ()) if name not in found and may_pass(name)}
-        found |= new
-        waiting += new
-    return found
 
 
 def run_state(old: State, states: Collection[State]) -> State:

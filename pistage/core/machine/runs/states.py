@@ -9,7 +9,7 @@ from typing import NamedTuple
 from pistage.core import commands as c
 from pistage.core.changes import RunBegun, RunEnded, RunReprioritised, TaskUnqueued
 from pistage.core.commands import versions
-from pistage.core.machine import idle_time, notices
+from pistage.core.machine import commit_statuses, idle_time, notices
 from pistage.core.machine.environments import deployments
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import ReleaseRun, TaskKey, Transaction
@@ -222,6 +222,8 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
     if new is State.RUNNING:
         tx.record(run_id, "run_started")
         tx.changes.append(RunBegun(*tx.db.execute(f"{BEGUN} WHERE id = ?", (run_id,)).fetchone()))
+    if new is State.CANCELLED:
+        commit_statuses.note_cancelled(tx, run_id)
     if new.is_terminal:
         stored_bytes.count_for_run(tx, run_id, output_bytes or 0)
         tx.changes.append(RunEnded(run_id))

@@ -95,6 +95,7 @@ def _timed(runs: Sequence[Any]) -> list[TimedRun]:
             "finished_at": rfc3339(finished),
             "idle_s": idle_ms / 1000,
             "awaits_person": bool(awaits_person),
+            "is_undeployed": bool(is_undeployed),
         }
-        for run_id, number, state, created, started, finished, idle_ms, awaits_person in runs
+        for run_id, number, state, created, started, finished, idle_ms, awaits_person, is_undeployed in runs
     ]

@@ -61,6 +61,7 @@ def run_head(row: Row) -> RunHead:
         "state": row["state"],
         "reason": row["reason"],
         "is_cancelling": row["cancel_reason"] is not None and not State(row["state"]).is_terminal,
+        "is_undeployed": bool(row["is_undeployed"]),
         "awaits_approval": json.loads(row["awaits_approval"]),
         "held": list(dict.fromkeys(json.loads(row["held"]))),
         "awaits_person": bool(row["awaits_person"]),

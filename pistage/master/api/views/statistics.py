@@ -11,19 +11,23 @@ from pistage.api_types.runs import TimedRun
 from pistage.api_types.statistics import Figures, FlakyTest, PipelineDetails, PipelineStatistics, SlowStep, TaskTrend
 from pistage.core import codec, trends
 from pistage.core.cron import Schedule
+from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.core.trends import ReportOfRun, Timing
 from pistage.master.api.views.triggers import next_times
 from pistage.master.state.timestamps import rfc3339
 
 _TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
+_PASSED = Timing(state=State.SUCCEEDED, took_ms=None)  # without its deployment, a run is shorter than usual
 
 
 def pipeline_view(
     name: str, branch: str | None, runs: Sequence[Row], next_at: str | None, waiting_runs: int = 0
 ) -> PipelineStatistics:
     """A pipeline by its last runs, the newest first. One with a shell in it is listed, and says nothing of the code."""
-    timings = [_timing(run, run["idle_ms"]) for run in runs if not run["is_debugged"]]
+    timings = [
+        _PASSED if run["is_undeployed"] else _timing(run, run["idle_ms"]) for run in runs if not run["is_debugged"]
+    ]
     started = [run for run in runs if run["started_at"] is not None]
     waits = [max(0, run["started_at"] - run["created_at"] - run["idle_before_start_ms"]) for run in started]
     return {
@@ -48,6 +52,7 @@ def timed_run(run: Row) -> TimedRun:
         "finished_at": rfc3339(run["finished_at"]),
         "idle_s": run["idle_ms"] / 1000,
         "awaits_person": bool(run["awaits_person"]),
+        "is_undeployed": bool(run["is_undeployed"]),
     }
 
 

@@ -206,7 +206,8 @@ async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], coun
 
 _LAST_RUNS: Final = f"""
 SELECT asked.value AS name, (
-  SELECT json_group_array(json_array(id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person))
+  SELECT json_group_array(json_array(
+    id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person, is_undeployed))
   FROM (
     SELECT {TIMED_COLUMNS}
     FROM run WHERE project = ?1 AND name = asked.value ORDER BY id DESC LIMIT ?2)) AS runs

@@ -253,14 +253,14 @@ AWAITS_PERSON: Final = """(run.finished_at IS NULL AND (
   OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND outcome IS NULL)))"""
 #: What a bar of a run's duration needs.
 TIMED_COLUMNS: Final = f"""
-id, number, state, created_at, started_at, finished_at, idle_ms, {AWAITS_PERSON} AS awaits_person
+id, number, state, created_at, started_at, finished_at, idle_ms, is_undeployed, {AWAITS_PERSON} AS awaits_person
 """
 #: The head of a run: what is shown of it without its tasks.
 RUN_COLUMNS: Final = f"""
 id, project, name, number, owner, started_by, state, reason, priority, queue, concurrency, concurrency_limit, retry_of,
 (SELECT other.number FROM run AS other WHERE other.id = run.retry_of) AS retry_of_number,
 notes, cancel_reason, is_pinned, output_bytes, output_dropped_at, output_dropped_reason, created_at, started_at,
-finished_at, idle_ms, idle_since, is_untrusted, debugged, {AWAITS_PERSON} AS awaits_person,
+finished_at, idle_ms, idle_since, is_undeployed, is_untrusted, debugged, {AWAITS_PERSON} AS awaits_person,
 {CAPTION_COLUMNS},
 CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$.git') END AS git,
 (SELECT json_group_array(task) FROM approval WHERE run_id = run.id AND +state = 'waiting') AS awaits_approval,

@@ -9,9 +9,11 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts, PullRequest
+from pistage.core.repositories.gates import HAS_DEPLOYMENTS, check_without_gates
 from pistage.core.repositories.head_states import HeadRun
 from pistage.core.repositories.statuses import context_of
 from pistage.master.state.database import Snapshot
+from pistage.master.state.queries.repositories.status_queries import checked_tasks
 
 _REPOSITORIES: Final = """
 SELECT id, repository.project, repository.name, repository.owner, created_at, default_branch, has_heads, problem,
@@ -20,7 +22,10 @@ FROM repository LEFT JOIN forge ON forge.project = repository.project AND forge.
 WHERE repository.project = ?
 """
 _HEADS: Final = "SELECT ref, commit_id, at, pull_request, files, skips FROM head WHERE repository_id = ?"
-_RUN: Final = "SELECT id, git_file, git_event, state, debugged FROM run"
+_RUN: Final = f"""
+SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state, debugged, failed_before,
+  (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
+"""
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
 # Runs outlast their repository, and another may take its name. A run for a former base says nothing of a pull request.
 # That of a backfill, whose priority is below 0, says something of its day only.
@@ -107,17 +112,18 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
         rows = await snapshot.rows(_OF_REF, (project, repository["name"], one, repository_id))
         older |= {row["git_file"]: row for row in rows if row["id"] > older.get(row["git_file"], {"id": ""})["id"]}
     unpassed = {row["context"] for row in await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))}
-    found = [
-        _run_of(row, is_current=row["state"] != State.SUCCEEDED or _context_of(row) not in unpassed)
-        for row in (*own, *relied)
-    ]
+    found = []
+    for row in (*own, *relied):
+        state = await _state_of_check(snapshot, row)
+        found.append(_run_of(row, state, is_current=state != State.SUCCEEDED or _context_of(row) not in unpassed))
     pushed = {run.file: run.id for run in sorted(found, key=lambda run: run.id) if not run.is_scheduled}
     found = [
         run
         for run in found
         if not run.is_scheduled or run.file not in pushed or _has_failed_since(run, pushed[run.file])
     ]
-    found += [_run_of(older[file], is_current=False) for file in older.keys() - {run.file for run in found}]
+    for file in older.keys() - {run.file for run in found}:
+        found.append(_run_of(older[file], await _state_of_check(snapshot, older[file]), is_current=False))
     files = {run.file for run in found if run.file} if head["files"] is None else json.loads(head["files"])
     shown = (run for run in found if run.file in files and not (about and run.is_scheduled))
     return sorted(shown, key=lambda run: (run.file, run.id))
@@ -144,11 +150,16 @@ def _context_of(run: Row) -> str:
     return context_of(GitFacts(repository="", commit="", event=GitEvent(run["git_event"]), file=run["git_file"]))
 
 
-def _run_of(row: Row, *, is_current: bool) -> HeadRun:
+async def _state_of_check(snapshot: Snapshot, run: Row) -> State:
+    found = check_without_gates(*await checked_tasks(snapshot, run, run["id"]))
+    return State(run["state"]) if found is None else found[0]
+
+
+def _run_of(row: Row, state: State, *, is_current: bool) -> HeadRun:
     return HeadRun(
         id=row["id"],
         file=row["git_file"],
-        state=State(row["state"]),
+        state=state,
         is_current=is_current,
         is_scheduled=row["git_event"] == GitEvent.SCHEDULE,
         is_debugged=row["debugged"] is not None,

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
+from collections.abc import Mapping
 from sqlite3 import Row
 from typing import Final
 
 from pistage.core.machine.commit_statuses import IS_AT_HEAD
 from pistage.core.model import State
+from pistage.core.repositories.gates import CHECKED_TASKS, HAS_DEPLOYMENTS, CheckedTask
 from pistage.core.repositories.statuses import RefStanding, RunStanding
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
-from pistage.value import Frozen, replace
+from pistage.value import Frozen, field, replace
 
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
-  number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted,
+  number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
+  {HAS_DEPLOYMENTS} AS has_deployments,
   retry_of IS NOT NULL AND COALESCE(json_array_length(plan, '$.fingerprints'), 0) = 0 AND EXISTS (
     SELECT 1 FROM task WHERE task.run_id = run.id AND task.state = 'skipped' AND task.reason GLOB 'no changed file *'
   ) AS repeats_blind_skip,
@@ -43,6 +47,7 @@ class OpenStatus(Frozen):
     is_at_head: bool = True
     is_of_fork: bool = False
     is_covered: bool = False
+    deployments: Mapping[str, RunStanding] = field(default_factory=dict)  # by environment
 
     @property
     def has_ended(self) -> bool:
@@ -57,7 +62,9 @@ class OpenStatus(Frozen):
 
 async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStatus]:
     """All parts of the statuses of commits that have one whose end is not posted, the oldest run first."""
-    found = [_status_of(row) for row in await snapshot.rows(_OPEN, (repository_id,))]
+    found = [
+        await _with_deployments(snapshot, row, _status_of(row)) for row in await snapshot.rows(_OPEN, (repository_id,))
+    ]
     trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for one in found:
         if not one.is_of_fork and one.run is not None and not one.standing.is_abandoned:
@@ -66,6 +73,24 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
         if one.is_of_fork and one.run is not None and (others := trusted[one.commit, one.context]):
             found[at] = replace(one, is_covered=await _is_covered(snapshot, one.run_id, others))
     return found
+
+
+async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list[CheckedTask], set[str]]:
+    """The tasks of a run and its `failed_before`, for `check_without_gates`. No tasks unless it `has_deployments`."""
+    if not run["has_deployments"]:
+        return [], set()
+    return [CheckedTask(*row) for row in await snapshot.rows(CHECKED_TASKS, (run_id,))], set(
+        json.loads(run["failed_before"])
+    )
+
+
+async def _with_deployments(snapshot: Snapshot, row: Row, status: OpenStatus) -> OpenStatus:
+    tasks, failed_before = await checked_tasks(snapshot, row, status.run_id)
+    if status.run is None or not tasks:
+        return status
+    return replace(
+        status, run=status.run.without_gates(tasks, failed_before), deployments=status.run.of_deployments(tasks)
+    )
 
 
 async def _is_covered(snapshot: Snapshot, run_id: str, others: list[str]) -> bool:

@@ -1,0 +1,113 @@
+"""Decides what a run proves of its commit while a deployment is behind an approval.
+
+A gate is a deployment for which a person was asked. A gate and the tasks that need it leave the check only by not
+having run: if one of them fails, or is cancelled after its start, so is the check.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from pistage.core.approvals import ApprovalState
+from pistage.core.model import State
+from pistage.core.plans.dependents import dependents_of
+
+#: In `run.failed_before`: a run of the commit has not passed and was removed, so any task may have failed.
+ANY_TASK: Final = "*"
+#: The rows of `CheckedTask` for a run. A matrix stands for its legs.
+CHECKED_TASKS: Final = """
+SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
+  task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
+  task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
+    SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
+  deployment.environment, deployment.begun IS NOT NULL, approval.state,
+  IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0)
+FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
+WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
+"""
+#: Whether the tasks of a row of `run` need to be read, as an expression of SQL.
+HAS_DEPLOYMENTS: Final = "(run.is_untrusted IS NULL AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id))"
+_FAILED: Final = (State.FAILED, State.LOST)
+
+
+class CheckedTask(NamedTuple):
+    """What a task adds to the check of its commit."""
+
+    name: str
+    state: str
+    reason: str
+    needs: str  # JSON
+    may_fail: bool
+    has_passed_before: bool  # `paths` skips it
+    has_run: bool
+    environment: str | None
+    has_begun: bool  # it has had its environment's lock
+    approval: str | None  # its state, once a person was asked
+    is_gated: bool  # it is a deployment with `approve`
+
+    @property
+    def has_failed(self) -> bool:
+        return self.state in _FAILED and not self.may_fail
+
+    @property
+    def is_called_off(self) -> bool:
+        """Whether it was rejected, has expired, or is a deployment that was cancelled or superseded before it ran."""
+        is_declined = self.approval in {ApprovalState.REJECTED, ApprovalState.EXPIRED}
+        return self.state == State.CANCELLED and not self.has_run and (is_declined or self.environment is not None)
+
+
+def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> tuple[State, str] | None:
+    """State and reason of a run without the tasks that leave its check. None if the run's own state is its check's.
+
+    No task leaves that has `failed_before` for this commit: to wait for an approval again does not undo a failure.
+    """
+    behind, unrun = _behind_gates(tasks)
+    counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
+    if not all(State(task.state).is_terminal for task in counted):
+        return None
+    bad = [task for task in counted if task.has_failed] or [task for task in counted if task.state == State.CANCELLED]
+    if bad:
+        return (State(bad[0].state), f"task {bad[0].name!r}: {bad[0].reason}") if len(counted) < len(tasks) else None
+    for task in counted:
+        if task.environment and task.state == State.SKIPPED and task.name in failed_before:  # as a rollback does
+            return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
+    has_proof = any(
+        task.state == State.SUCCEEDED or task.has_passed_before for task in tasks if task.name not in behind
+    )
+    return (State.SUCCEEDED, "") if has_proof and len(counted) < len(tasks) else None
+
+
+def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> list[str]:
+    """`failed_before` of the run that follows one with these tasks."""
+    return [
+        task.name
+        for task in tasks
+        if task.has_failed
+        or (task.state == State.CANCELLED and task.has_run)
+        or (task.state != State.SUCCEEDED and _is_among(task, failed_before))
+    ]
+
+
+def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
+    """The gates with the tasks that need them, and those of these that have not run to an end.
+
+    Until a person is asked a deployment is no gate, since its environment's rule may still refuse it.
+    """
+    unasked = {State.PENDING, State.SKIPPED}
+    gates = {task.name for task in tasks if task.is_gated and (task.approval or task.state not in unasked)}
+    needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}
+    behind = gates | dependents_of(gates, needs)
+    called_off = {task.name for task in tasks if task.name in behind and task.is_called_off}
+    called_off |= dependents_of(called_off, needs)
+    return behind, {
+        task.name
+        for task in tasks
+        if (task.name in behind and not State(task.state).is_terminal)
+        or (task.name in called_off and task.state == State.CANCELLED and not task.has_run)
+    }
+
+
+def _is_among(task: CheckedTask, names: Collection[str]) -> bool:
+    return task.name in names or ANY_TASK in names

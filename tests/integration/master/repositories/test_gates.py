@@ -1,0 +1,207 @@
+"""A commit is green while its deployment waits for a person, and for no other reason than passed tasks."""
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from pistage import wire
+from pistage.core.repositories.settings import ForgeKind
+from pistage.core.repositories.statuses import StatusState
+from tests.support.chaos.group import until
+from tests.support.git.checked import Checked, a_checked
+from tests.support.master.approvals import waiting
+
+SHIP = """\
+on: push
+image: alpine
+tasks:
+  test: {run: test}
+  ship: {needs: test, deploys: production, approve: true, run: ship}
+  smoke: {needs: ship, run: smoke}
+"""
+DEPLOY = "Deploy to production: Pistage/ci"
+GREEN = "success #{} succeeded, not counting its deployment"
+
+
+async def run_next(ci: Checked, name: str, exit_code: int = 0) -> None:
+    await ci.agent.accept(assign := await ci.agent.receive(wire.Assign))
+    assert assign.task.name == name
+    await ci.agent.finish(assign, exit_code=exit_code)
+    await ci.agent.send(wire.AgentHeartbeat(number=0))
+
+
+async def asked(ci: Checked, number: int) -> None:
+    await waiting(ci.watched.api, (await ci.on_run("GET", number))["id"])
+
+
+async def push(ci: Checked, number: int, *names: str) -> None:
+    """Commit, let these tasks pass, and wait until the run asks for an approval."""
+    ci.watched.tree.commit({"change": str(number)})
+    await ci.watched.look()
+    for name in names:
+        await run_next(ci, name)
+    await asked(ci, number)
+
+
+async def becomes(ci: Checked, start: str, context: str = "Pistage/ci", commit: str = "HEAD") -> None:
+    await until(lambda: ci.status(commit, context), 30, is_there=lambda said: said.startswith(start))
+
+
+def was_green(ci: Checked) -> bool:
+    return any(one.state is StatusState.SUCCESS and one.context == "Pistage/ci" for one in ci.watched.forge.statuses)
+
+
+async def test_the_check_stays_green_from_the_request_to_the_end_of_the_deployment(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, "pending #1 waits for an approval", DEPLOY)
+        assert (await ci.status(), (await ci.head())["summary"]) == (GREEN.format(1), "succeeded")
+        before = len(ci.watched.forge.statuses)
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        assert await ci.work() == ["ship", "smoke"]
+        assert (await ci.status()).startswith("success #1 succeeded in")
+        assert await ci.status(context=DEPLOY) == "success #1 was deployed"
+        assert [one.state for one in ci.watched.forge.statuses[before:] if one.context != DEPLOY] == ["success"]
+
+
+@pytest.mark.parametrize(
+    "end",
+    [lambda ci: ci.on_run("POST", 1, "/approve", task="ship", reject=True), lambda ci: ci.on_run("POST", 1, "/cancel")],
+)
+async def test_a_deployment_that_is_called_off_leaves_the_branch_green_even_once_its_run_is_removed(
+    tmp_path: Path, end: Callable[[Checked], Awaitable[object]]
+) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await end(ci)
+        assert (await ci.status(), (await ci.head())["summary"]) == (GREEN.format(1), "succeeded")
+        assert (await ci.status(context=DEPLOY)).startswith("cancelled #1")
+        [home] = (await ci.watched.api.call("GET", "/api/v1/statistics"))[1]["items"]
+        assert (home["runs"][0]["state"], home["runs"][0]["is_undeployed"], home["success_rate"]) == (
+            "cancelled",
+            True,
+            1,
+        )
+        await ci.on_run("DELETE", 1)
+        assert await ci.watched.rows("SELECT 1 FROM commit_status") == []
+
+
+async def test_a_superseded_commit_stays_green_and_paths_relies_on_no_task_that_never_ran(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("run: ", "paths: [src], run: ")) as ci:
+        await push(ci, 1, "test")
+        await push(ci, 2)
+        await becomes(ci, GREEN.format(2))
+        await ci.on_run("POST", 2, "/approve", task="ship")
+        assert await ci.work() == ["ship", "smoke"]
+        await becomes(ci, "cancelled #1 was cancelled: superseded", DEPLOY, "HEAD~")
+        assert await ci.status("HEAD~") == GREEN.format(1)
+
+
+@pytest.mark.parametrize("failing", ["ship", "smoke"])
+async def test_a_failure_after_the_approval_fails_the_check_until_that_task_has_passed(
+    tmp_path: Path, failing: str
+) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        await ci.work(fails=[failing])
+        assert (await ci.status()).startswith(f"failure #1 failed: task '{failing}'")
+        ci.watched.forge.statuses.clear()
+        for number in (2, 3):
+            await ci.on_run("POST", number - 1, "/retry")
+            await run_next(ci, "test")
+            await asked(ci, number)
+            await becomes(ci, f"pending #{number} waits for an approval")
+            assert (await ci.head())["summary"] == "running"
+            await ci.on_run("POST", number, "/approve", task="ship", reject=True)
+            assert not (await ci.status()).startswith("success")
+            assert (await ci.head())["summary"] != "succeeded"
+        assert not was_green(ci)
+        await ci.on_run("POST", 3, "/retry", failed=True)
+        await asked(ci, 4)
+        await ci.on_run("POST", 4, "/approve", task="ship")
+        await ci.work()
+        assert (await ci.status()).startswith("success #4")
+
+
+async def test_to_remove_the_run_whose_deployment_has_failed_does_not_undo_that(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
+        await ci.on_run("POST", 1, "/retry")
+        await run_next(ci, "test")
+        await asked(ci, 2)
+        await ci.on_run("POST", 2, "/approve", task="ship")
+        await ci.work(fails=["ship"])
+        await ci.status()
+        await ci.on_run("DELETE", 2)
+        ci.watched.forge.statuses.clear()
+        await ci.on_run("POST", 1, "/retry", failed=True)
+        await becomes(ci, "pending #3 waits for an approval")
+        assert not was_green(ci)
+
+
+@pytest.mark.parametrize(
+    "tasks",
+    [
+        "test: {run: x}\n  ship: {needs: test, approve: true, run: x}",
+        "test: {run: x}\n  ship: {needs: test, deploys: production, approve: true, run: x}\n"
+        "  ask: {approve: true, run: x}",
+        "test: {when: .git.tag, run: x}\n  ship: {deploys: production, approve: true, run: x}\n"
+        "  tell: {needs: ship, when: always, run: x}",
+    ],
+    ids=["no-deployment", "plain-approval", "nothing-else"],
+)
+async def test_other_approvals_and_a_file_without_tests_are_never_green(tmp_path: Path, tasks: str) -> None:
+    async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks:\n  {tasks}\n") as ci:
+        await push(ci, 1, *(() if "when: .git.tag" in tasks else ["test"]))
+        await until(lambda: ci.on_run("GET", 1), 30, is_there=lambda run: "ship" in run["awaits_approval"])
+        await becomes(ci, "pending #1 waits for an approval")
+        await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
+        await ci.work()
+        assert not (await ci.status()).startswith("success")
+        assert not was_green(ci)
+        assert (await ci.head())["summary"] != "succeeded"
+
+
+async def test_a_test_beside_a_waiting_deployment_fails_the_check_and_a_shell_does_too(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("needs: test, ", "")) as ci:
+        await push(ci, 1)
+        await ci.work(fails=["test"])
+        await becomes(ci, "failure #1 failed: task 'test'")
+        await push(ci, 2)
+        await ci.work(has_shell=True)
+        await becomes(ci, "failure Debugged in a shell: #2 does not count")
+        assert not was_green(ci)
+
+
+async def test_a_deployment_that_the_rule_refuses_never_lets_the_check_be_green(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true", "approve: true, may_fail: true")) as ci:
+        rule = {"repositories": ["shop/prices"], "branches": ["release"]}
+        assert (await ci.watched.api.call("PUT", "/api/v1/environments/production", json=rule))[0] < 300
+        assert await ci.push({"a": "1"}) == ["test"]
+        assert (await ci.status()).startswith("failure #1 failed: task 'ship'")
+        assert (await ci.status(context=DEPLOY)).startswith("failure")
+        assert not was_green(ci)
+
+
+async def test_a_deployment_without_approval_is_part_of_the_check(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true, ", "")) as ci:
+        await ci.push({"a": "1"}, fails=["smoke"])
+        assert (await ci.status()).startswith("failure")
+        assert await ci.status(context=DEPLOY) == "success #1 was deployed"
+        assert not was_green(ci)
+
+
+async def test_gitlab_gets_no_status_that_would_hold_up_a_green_pipeline(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP, kind=ForgeKind.GITLAB) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, GREEN.format(1))
+        await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
+        await push(ci, 2, "test")
+        await ci.on_run("POST", 2, "/approve", task="ship")
+        await ci.work()
+        await ci.status()
+        told = [one.description for one in ci.watched.forge.statuses if one.context == DEPLOY]
+        assert told == ["#2 was deployed"]

@@ -36,6 +36,7 @@ class WaitingApproval(Approval, RunCaption, total=False):
     number: int
     owner: str
     debugged: Debugged | None  # of its run
+    git: dict[str, Any] | None  # of its run, as in a list of runs
     opened_by: str | None  # the login at the forge of who opened the run's pull request; "" if that is not known
     pushed_by: str | None  # the same of who pushed, if a push made the run
     environment: str | None  # that its task deploys to

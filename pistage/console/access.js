@@ -29,6 +29,7 @@ const NEEDS = {
   schedules: readOrEdit,
   actions: readOrEdit,
   repositories: 'viewer',
+  environments: 'viewer',
   triggers: readOrEdit,
   queues: 'viewer',
   secrets: 'viewer',

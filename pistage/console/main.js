@@ -23,6 +23,7 @@ const PAGES = {
   start: () => import('./pages/start.js'),
   repositories: (path) => (path.length > 1 ? import('./pages/repository.js') : import('./pages/repositories.js')),
   approvals: () => import('./pages/approvals.js'),
+  environments: (path) => (path.length > 1 ? import('./pages/environment.js') : import('./pages/environments.js')),
   schedules: () => import('./pages/schedules.js'),
   actions: () => import('./pages/actions.js'),
   triggers: () => import('./pages/triggers.js'),
@@ -107,7 +108,7 @@ function drawNow() {
 
 // The other pages come one by one while nobody waits, so the next one opens at once.
 async function loadOthers() {
-  const paths = [['runs', 'id'], ['runs', 'id', 'log'], ['pipelines', 'name'], ['repositories', 'name'], ...Object.keys(PAGES).map((name) => [name]), ['missing']]
+  const paths = [['runs', 'id'], ['runs', 'id', 'log'], ['pipelines', 'name'], ['repositories', 'name'], ['environments', 'name'], ...Object.keys(PAGES).map((name) => [name]), ['missing']]
   for (const path of paths) await load({ path }).catch(() => {}) // whoever opens one is told
 }
 

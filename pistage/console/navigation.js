@@ -20,6 +20,7 @@ const PLACES = [
   ['search', 'Search logs', 'Runs'],
   ['start', 'Start', 'Runs'],
   ['repositories', 'Repositories', 'Repositories'],
+  ['environments', 'Environments', 'Environments'],
   ['actions', 'Actions', 'Automation'],
   ['schedules', 'Schedules', 'Automation'],
   ['triggers', 'Triggers', 'Automation'],

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from pistage.cli.screen import stdio, terminal
+from pistage.cli.screen.commits import COMMIT_CHARS
 
 
 def request_lines(asked: Mapping[str, Any]) -> list[str]:
@@ -36,6 +37,18 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
         yield verdict(approval["state"], f"{approval['decided_by']} at {approval['decided_at']}", approval["comment"])
     for name, text in approval["inputs"].items():
         yield terminal.one_line(f"with {name} = {text}")
+
+
+def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
+    """What is deployed, and the commits that a deployment brings. Print them by `terminal.one_line`."""
+    commits, count = changes["commits"], f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
+    if now := changes["current"]:
+        yield f"deployed now: {now['name']}#{now['number']} {(now['commit'] or '')[:COMMIT_CHARS]} {now['state']}"
+        heading = f"commits {'that it takes back' if changes['is_rollback'] else 'since that deployment'}: {count}"
+    else:
+        heading = "nothing is deployed yet; the latest commits:"
+    yield f"no list of commits: {changes['problem']}" if changes["problem"] else heading
+    yield from (f"{one['commit'][:COMMIT_CHARS]} {one['subject']} ({one['author']})" for one in commits)
 
 
 def awaited_approvals(run: Mapping[str, Any]) -> str:

@@ -1,5 +1,5 @@
 // @ts-check
-// The tasks that wait for an approval, those on which this person may decide first.
+// The tasks that wait for an approval, those on which this person may decide first, and of these the newest.
 
 import { get } from '../api.js'
 import { h } from '../dom.js'
@@ -10,6 +10,7 @@ import { watched } from '../watched.js'
 /** @typedef {import('../run/approvals.js').Waiting} Waiting */
 
 const SHOWN_MAX = 200
+const WITH_CHANGES_MAX = 10 // the others show their commits in the dialog
 
 /** @param {unknown} place @param {import('../run/approvals.js').Frame} frame */
 export function open(place, frame) {
@@ -19,12 +20,12 @@ export function open(place, frame) {
     close: page.close,
     view() {
       const known = /** @type {{items: Waiting[], next: string | null} | null} */ (page.value)
-      const items = known?.items.toSorted((one, other) => Number(other.may_approve) - Number(one.may_approve))
+      const items = known?.items.toReversed().toSorted((one, other) => Number(other.may_approve) - Number(one.may_approve))
       return [
         h('div', { class: 'title' }, h('h1', {}, 'Approvals')),
         items?.length === 0 && empty('No pending approvals',
           h('p', {}, 'A task with ', h('code', {}, 'approve: true'), ' is listed here until a user approves or rejects it.')),
-        h('div', { class: 'cards' }, items?.map((one) => approvalCard(one, frame, page.refresh))),
+        h('div', { class: 'cards' }, items?.map((one, at) => approvalCard(one, frame, page.refresh, { hasChanges: at < WITH_CHANGES_MAX }))),
         known?.next && h('p', { class: 'quiet' }, `Showing the ${SHOWN_MAX} oldest requests. Approve or reject them to see more.`),
       ]
     },

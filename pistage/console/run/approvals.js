@@ -5,11 +5,14 @@ import { may } from '../access.js'
 import { get } from '../api.js'
 import { dialog } from '../dialog.js'
 import { h } from '../dom.js'
+import { changesOf, loadChanges } from '../environments/changes.js'
 import { fieldsOf, inputForm, valuesToSend } from '../form.js'
 import { inText } from '../marks.js'
 import { address, link } from '../router.js'
 import { facts } from '../table.js'
 import { ago, time } from '../time.js'
+import { inputOf } from './caption.js'
+import { face } from './git.js'
 import { debuggedText } from './holds.js'
 import { nameOf } from './name.js'
 import { personOf } from './starter.js'
@@ -37,6 +40,9 @@ import { sentence } from './words.js'
  * @property {string | null} [opened_by]
  * @property {string | null} [pushed_by]
  * @property {import('./types.js').Debugged | null} [debugged]
+ * @property {import('./git.js').Git | null} [git]
+ * @property {string | null} [environment]
+ * @property {string} [title]
  * @property {string} task
  * @property {string} message
  * @property {string} reason
@@ -79,7 +85,7 @@ export function approvalsOfRun(frame, changed) {
 }
 
 /** @param {Waiting} one @param {Frame} frame @param {() => void} changed Is called after a decision. */
-export function approvalCard(one, frame, changed) {
+export function approvalCard(one, frame, changed, { hasChanges = true } = {}) {
   /** @param {string} word @param {boolean} isRejected */
   const button = (word, isRejected) => h('button', {
     class: !isRejected && 'main', 'aria-label': inText`${word} ${one.task}`, on: { click: () => decide(one, isRejected, frame, changed) },
@@ -91,6 +97,10 @@ export function approvalCard(one, frame, changed) {
     one.message && h('p', {}, h('bdi', {}, one.message)),
     h('p', { class: 'is-waiting' }, h('bdi', {}, sentence(one.reason))),
     facts([
+      ['Environment', one.environment && link(address(['environments', one.environment]), h('bdi', {}, one.environment))],
+      ['Title', one.title && h('bdi', {}, one.title)],
+      ['Parameters', inputOf(one) && h('bdi', {}, inputOf(one))],
+      ['Commit', one.git && [face(one.git), h('bdi', { class: 'reason' }, one.git.subject)]],
       askerOf(one),
       ['Debugged', one.debugged && h('bdi', { class: 'is-waiting' }, debuggedText(one.debugged))],
       ['First approved by', one.first_approver && h('bdi', {}, [one.first_approver, ...Object.entries(one.inputs).map((pair) => pair.join(' = '))].join(', '))],
@@ -98,6 +108,7 @@ export function approvalCard(one, frame, changed) {
       ['Inputs', labels(Object.keys(one.schema?.properties ?? {}))],
       ['Expires', [time(one.until), ` (${ago(one.until)})`]],
     ]),
+    hasChanges && one.environment && changesOf(one, frame.draw),
     one.may_approve
       ? h('p', { class: 'actions' }, button('Approve', false), button('Reject', true))
       : h('p', { class: 'quiet' }, h('bdi', {}, sentence(`you cannot approve or reject this task: ${one.refusal}`))))
@@ -129,9 +140,11 @@ function decide(one, isRejected, frame, changed) {
     if (await frame.act(said, 'POST', `/runs/${one.run_id}/approve`, body)) dialog.close()
     changed()
   }
+  if (one.environment) loadChanges(one, frame.draw) // another run may have deployed since the card was drawn
   const word = isRejected ? 'Reject' : 'Approve'
   dialog.open(inText`${word} ${one.task} of ${one.name}#${one.number}`, () => h('form', { class: 'fields', on: { submit } },
     one.message && h('p', {}, h('bdi', {}, one.message)),
+    one.environment && changesOf(one, frame.draw),
     inputForm({ fields, values, change }),
     h('label', {}, 'Comment', h('input', { name: 'comment', maxlength: COMMENT_CHARS_MAX, autocomplete: 'off' })),
     h('button', { class: isRejected ? 'danger' : 'main' }, `${word} task`)))

@@ -38,6 +38,8 @@ PAGES: Final = (
     "/runs/{id}/log",
     "/repositories",
     "/repositories/{name}",
+    "/environments",
+    "/environments/{name}",
     "/start",
     "/approvals",
     "/schedules",

@@ -13,8 +13,8 @@ from pistage.cli import completion, documents, references
 from pistage.cli.arguments import options
 from pistage.cli.connection import ask, connect
 from pistage.cli.process import signals
-from pistage.cli.screen import captions, stdio, terminal
-from pistage.client import all_items
+from pistage.cli.screen import approvals, captions, commits, stdio, terminal
+from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
 from pistage.errors import Code, PistageError
@@ -22,10 +22,13 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.client import Run
 
+_WITH_CHANGES_MAX = 10  # each costs the leader a `git log`
+
 
 @click.command(
     "approve",
-    help="""Approve or reject a task that needs manual approval. Without RUN, list the pending approvals.
+    help="""Approve or reject a task that needs manual approval. Without RUN, list the pending approvals, and
+    the commits that the newest deployments among them bring.
 
     TASK is optional if only one task of the run is waiting. A rejected task is cancelled.
     """,
@@ -42,13 +45,28 @@ def approve_verb(
     if what is None:
         if is_rejected or pairs or comment:
             raise click.UsageError("name the RUN/TASK to decide on; `pistage approve` alone lists what waits")
-        _print_waiting(ask(config, lambda client: all_items(client.fetch_approvals)), fmt)
+        ask(config, lambda client: _list_waiting(client, fmt))
         return
     if is_rejected and pairs:
         raise click.UsageError("--reject cannot be used with --with; give a reason with --comment")
     run = signals.run(_decide(config, what, documents.texts(pairs), comment, is_rejected=is_rejected))
     if fmt != "table":
         stdio.print_value(run, fmt=fmt)
+
+
+async def _list_waiting(client: Client, fmt: str) -> None:
+    items: list[Any] = await all_items(client.fetch_approvals)
+    _print_waiting(items, fmt)
+    deployments = [one for one in items if one.get("environment") and fmt == "table"]
+    for one in deployments[-_WITH_CHANGES_MAX:]:
+        terminal.echo("")
+        terminal.echo(terminal.one_line(f"{one['name']}#{one['number']}/{one['task']} deploys to {one['environment']}"))
+        try:
+            lines = list(approvals.change_lines(await client.fetch_changes(one["run_id"], one["task"])))
+        except PistageError as error:
+            lines = [f"no list of commits: {error.message}"]
+        for line in lines:
+            terminal.echo(f"  {terminal.one_line(line)}")
 
 
 def _print_waiting(items: list[Any], fmt: str) -> None:
@@ -60,9 +78,15 @@ def _print_waiting(items: list[Any], fmt: str) -> None:
         "CAN APPROVE": lambda one: "yes" if one["may_approve"] else "no",
         "INPUTS": lambda one: ", ".join((one["schema"] or {}).get("properties", ())) or "-",
         **({"TITLE": lambda one: captions.caption_of(one) or "-"} if any(map(captions.caption_of, items)) else {}),
+        **({"COMMIT": _commit_of} if any(one.get("git") for one in items) else {}),
         "MESSAGE": _message_of,
     }
     stdio.print_items(items, columns, fmt=fmt)
+
+
+def _commit_of(waiting: Any) -> str:
+    git = waiting.get("git")
+    return f"{commits.ref_of(git)} {git['commit'][: commits.COMMIT_CHARS]}" if git else "-"
 
 
 def _owner_of(waiting: Any) -> str:

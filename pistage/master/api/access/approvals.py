@@ -141,6 +141,7 @@ def _listed(
         own = {name: demands[name] for name in terms.secrets if name in demands}
         refusal = refusal_of(who, terms, own, has_people=has_people)
         schema = None if refusal else schema_of(row["task"], "", declared_inputs(row["declared"] or "{}"))
+        git = heads[row["run_id"]]["git"]
         opened_by, pushed_by = _people_at_forge(heads[row["run_id"]])
         items.append(
             {
@@ -157,6 +158,7 @@ def _listed(
                 "may_approve": refusal is None,
                 "refusal": "" if refusal is None else refusal.message,
                 "schema": schema,
+                "git": None if git is None else dict(git),
                 "opened_by": opened_by,
                 "pushed_by": pushed_by,
             }

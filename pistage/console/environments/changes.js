@@ -1,0 +1,58 @@
+// @ts-check
+// The commits that a deployment brings, for those who approve it.
+
+import { get } from '../api.js'
+import { h } from '../dom.js'
+import { commitLink } from '../run/git.js'
+import { sentence } from '../run/words.js'
+import { summaryOf } from './deployments.js'
+
+/**
+ * @typedef {{run_id: string, task: string}} Task
+ * @typedef {object} Changes As in the API.
+ * @property {import('./deployments.js').Deployment?} current
+ * @property {boolean} is_rollback
+ * @property {{commit: string, author: string, subject: string}[]} commits
+ * @property {boolean} has_more
+ * @property {string} problem
+ */
+
+const FRESH_MS = 10_000 // each answer costs the leader a `git log`
+const KEPT_MAX = 100
+
+/** @type {Map<string, {at: number, value?: Changes, error?: string}>} */
+const known = new Map()
+/** @param {Task} one */
+const keyOf = (one) => `${one.run_id}/${one.task}`
+
+/** Read them anew; `draw` is called when they have come. @param {Task} one @param {() => void} draw */
+export async function loadChanges(one, draw) {
+  const entry = { ...known.get(keyOf(one)), at: Infinity }
+  if (known.size > KEPT_MAX) known.clear()
+  known.set(keyOf(one), entry)
+  try {
+    Object.assign(entry, { value: await get(`/runs/${one.run_id}/changes`, { task: one.task }), error: undefined })
+  } catch (error) {
+    Object.assign(entry, { value: undefined, error: /** @type {Error} */ (error).message })
+  }
+  entry.at = Date.now()
+  draw()
+}
+
+/** @param {Task} one @param {() => void} draw */
+export function changesOf(one, draw) {
+  const { at = 0, value, error } = known.get(keyOf(one)) ?? {}
+  if (Date.now() - at > FRESH_MS) loadChanges(one, draw)
+  if (!value) return h('p', { class: 'quiet' }, error ? unknown(error) : 'Loading the commits …')
+  const { current, commits, problem } = value
+  const count = `${commits.length}${value.has_more ? '+' : ''} ${commits.length === 1 ? 'commit' : 'commits'}`
+  const heading = !current ? 'Latest commits' : value.is_rollback ? `Takes back ${count}` : `${count} since that deployment`
+  return h('div', { class: 'changes' },
+    h('p', {}, current ? ['Deployed now: ', summaryOf(current)] : 'Nothing has been deployed here yet.'),
+    h('p', { class: 'quiet' }, problem ? unknown(problem) : heading),
+    commits.length > 0 && h('ul', { class: 'plain', tabindex: 0, 'aria-label': heading }, commits.map((commit) => h('li', { key: commit.commit },
+      commitLink(commit), ' ', h('bdi', {}, commit.subject), ' ', h('bdi', { class: 'quiet' }, commit.author)))))
+}
+
+/** @param {string} problem */
+const unknown = (problem) => h('bdi', {}, sentence(`no list of commits: ${problem}`))

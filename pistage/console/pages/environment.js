@@ -1,0 +1,75 @@
+// @ts-check
+// An environment: what is deployed, who may deploy, the history, and rollbacks.
+
+import { may } from '../access.js'
+import { get } from '../api.js'
+import { confirm } from '../dialog.js'
+import { h } from '../dom.js'
+import { markOf, peopleOf, runOf, summaryOf, timeOf, versionOf } from '../environments/deployments.js'
+import { inText } from '../marks.js'
+import { empty, line } from '../pieces.js'
+import { address, go, link } from '../router.js'
+import { nameOf } from '../run/name.js'
+import { facts, table } from '../table.js'
+import { watched } from '../watched.js'
+
+/**
+ * @typedef {import('../environments/deployments.js').Deployment} Deployment
+ * @typedef {{repositories: string[], branches: string[], tags: string[]}} Rule
+ * @typedef {{rule: Rule?, current: Deployment?, last_success: Deployment?, rollback_to: Deployment?, history: Deployment[]}} Environment
+ */
+
+/** @param {{path: string[]}} place @param {import('../listed.js').Frame} frame */
+export function open({ path: [, name] }, frame) {
+  const path = `/environments/${encodeURIComponent(name)}`
+  /** @type {{value: Environment?, isGone: boolean, close: () => void}} */
+  const known = watched(frame, (/** @type {AbortSignal} */ signal) => get(path, {}, { signal }), ['run', 'environment'])
+
+  /** The request names the run that was confirmed, whatever has been deployed since. @param {Deployment} target */
+  const rollBack = (target) => confirm(inText`Roll back ${name}`,
+    ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If its task needs an approval, it asks again.'],
+    'Roll back', async () => {
+      const run = await frame.act(inText`Rolling back ${name}`, 'POST', `${path}/rollback`, { to: target.run_id })
+      if (run) go(address(['runs', run.id], { task: target.task }))
+    })
+
+  /** @param {Deployment} one @param {Deployment?} current */
+  const row = (one, current) => h('tr', { key: one.run_id },
+    h('td', {}, markOf(one)),
+    h('td', { class: 'name' }, runOf(one), one.reason && line(one.reason)),
+    [versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(one))),
+    h('td', {}, may('runner') && one.state === 'succeeded' && one.has_run && one.run_id !== current?.run_id &&
+      h('button', { 'aria-label': inText`Roll back to ${one.name}#${one.number}`, on: { click: () => rollBack(one) } }, 'Roll back to')))
+
+  return {
+    title: name,
+    close: known.close,
+    view() {
+      if (known.isGone) return [h('h1', {}, 'Environment not found'), h('p', {}, link(address('environments'), 'All environments'))]
+      if (!known.value) return h('p', { class: 'quiet' }, 'Loading …')
+      const { rule, current, last_success: success, rollback_to: previous, history } = known.value
+      return [
+        h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)),
+          may('runner') && previous?.has_run && h('button', { on: { click: () => rollBack(previous) } }, 'Roll back')),
+        h('section', { class: 'sheet', 'aria-label': 'Current deployment' }, facts([
+          ['Deployed', current ? summaryOf(current) : 'nothing yet'],
+          ['Deployed by', current && peopleOf(current)],
+          ['Started', current && timeOf(current)],
+          ['Last success', success && success.run_id !== current?.run_id && summaryOf(success)],
+          ['Who may deploy', ruleOf(rule)],
+        ])),
+        h('section', { class: 'heads', 'aria-label': 'History' }, h('h2', {}, 'History'), history.length > 0
+          ? table(['State', 'Run', 'Commit', 'Deployed by', 'Started', ''], history.map((one) => row(one, current)))
+          : empty(null, h('p', {}, 'None.'))),
+      ]
+    },
+  }
+}
+
+/** @param {Rule?} rule */
+function ruleOf(rule) {
+  if (!rule) return 'No rule. Once a default branch has deployed here, only that branch and its tags may.'
+  /** @param {string} word @param {string[]} names */
+  const part = (word, names) => names.length > 0 && [word, ' ', names.map((one) => h('bdi', { class: 'label' }, one)), ' ']
+  return [part('Repositories', rule.repositories), part('branches', rule.branches), part('tags', rule.tags)]
+}

@@ -1,0 +1,48 @@
+// @ts-check
+// All environments, each with what is deployed there.
+
+import { h } from '../dom.js'
+import { markOf, peopleOf, runOf, timeOf, versionOf } from '../environments/deployments.js'
+import { upTo } from '../listed.js'
+import { badge, empty } from '../pieces.js'
+import { address, link } from '../router.js'
+import { table } from '../table.js'
+import { watched } from '../watched.js'
+import { focusNext } from './runs.js'
+
+/** @typedef {{name: string, current: import('../environments/deployments.js').Deployment?, waiting: number}} Environment */
+
+const PAGE = 100
+
+/** @param {unknown} place @param {import('../listed.js').Frame} frame */
+export function open(place, frame) {
+  let count = PAGE
+  /** @type {{value: {items: Environment[], next: string?}?, refresh: () => void, close: () => void}} */
+  const known = watched(frame, (/** @type {AbortSignal} */ signal) => upTo(count, '/environments', signal), ['run', 'environment'])
+  const showMore = () => {
+    count += PAGE
+    known.refresh()
+  }
+  return {
+    title: 'Environments',
+    keys: {
+      j: { does: 'next environment', run: () => focusNext(1) },
+      k: { does: 'previous environment', run: () => focusNext(-1) },
+    },
+    close: known.close,
+    view: () => [
+      h('div', { class: 'title' }, h('h1', {}, 'Environments')),
+      known.value && (known.value.items.length > 0
+        ? table(['Environment', 'State', 'Run', 'Commit', 'Deployed by', 'Started'], known.value.items.map(row))
+        : empty('No environments yet', h('p', {}, 'A task with ', h('code', {}, 'deploys: production'), ' creates an environment and records each deployment.'))),
+      known.value?.next && h('p', {}, h('button', { on: { click: showMore } }, 'Show more')),
+    ],
+  }
+}
+
+/** @param {Environment} environment */
+const row = ({ name, current, waiting }) => h('tr', { key: name },
+  h('td', { class: 'name' }, link(address(['environments', name]), h('bdi', {}, name)), waiting > 0 && [' ', badge(`${waiting} waiting`, 'waiting')]),
+  current
+    ? [markOf, runOf, versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(current)))
+    : h('td', { colspan: 5, class: 'quiet' }, 'Nothing deployed yet'))

@@ -1,0 +1,71 @@
+"""Environments in the console: the commits on an approval card, what is deployed, and a rollback."""
+
+from pathlib import Path
+
+import pytest
+from playwright.async_api import Browser, expect
+
+from tests.support.console.barriers import barriers_of
+from tests.support.console.pages import a_page_of_master
+from tests.support.git.checked import a_checked
+from tests.support.master.approvals import waiting
+
+pytestmark = [pytest.mark.browser]
+
+SHIP = """\
+name: Ship
+on: push
+image: alpine
+tasks:
+  test: {run: test}
+  ship: {needs: test, deploys: eu/production, approve: true, run: ship}
+"""
+
+
+async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(browser: Browser, tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci, a_page_of_master(browser, ci.watched.api) as page:
+        api, dialog, rows = ci.watched.api, page.get_by_role("dialog"), page.locator("main tbody tr")
+        await ci.push({"a": "1"}, message="Add prices")
+        await waiting(api, (await ci.on_run("GET", 1))["id"])
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        await ci.work()
+        ci.watched.tree.commit({"a": "2"}, "Round <b>prices</b>")
+        await ci.push({"a": "3"}, message="Fix the tax")
+        rule = {"repositories": ["shop/prices"], "branches": ["main"]}
+        await api.call("PUT", "/api/v1/environments/eu%2Fproduction", json=rule)
+
+        await page.goto("/approvals")
+        card = page.locator("section.card")
+        await expect(card.get_by_role("listitem")).to_contain_text(["Fix the tax", "Round <b>prices</b>"])
+        await expect(card).to_contain_text("2 commits since that deployment")
+        await expect(card.get_by_role("link", name="main")).to_be_visible()
+        assert await barriers_of(page) == []
+        await page.screenshot(path="/tmp/w/scratch/waiting/card.png")
+        await card.get_by_role("button", name="Approve").click()
+        await expect(dialog.get_by_role("listitem")).to_have_count(2)
+        await dialog.get_by_role("button", name="Approve task").click()
+        await expect(card).to_have_count(0)
+        await ci.work()
+
+        await page.get_by_role("link", name="Environments").click()
+        await expect(rows).to_contain_text("Ship#2")
+        assert await barriers_of(page) == []
+        await page.screenshot(path="/tmp/w/scratch/waiting/envs.png")
+        await rows.get_by_role("link", name="eu/production").click()
+        await expect(rows).to_have_count(2)
+        await page.reload()
+        current = page.get_by_role("region", name="Current deployment")
+        await expect(current).to_contain_text("Repositories shop/prices branches main")
+        await page.get_by_role("button", name="Roll back", exact=True).click()
+        await expect(dialog).to_contain_text("Ship#1")
+        assert await barriers_of(page) == []
+        await page.screenshot(path="/tmp/w/scratch/waiting/confirm.png")
+        await dialog.get_by_role("button", name="Roll back").click()
+        await expect(card).to_contain_text("Takes back 2 commits")
+        await page.screenshot(path="/tmp/w/scratch/waiting/run.png")
+        await ci.on_run("POST", 3, "/approve", task="ship")
+        assert await ci.work() == ["ship"]
+        await page.goto("/environments/eu%2Fproduction")
+        await expect(current).to_contain_text("Ship#3 rollback")
+        assert await barriers_of(page) == []
+        await page.screenshot(path="/tmp/w/scratch/waiting/env.png")

@@ -21,6 +21,8 @@ def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PL
     match command:
         case c.PutAction() | c.AcceptAction() | c.DeleteAction():
             return (Subject("action", command.project, command.name, isinstance(command, c.DeleteAction)),)
+        case c.PutEnvironment() | c.DeleteEnvironment():
+            return (Subject("environment", command.project, command.name, isinstance(command, c.DeleteEnvironment)),)
         case c.PutQueue():
             return (Subject("queue", "", command.queue.name),)
         case c.DeleteQueue():

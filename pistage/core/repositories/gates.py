@@ -22,7 +22,7 @@ SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
   task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
   task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
-  deployment.environment, deployment.begun IS NOT NULL, approval.state,
+  deployment.environment, deployment.begun IS NOT NULL, deployment.is_rollback, approval.state,
   IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0)
 FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
 WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
@@ -44,6 +44,7 @@ class CheckedTask(NamedTuple):
     has_run: bool
     environment: str | None
     has_begun: bool  # it has had its environment's lock
+    is_rollback: bool
     approval: str | None  # its state, once a person was asked
     is_gated: bool  # it is a deployment with `approve`
 
@@ -52,10 +53,14 @@ class CheckedTask(NamedTuple):
         return self.state in _FAILED and not self.may_fail
 
     @property
+    def is_cancelled_unrun(self) -> bool:
+        return self.state == State.CANCELLED and not self.has_run
+
+    @property
     def is_called_off(self) -> bool:
         """Whether it was rejected, has expired, or is a deployment that was cancelled or superseded before it ran."""
         is_declined = self.approval in {ApprovalState.REJECTED, ApprovalState.EXPIRED}
-        return self.state == State.CANCELLED and not self.has_run and (is_declined or self.environment is not None)
+        return self.is_cancelled_unrun and (is_declined or self.environment is not None)
 
 
 def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> tuple[State, str] | None:
@@ -63,15 +68,18 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
 
     No task leaves that has `failed_before` for this commit: to wait for an approval again does not undo a failure.
     """
-    behind, unrun = _behind_gates(tasks)
+    behind, called_off = _behind_gates(tasks)
+    unrun = {task.name for task in tasks if task.name in behind and not State(task.state).is_terminal}
+    unrun |= {task.name for task in tasks if task.name in called_off and task.is_cancelled_unrun}
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
         return None
     bad = [task for task in counted if task.has_failed] or [task for task in counted if task.state == State.CANCELLED]
     if bad:
         return (State(bad[0].state), f"task {bad[0].name!r}: {bad[0].reason}") if len(counted) < len(tasks) else None
+    is_rollback = any(task.is_rollback for task in tasks)  # which skips other environments
     for task in counted:
-        if task.environment and task.state == State.SKIPPED and task.name in failed_before:  # as a rollback does
+        if task.state == State.SKIPPED and task.name in failed_before and (is_rollback or task.name in called_off):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
     has_proof = any(
         task.state == State.SUCCEEDED or task.has_passed_before for task in tasks if task.name not in behind
@@ -91,7 +99,7 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
 
 
 def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
-    """The gates with the tasks that need them, and those of these that have not run to an end.
+    """The gates with the tasks that need them, and those of these that are called off or need one that is.
 
     Until a person is asked a deployment is no gate, since its environment's rule may still refuse it.
     """
@@ -100,13 +108,7 @@ def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
     needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}
     behind = gates | dependents_of(gates, needs)
     called_off = {task.name for task in tasks if task.name in behind and task.is_called_off}
-    called_off |= dependents_of(called_off, needs)
-    return behind, {
-        task.name
-        for task in tasks
-        if (task.name in behind and not State(task.state).is_terminal)
-        or (task.name in called_off and task.state == State.CANCELLED and not task.has_run)
-    }
+    return behind, called_off | dependents_of(called_off, needs)
 
 
 def _is_among(task: CheckedTask, names: Collection[str]) -> bool:

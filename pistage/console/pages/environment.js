@@ -39,7 +39,7 @@ export function open({ path: [, name] }, frame) {
     h('td', { class: 'name' }, runOf(one), one.reason && line(one.reason)),
     [versionOf, peopleOf, timeOf].map((cell) => h('td', {}, cell(one))),
     h('td', {}, may('runner') && one.state === 'succeeded' && one.has_run && one.run_id !== current?.run_id &&
-      h('button', { 'aria-label': inText`Roll back to ${one.name}#${one.number}`, on: { click: () => rollBack(one) } }, 'Roll back to')))
+      h('button', { on: { click: () => rollBack(one) } }, `Roll back to #${one.number}`)))
 
   return {
     title: name,

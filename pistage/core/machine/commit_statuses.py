@@ -54,7 +54,8 @@ _WITH_DEPLOYMENTS: Final = f"SELECT failed_before FROM run WHERE id = ? AND {gat
 _RUN_BEFORE: Final = """
 SELECT run.id FROM run AS new JOIN run INDEXED BY run_by_commit
 USING (project, git_commit, git_file, repository_id, git_ref, git_event)
-WHERE new.id = ?1 AND run.id != ?1 ORDER BY run.id DESC LIMIT 1
+WHERE new.id = ?1 AND run.id != ?1 AND EXISTS (SELECT 1 FROM deployment WHERE deployment.project = new.project)
+ORDER BY run.id DESC LIMIT 1
 """
 _FOLLOWS_REMOVED: Final = f"""
 UPDATE run SET failed_before = '["{gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (

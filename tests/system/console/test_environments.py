@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, expect
 
+from pistage.core import limits
 from tests.support.console.barriers import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.git.checked import a_checked
@@ -22,7 +23,10 @@ tasks:
 """
 
 
-async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(browser: Browser, tmp_path: Path) -> None:
+async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(
+    browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
     async with a_checked(tmp_path, SHIP) as ci, a_page_of_master(browser, ci.watched.api) as page:
         api, dialog, rows = ci.watched.api, page.get_by_role("dialog"), page.locator("main tbody tr")
         await ci.push({"a": "1"}, message="Add prices")
@@ -40,7 +44,6 @@ async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(brow
         await expect(card).to_contain_text("2 commits since that deployment")
         await expect(card.get_by_role("link", name="main")).to_be_visible()
         assert await barriers_of(page) == []
-        await page.screenshot(path="/tmp/w/scratch/waiting/card.png")
         await card.get_by_role("button", name="Approve").click()
         await expect(dialog.get_by_role("listitem")).to_have_count(2)
         await dialog.get_by_role("button", name="Approve task").click()
@@ -50,7 +53,6 @@ async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(brow
         await page.get_by_role("link", name="Environments").click()
         await expect(rows).to_contain_text("Ship#2")
         assert await barriers_of(page) == []
-        await page.screenshot(path="/tmp/w/scratch/waiting/envs.png")
         await rows.get_by_role("link", name="eu/production").click()
         await expect(rows).to_have_count(2)
         await page.reload()
@@ -59,13 +61,10 @@ async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(brow
         await page.get_by_role("button", name="Roll back", exact=True).click()
         await expect(dialog).to_contain_text("Ship#1")
         assert await barriers_of(page) == []
-        await page.screenshot(path="/tmp/w/scratch/waiting/confirm.png")
         await dialog.get_by_role("button", name="Roll back").click()
         await expect(card).to_contain_text("Takes back 2 commits")
-        await page.screenshot(path="/tmp/w/scratch/waiting/run.png")
         await ci.on_run("POST", 3, "/approve", task="ship")
         assert await ci.work() == ["ship"]
         await page.goto("/environments/eu%2Fproduction")
         await expect(current).to_contain_text("Ship#3 rollback")
         assert await barriers_of(page) == []
-        await page.screenshot(path="/tmp/w/scratch/waiting/env.png")

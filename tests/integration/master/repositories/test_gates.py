@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from pistage import wire
+from pistage.core import limits
 from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import StatusState
 from tests.support.chaos.group import until
@@ -22,6 +23,11 @@ tasks:
 """
 DEPLOY = "Deploy to production: Pistage/ci"
 GREEN = "success #{} succeeded, not counting its deployment"
+
+
+@pytest.fixture(autouse=True)
+def nobody_waits_for_pushers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
 
 
 async def run_next(ci: Checked, name: str, exit_code: int = 0) -> None:
@@ -205,3 +211,23 @@ async def test_gitlab_gets_no_status_that_would_hold_up_a_green_pipeline(tmp_pat
         await ci.status()
         told = [one.description for one in ci.watched.forge.statuses if one.context == DEPLOY]
         assert told == ["#2 was deployed"]
+
+
+async def test_a_matrix_that_deploys_is_one_gate_and_a_failed_job_fails_the_check(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true", "approve: true, matrix: {zone: [a, b]}")) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, GREEN.format(1))
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        await ci.work(fails=["ship:b"])
+        assert (await ci.status()).startswith("failure #1 failed")
+        assert (await ci.status(context=DEPLOY)).startswith("failure #1 failed")
+
+
+async def test_a_rollback_that_skips_a_failed_deployment_does_not_turn_its_commit_green(tmp_path: Path) -> None:
+    text = SHIP.replace("approve: true, ", "") + "  other: {needs: test, deploys: other, run: other}\n"
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push({"a": "1"}, fails=["other"])
+        await ci.push({"a": "2"})
+        assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback"))[0] == 201
+        assert "other" not in await ci.work()
+        assert await ci.status("HEAD~") == "failure #3 failed: task 'other' has not passed in an earlier run"

@@ -9,6 +9,7 @@ import pytest
 
 from pistage.cli.process.background import beside
 from pistage.cli.root import execute
+from pistage.core import limits
 from tests.support.git.checked import Checked, a_checked
 from tests.support.master.fakes import TOKEN
 
@@ -18,6 +19,8 @@ SHIP = "name: Ship\non: push\nimage: alpine\ntasks:\n  ship: {deploys: productio
 def test_the_lists_show_what_waits_and_the_commits_that_it_would_deploy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+
     @asynccontextmanager
     async def second_deployment() -> AsyncIterator[Checked]:
         async with a_checked(tmp_path, SHIP) as ci:

@@ -12,8 +12,8 @@ from pistage.core.machine.environments import deployments
 from pistage.core.machine.environments.deployments import LAST_BEGUN, WAITING
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import approval_requests, cancellation, legs, states
-from pistage.core.machine.runs.dependencies import dependents_of
 from pistage.core.model import State
+from pistage.core.plans.dependents import dependents_of
 from pistage.core.repositories.environments import DeploymentState, EnvironmentRule
 from pistage.errors import Code, PistageError
 from pistage.value import replace

@@ -13,10 +13,10 @@ from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, strangers
-from pistage.core.machine.runs.dependencies import dependents_of
 from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
 from pistage.core.machine.times import results
 from pistage.core.model import Starter, State, Trigger
+from pistage.core.plans.dependents import dependents_of
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.value import replace

@@ -19,6 +19,19 @@ from pistage.core.repositories.statuses import context_of, rank_of, source_ref_o
 #: Whether the ref of a row is still at its commit, as an expression of SQL.
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
+#: The rows of `CheckedTask` for a run. A matrix stands for its legs.
+CHECKED_TASKS: Final = """
+SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
+  task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
+  task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
+    SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
+  deployment.environment, deployment.begun IS NOT NULL, deployment.is_rollback, approval.state,
+  IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0)
+FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
+WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
+"""
+#: Whether the tasks of a row of `run` need to be read, as an expression of SQL.
+HAS_DEPLOYMENTS: Final = "(run.is_untrusted IS NULL AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id))"
 _AT_FORGE: Final = """
 SELECT repository.id FROM run JOIN repository ON repository.id = repository_id WHERE run.id = ? AND forge != ''
 """
@@ -50,7 +63,7 @@ _FORGET_RUN: Final = f"""
 DELETE FROM commit_status WHERE run_id = :run_id AND (:forgets_failures OR NOT {IS_AT_HEAD}
   OR (SELECT (state = 'succeeded' OR is_undeployed) AND debugged IS NULL FROM run WHERE id = :run_id))
 """
-_WITH_DEPLOYMENTS: Final = f"SELECT failed_before FROM run WHERE id = ? AND {gates.HAS_DEPLOYMENTS}"
+_WITH_DEPLOYMENTS: Final = f"SELECT failed_before FROM run WHERE id = ? AND {HAS_DEPLOYMENTS}"
 _RUN_BEFORE: Final = """
 SELECT run.id FROM run AS new JOIN run INDEXED BY run_by_commit
 USING (project, git_commit, git_file, repository_id, git_ref, git_event)
@@ -125,7 +138,7 @@ def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[gates.CheckedTask
     """The tasks of a run and its `failed_before`; None if it has no deployments."""
     if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
         return None
-    return [gates.CheckedTask(*one) for one in tx.db.execute(gates.CHECKED_TASKS, (run_id,))], set(json.loads(row[0]))
+    return [gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))], set(json.loads(row[0]))
 
 
 def _is_by_ref(tx: Transaction) -> bool:

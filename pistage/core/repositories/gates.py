@@ -16,19 +16,6 @@ from pistage.core.plans.dependents import dependents_of
 
 #: In `run.failed_before`: a run of the commit has not passed and was removed, so any task may have failed.
 ANY_TASK: Final = "*"
-#: The rows of `CheckedTask` for a run. A matrix stands for its legs.
-CHECKED_TASKS: Final = """
-SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
-  task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
-  task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
-    SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
-  deployment.environment, deployment.begun IS NOT NULL, deployment.is_rollback, approval.state,
-  IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0)
-FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
-WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
-"""
-#: Whether the tasks of a row of `run` need to be read, as an expression of SQL.
-HAS_DEPLOYMENTS: Final = "(run.is_untrusted IS NULL AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id))"
 _FAILED: Final = (State.FAILED, State.LOST)
 
 

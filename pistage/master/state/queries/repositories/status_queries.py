@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from sqlite3 import Row
 from typing import Final
 
-from pistage.core.machine.commit_statuses import IS_AT_HEAD
+from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD
 from pistage.core.model import State
-from pistage.core.repositories.gates import CHECKED_TASKS, HAS_DEPLOYMENTS, CheckedTask
+from pistage.core.repositories.gates import CheckedTask
 from pistage.core.repositories.statuses import RefStanding, RunStanding
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries

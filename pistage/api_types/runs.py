@@ -284,6 +284,7 @@ Source = TypedDict(
         "with": dict[str, Any],
         "untrusted": bool,
         "git": NotRequired[RunGit],
+        "inputs": NotRequired[dict[str, Any]],
     },
     total=False,
 )

@@ -94,7 +94,7 @@ export async function get(path, query, { signal } = {}) {
 // Change something. `body` is sent as JSON, a text as it is. What makes a run makes no second one with the same `key`.
 export async function send(method, path, body, query, { signal, type, key = randomKey() } = {}) {
   const headers = { Accept: 'application/json' }
-  if (method === 'POST' && /^\/(runs|scripts|lint|plan)(\/|$)|^\/schedules\/[^/]+\/run$|^\/repositories\/[^/]+\/runs$/.test(path)) headers['Idempotency-Key'] = key
+  if (method === 'POST' && /^\/(runs|scripts|lint|plan)(\/|$)|^\/schedules\/[^/]+\/(run|backfill)$|^\/repositories\/[^/]+\/runs$/.test(path)) headers['Idempotency-Key'] = key
   if (method === 'PUT' && /^\/users\/[^/]+$/.test(path)) headers['Idempotency-Key'] = key
   if (body !== undefined) headers['Content-Type'] = type ?? (typeof body === 'string' ? 'application/yaml' : 'application/json')
   const text = body === undefined || typeof body === 'string' ? body : JSON.stringify(body)

@@ -12,7 +12,9 @@ import { address, go, link } from '../router.js'
 import { nameOf } from '../run/name.js'
 import { personOf, stopped } from '../run/starter.js'
 import { plain } from '../said.js'
+import { dayGrid } from '../schedules/days.js'
 import { scheduleForm } from '../schedules/form.js'
+import { runNow } from '../schedules/run.js'
 import { nextTimes } from '../schedules/times.js'
 import { stateMark } from '../states.js'
 import { facts, table } from '../table.js'
@@ -68,7 +70,7 @@ function one(name, query, frame) {
   let count = PAGE
   let form = null
   const known = watched(frame, async (signal) => {
-    const [schedule, source, history] = await Promise.all([get(path, {}, { signal }), get(`${path}/source`, {}, { signal }), upTo(count, `${path}/fires`, signal)])
+    const [schedule, source, history] = await Promise.all([get(path, {}, { signal }), get(`${path}/source`, { inputs: 1 }, { signal }), upTo(count, `${path}/fires`, signal)])
     return { schedule, source, history }
   }, ['schedule'])
   const stop = live.on('run', ({ id, state }) => {
@@ -77,11 +79,11 @@ function one(name, query, frame) {
     fire.run.state = state
     frame.draw()
   })
+  const days = dayGrid(frame, path)
   const clock = setInterval(frame.draw, CLOCK_MS)
   const change = async (does, said) => {
-    const made = await frame.act(said, 'POST', `${path}/${does}`)
-    if (made && does === 'run') go(address(['runs', made.id]))
-    else known.refresh()
+    await frame.act(said, 'POST', `${path}/${does}`)
+    known.refresh()
   }
   const remove = () => confirm(inText`Delete ${name}`, 'The schedule and its history are deleted. Its runs are kept.', 'Delete schedule', async () => {
     if (await frame.act(inText`Deleted ${name}`, 'DELETE', path)) go(address('schedules'))
@@ -99,6 +101,7 @@ function one(name, query, frame) {
       stop()
       clearInterval(clock)
       known.close()
+      days.close()
       form?.close()
     },
     view() {
@@ -113,11 +116,12 @@ function one(name, query, frame) {
       const edit = schedule.definition ? address('start', { schedule: name }) : address(['schedules', name], { edit: 1 })
       return [
         h('div', { class: 'title' }, h('h1', {}, h('bdi', {}, name)), h('div', { class: 'actions' },
-          may('runner') && h('button', { on: { click: () => change('run', 'Run started') } }, 'Run now'),
+          may('runner') && h('button', { on: { click: () => runNow(frame, path, source, Boolean(schedule.file)) } }, 'Run now'),
           may('editor') && [
             schedule.is_enabled ? h('button', { on: { click: () => change('pause', inText`Paused ${name}`) } }, 'Pause')
               : h('button', { class: 'main', on: { click: () => change('resume', inText`Resumed ${name}`) } }, 'Resume'),
             !schedule.file && [link(edit, 'Edit', { class: 'button' }), h('button', { on: { click: remove } }, 'Delete')]])),
+        days.view(schedule),
         h('div', { class: 'columns' },
           h('div', {},
             h('section', { class: 'sheet', 'aria-label': 'Schedule' }, aboutIt(schedule, source)),

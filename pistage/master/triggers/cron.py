@@ -388,7 +388,7 @@ class CronTrigger:
         reason = f"catch_up all runs at most the latest {limit} times of the last {window_ms / 3_600_000:g} h"
         if isinstance(made, _SizedPlan) and (limit, window_ms) == default_bounds(CatchUp.ALL):
             message = f"the times from {rfc3339(missed.first)} to {rfc3339(missed.last)} did not run: {reason}"
-            loss = PistageError(Code.CONFLICT, message, hint="start them with pistage run --now")
+            loss = PistageError(Code.CONFLICT, message, hint="start them with pistage schedule backfill")
             if (refused := refused_run.plan_instead_of(made.plan.plan, loss, self._replica)) is not None:
                 return replace(fire, outcome="failed"), made.with_plan(refused)
         return replace(fire, reason=reason), None

@@ -1,10 +1,12 @@
 """Schedules: set, watched and steered in the page."""
 
 import re
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from playwright.async_api import Page, expect
 
+from tests.support.console.barriers import barriers_of
 from tests.support.console.pages import Served
 
 pytestmark = [pytest.mark.browser]
@@ -102,3 +104,28 @@ async def test_a_schedule_of_a_definition_is_changed_in_the_definition(cluster: 
     await page.get_by_role("button", name="Apply changes").click()
     await page.get_by_role("link", name="Nightly").click()
     await expect(page.get_by_role("region", name="Schedule")).to_contain_text("0 4 * * *")
+
+
+async def test_a_day_is_run_again_from_the_grid_by_keyboard(cluster: Served, page: Page) -> None:
+    first, second, third = (str((datetime.now(UTC) - timedelta(days=ago)).date()) for ago in (4, 3, 2))
+    text = "name: Orders\nschedule: {cron: '0 0 * * *', enabled: false}\nretry: 0\ninputs: {note: {default: usual}}\n"
+    await cluster.client.submit({"definition": text + f'run: test "$PISTAGE_SCHEDULE_DATE" != {second}'})
+    await page.goto("/schedules/Orders")
+    await cluster.client.start_backfill("Orders", {"from": first, "to": second})
+    days = page.get_by_role("region", name="Days")
+    await expect(days).to_contain_text("finished, 1 of 2 succeeded, 1 failed")
+    await expect(days.get_by_role("gridcell", name=f"{second}: failed")).to_be_visible()
+    await days.get_by_role("gridcell", name=f"{first}: succeeded").focus()
+    for key in ("ArrowRight", "ArrowRight", "Enter"):
+        await page.keyboard.press(key)
+    await expect(page.get_by_role("dialog", name=third)).to_contain_text("not run")
+    await page.keyboard.press("Enter")
+    await expect(days.get_by_role("gridcell", name=f"{third}: succeeded")).to_be_focused()
+    assert await barriers_of(page, "main") == []
+
+    await page.get_by_role("button", name="Run now").click()
+    await page.get_by_label("note", exact=True).fill("by hand")
+    await page.get_by_role("button", name="Start run").click()
+    await page.wait_for_url("**/runs/*")
+    assert "by hand" in str(await cluster.client.fetch_plan("Orders#4"))
+    assert (await cluster.client.fetch_schedule("Orders"))["with"] == {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from aiohttp import web
@@ -14,7 +15,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.views.git import facts_view
-from pistage.master.planning.planner import Planner
+from pistage.master.planning.planner import Planner, Submission
 from pistage.master.planning.scheduled import load_schedule
 from pistage.master.state.queries import run_queries
 from pistage.master.web import http
@@ -66,13 +67,18 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         source = _source_view(text, action, plan.start_node, given) | {"untrusted": is_untrusted}
         return http.answer(source if plan.git is None else source | {"git": facts_view(plan.git)})
 
-    @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, answers={200: Source})
-    @summary("Show what a schedule runs: its action or its definition, with the parameters that it gives.")
+    @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, query="inputs", answers={200: Source})
+    @summary("""Show what a schedule runs: its action or its definition, with the parameters that it gives. ?inputs=1
+    adds the JSON Schema of its parameters, unless it has errors.""")
     async def of_schedule(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         row, schedule = await load_schedule(self.replica, project, name)
         given = dict(schedule.parameters)
-        return http.answer(_source_view(row["source"] or None, row["action"], row["start_node"], given))
+        source = _source_view(row["source"] or None, row["action"], row["start_node"], given)
+        if http.is_set(request, "inputs"):
+            with suppress(PistageError):
+                source["inputs"] = await self.planner.form_schema(Submission(row["source"], row["action"]), project)
+        return http.answer(source)
 
 
 def _source_view(definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]) -> Source:

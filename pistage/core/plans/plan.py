@@ -473,6 +473,8 @@ class Plan(Frozen):
         """
         if time is None or not time.is_backfill:
             return replace(self, scheduled=time)
+        if any(task.deploys for task in self.tasks):  # it would supersede the deployment of the regular run
+            return self.refused("a run for a past date cannot deploy: move 'deploys' to a pipeline of its own")
         group = self.concurrency and Concurrency(
             group=f"{self.concurrency.group} (backfill)", limit=self.concurrency.limit
         )

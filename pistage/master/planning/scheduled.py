@@ -88,4 +88,7 @@ def plan_by_hand(replica: Replica, submission: Submission, plan: Plan) -> Plan:
         plan = replace(without_caches(plan), fingerprints=())
     time = submission.scheduled
     is_known = replica.command_version >= versions.DATES_SINCE
-    return plan.for_time(time if is_known or (time and time.is_backfill) else None)  # which the replica then refuses
+    plan = plan.for_time(time if is_known or (time and time.is_backfill) else None)  # which the replica then refuses
+    if plan.refusal:
+        raise PistageError(Code.INVALID, plan.refusal)
+    return plan

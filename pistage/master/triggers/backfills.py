@@ -17,7 +17,7 @@ from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.group.due_work import DueWork
 from pistage.master.group.replica import Replica
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.scheduled import load_scheduled_submission
+from pistage.master.planning.scheduled import load_scheduled_submission, plan_by_hand
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import DueBackfill
 from pistage.value import replace
@@ -78,8 +78,8 @@ class BackfillTrigger:
 
     async def _plan(self, due: DueBackfill, nominal: int) -> FirePlan:
         time = time_of(due.schedule, due.record.schedule_id, nominal, is_backfill=True)
-        submission = await load_scheduled_submission(self._replica, due.project, due.name)
-        found = await self._planner.plan_unattended(replace(submission, scheduled=time), due.project)
+        submission = replace(await load_scheduled_submission(self._replica, due.project, due.name), scheduled=time)
+        found = await self._planner.plan_unattended(submission, due.project)
         if isinstance(found, PistageError):
             raise found
-        return FirePlan(plan=found[0].plan.for_time(time), source=found[1])
+        return FirePlan(plan=plan_by_hand(self._replica, submission, found[0].plan), source=found[1])

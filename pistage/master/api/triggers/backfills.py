@@ -25,7 +25,7 @@ from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.request_keys import digest_of_request
 from pistage.master.api.views.triggers import backfill_view
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.scheduled import last_past_time, load_schedule, load_scheduled_submission
+from pistage.master.planning.scheduled import last_past_time, load_schedule, load_scheduled_submission, plan_by_hand
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
@@ -64,7 +64,8 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         times = await self._chosen(record, schedule)
         record = replace(record, total=len(times))
         if times:  # refuse now what could not run
-            await self.planner.plan(replace(submission, scheduled=days.logical_time(schedule, times[0])), project)
+            submission = replace(submission, scheduled=days.time_of(schedule, row["id"], times[0], is_backfill=True))
+            plan_by_hand(self.replica, submission, (await self.planner.plan(submission, project))[0].plan)
         if sent.dry_run:
             return http.answer(backfill_view(record) | {"times": days.local_times(schedule, times)})
         outcome = await self.replica.propose(StartBackfill(backfill=record, fence=row["fence"]))

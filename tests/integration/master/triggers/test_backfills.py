@@ -250,3 +250,14 @@ async def test_an_old_day_of_a_repository_runs_the_newest_commit_and_leaves_the_
         assert (assign.git.commit, script_of(assign).strip()) == ("b" * 40, "load 2025-03-01")
         after = (await api.call("GET", f"/api/v1/repositories/{NAME.replace('/', '%2F')}/heads"))[1]["items"]
         assert after == before and before[0]["state"] == "succeeded"
+
+
+async def test_a_past_date_is_not_deployed(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        text = ORDERS.partition("run: ")[0] + "tasks: {ship: {deploys: production, run: ship}}"
+        assert (await api.call("POST", "/api/v1/runs", data=text))[0] == 201
+        for status, said in (
+            await backfill(api, 1, 2),
+            await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01"}),
+        ):
+            assert (status, "cannot deploy" in said["detail"]) == (422, True)

@@ -294,6 +294,18 @@ def test_an_agent_is_kept_free_for_a_large_task_that_small_ones_passed_for_long(
     assert desk.places() == {"next": "a1"}
 
 
+def test_no_agent_is_kept_free_for_a_backfill(desk: Desk) -> None:
+    desk.agent("a1", slots=4)
+    desk.task("small", resources=Resources(cpus_milli=100))
+    desk.places()
+    desk.task("old day", resources=Resources(cpus_milli=4000), priority=-1_000)
+    desk.places()
+    desk.now += 6 * MINUTE
+    desk.places()
+    desk.task("regular")
+    assert desk.places() == {"regular": "a1"}
+
+
 def test_an_agent_is_no_longer_kept_free_once_its_task_is_gone(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     desk.task("busy")

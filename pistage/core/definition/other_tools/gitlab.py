@@ -93,7 +93,7 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
         jobs[name] = job
     for job in jobs.values():
         with conversion.attempt(job.task, job.node, "needs"):
-            _connect(job, jobs, root)
+            _connect(job, jobs)
         job.task[ORIGINAL] = text_values(job.node)
     draft["tasks"] = {name: job.task for name, job in jobs.items()}
     _share_variables(draft)
@@ -364,7 +364,7 @@ def _duration(text: str) -> str:
     return next(f"{seconds // _UNITS[unit]}{unit}" for unit in "dhms" if seconds % _UNITS[unit] == 0)
 
 
-def _connect(job: _Job, jobs: Mapping[str, _Job], root: MapNode) -> None:
+def _connect(job: _Job, jobs: Mapping[str, _Job]) -> None:
     """Give the task its `needs`, and the artifacts of earlier jobs at the paths that they had there."""
     job.variables.conversion.spend(len(jobs))
     if job.node.get("needs") is None:
@@ -379,11 +379,7 @@ def _connect(job: _Job, jobs: Mapping[str, _Job], root: MapNode) -> None:
             for one in as_items(job.node.get("needs"))
         ]
         named = {as_text(one.get("job") if isinstance(one, MapNode) else one): one for one in items}
-        needs = [
-            name
-            for name, one in named.items()
-            if name in jobs or not (name in root.entries or _says(one, "optional", "true"))
-        ]
+        needs = [name for name, one in named.items() if name in jobs or not _says(one, "optional", "true")]
         sources = [jobs[name] for name in needs if name in jobs and not _says(named[name], "artifacts", "false")]
     if (chosen := job.node.get("dependencies")) is not None:
         sources = [one for one in sources if one.name in as_texts(chosen)]

@@ -187,3 +187,13 @@ def test_an_environment_is_deployed_to_and_its_missing_protection_is_reported() 
     text = workflow(job="environment: {name: production, url: 'https://example.org'},")
     assert [task.deploys for task in plan_at(a_commit(converted(text).text)).tasks] == ["production"]
     assert "no protection" in said(text, "changed")
+
+
+def test_a_service_stays_on_localhost_and_is_asked_over_tcp() -> None:
+    options = "--health-cmd pg_isready --health-interval 10s --shm-size=1g"
+    service = f"{{image: 'postgres:${{{{ matrix.v }}}}', ports: [5432/tcp], options: '{options}'}}"
+    job = f"strategy: {{matrix: {{v: [15, 16]}}}}, services: {{db: {service}}},"
+    text = workflow("{run: x, env: {PORT: '${{ job.services.db.ports[5432] }}'}}", job)
+    assert [steps[0].env["PORT"] for steps in what_runs(text).values()] == ["5432", "5432"]
+    written = converted(text).text
+    assert all(one in written for one in ("ports: ['5432']", "health: pg_isready -h 127.0.0.1", "shm_size: 1g"))

@@ -51,6 +51,7 @@ nav:
           - guides/parameters.md
           - guides/control-flow.md
           - guides/matrix.md
+          - guides/services.md
           - guides/reuse.md
           - guides/scripts.md
           - guides/artifacts.md

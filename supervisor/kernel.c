@@ -95,6 +95,12 @@ enum {
     EXECVE = PICK(59, 11, 11, 221, 11, 11),
     EXIT_GROUP = PICK(231, 252, 248, 94, 234, 248),
     ACCEPT4 = PICK(288, 364, 366, 242, 344, 364),
+    SOCKET = PICK(41, 359, 281, 198, 326, 359),
+    BIND = PICK(49, 361, 282, 200, 327, 361),
+    CONNECT = PICK(42, 362, 283, 203, 328, 362),
+    LISTEN = PICK(50, 363, 284, 201, 329, 363),
+    SETSOCKOPT = PICK(54, 366, 294, 208, 339, 366),
+    SHUTDOWN = PICK(48, 373, 293, 210, 338, 373),
     UNSHARE = PICK(272, 310, 337, 97, 282, 303),
     MOUNT = PICK(165, 21, 21, 40, 21, 21),
     MOUNT_SETATTR = 442,
@@ -235,6 +241,45 @@ void change_time(const char *path, long seconds, long nanoseconds) {
     long times[4] = {seconds, nanoseconds, seconds, nanoseconds}; /* read, changed */
     ask(UTIMENSAT, AT_FDCWD, path, times, AT_SYMLINK_NOFOLLOW);
 }
+
+/* --- TCP -------------------------------------------------------------------------------------------------- */
+
+enum { AF_INET = 2, AF_INET6 = 10, SOCK_STREAM = 1, SOL_SOCKET = 1, SO_REUSEADDR = 2, IPPROTO_TCP = 6, TCP_NODELAY = 1 };
+enum { SHUT_WR = 1, BACKLOG = 4096 };
+
+struct address {                /* sockaddr_in6, of which sockaddr_in is the beginning; numbers have the highest byte first */
+    unsigned short family;
+    unsigned char port[2], four[4], six[16], scope[4];
+};
+
+static const int on = 1;
+
+static int socket_or_error(int fd, int error) {
+    if (error) close(fd);
+    return error ? error : fd;
+}
+
+int listen_on_loopback(unsigned port, int is_six) {
+    static struct address both[2] = {{.family = AF_INET, .four = {127, 0, 0, 1}}, {.family = AF_INET6, .six[15] = 1}};
+    struct address *own = &both[is_six];
+    own->port[0] = port >> 8, own->port[1] = port;
+    int fd = ask(SOCKET, own->family, SOCK_STREAM | O_NONBLOCK);
+    if (fd < 0) return fd;
+    ask(SETSOCKOPT, fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+    int error = ask(BIND, fd, own, sizeof *own);
+    return socket_or_error(fd, error ? error : ask(LISTEN, fd, BACKLOG));
+}
+
+int connect_to(unsigned address, unsigned port) {
+    static struct address other = {.family = AF_INET};
+    other.port[0] = port >> 8, other.port[1] = port;
+    for (int at = 0; at < 4; at++) other.four[at] = address >> 8 * (3 - at);
+    int fd = ask(SOCKET, AF_INET, SOCK_STREAM);
+    return fd < 0 ? fd : socket_or_error(fd, ask(CONNECT, fd, &other, sizeof other));
+}
+
+void send_at_once(int fd) { ask(SETSOCKOPT, fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on); }
+void stop_sending(int fd) { ask(SHUTDOWN, fd, SHUT_WR); }
 
 /* --- terminals -------------------------------------------------------------------------------------------- */
 

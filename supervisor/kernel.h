@@ -81,6 +81,12 @@ int remove_below(int directory, const char *name, int is_directory);
 int make_link(const char *path, const char *target);
 void change_time(const char *path, long seconds, long nanoseconds);     /* of a link itself */
 
+/* TCP */
+int listen_on_loopback(unsigned port, int is_six);      /* a socket that never blocks, at 127.0.0.1 or ::1 */
+int connect_to(unsigned address, unsigned port);
+void send_at_once(int fd);                              /* without Nagle's algorithm */
+void stop_sending(int fd);
+
 /* terminals */
 int open_terminal(unsigned *number);                    /* a new one, whose other end is /dev/pts/NUMBER */
 void resize_terminal(int fd, unsigned rows, unsigned columns);

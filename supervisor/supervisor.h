@@ -96,5 +96,6 @@ int launch(int count, char **words);
 int hold(int count, char **words);
 int attend(int count, char **words);
 int shell(int count, char **words);
+int forward(int count, char **words);
 
 #endif

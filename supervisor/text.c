@@ -94,6 +94,7 @@ const char *error_text(int error) {
         {20, "Not a directory"}, {21, "Is a directory"}, {23, "Too many open files in system"},
         {24, "Too many open files"}, {26, "Text file busy"}, {28, "No space left on device"},
         {30, "Read-only file system"}, {36, "File name too long"}, {40, "Too many levels of symbolic links"},
+        {16, "Device or resource busy"}, {98, "Address already in use"},
     };
     static char other[24], digits[12];
     for (size_t at = 0; at < sizeof known / sizeof *known; at++)

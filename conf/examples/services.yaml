@@ -7,7 +7,7 @@ tasks:
         image: postgres:16-alpine
         env: {POSTGRES_PASSWORD: example}
         health:
-          command: pg_isready -U postgres
+          command: pg_isready -h 127.0.0.1 -U postgres  # without -h, a temporary server answers too early
           interval: 1s
           retries: 60
     steps:

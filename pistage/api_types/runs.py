@@ -130,6 +130,7 @@ class Attempt(AttemptHead, total=False):
     fence: int
     assigned_at: str | None
     steps: list[Step]
+    services: list[Step]  # the logs of each are those of the step with its id
     holds: list[Hold]  # also those that have ended
 
 

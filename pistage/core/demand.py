@@ -17,6 +17,7 @@ from pistage.core.plans.plan import RETRIED_DEFAULT, Constraint, Plan, Resources
 from pistage.core.plans.secrets import kept_passwords
 from pistage.core.plans.users import is_root, numbers_of
 from pistage.core.runtimes import WITH_IMAGES
+from pistage.core.since import versions_in
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, replace
 
@@ -37,6 +38,7 @@ _FEATURES: Final = {
     Feature.HOLD: "holds of failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
+    Feature.SERVICES: "shm_size, and ports, user, volumes, secrets and resources of services",
 }
 #: Why an agent that refuses a trait does not take a task.
 REFUSALS: Final[Mapping[str, str]] = {
@@ -46,6 +48,7 @@ REFUSALS: Final[Mapping[str, str]] = {
     Trait.LIMITS: "cannot limit processors and memory: it has no control group for that, see `pistage doctor` there",
     Trait.OTHER_USERS: "has no user but root in containers: its own user has no subordinate ids",
     Trait.USERS: "runs each container as one user, given by number and not root (kubernetes_security)",
+    Trait.SAME_PORTS: "runs the services of a task in one network, where each needs ports of its own",
 }
 #: Features that an agent has only with a program of its machine.
 PROGRAMS: Final = {Feature.CHECKOUT: "git", Feature.LFS: "git-lfs"}
@@ -132,15 +135,20 @@ def has_inner_secrets(task: Task) -> bool:
 
 def traits_of(task: Task) -> Iterator[Trait]:
     """What a task by itself asks for that not every runtime with images can give."""
-    if any(mount.kind == "bind" for context in task.contexts for mount in context.mounts):
+    if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):
         yield Trait.BINDS
     if sum(context.resources.gpus for context in task.contexts) > task.resources.gpus:
         yield Trait.SHARED_GPUS
-    if any(context.resources.cpus_milli or context.resources.memory_bytes for context in task.contexts):
+    if any(one.resources.cpus_milli or one.resources.memory_bytes for one in task.containers):
         yield Trait.LIMITS
-    if not all(is_root(step.user) for step in task.steps()):
+    if not all(map(is_root, [step.user for step in task.steps()] + [one.user for one in task.services])):
         yield Trait.OTHER_USERS
-    users: dict[str, set[str]] = {}
+    listening = [port for one in task.services for port in {each.target for each in one.ports}]
+    listening += [each.local for one in task.services for each in one.ports if each.local != each.target]
+    if len(set(listening)) < len(listening):
+        yield Trait.SAME_PORTS
+    # Only root can put a link in the place of what an image has.
+    users = {f"service {one.name}": {"root" if one.links else one.user or ""} for one in task.services}
     for step in task.steps():
         users.setdefault(step.context, set()).add(step.user or "")
     named = {user for some in users.values() for user in some if user}
@@ -184,6 +192,8 @@ def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature], is_dated: bo
 def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch a feature
     if task.shares_workspace:
         yield Feature.WORKSPACE
+    if any(one.shm_bytes for one in task.contexts) or max(versions_in(task.services), default=1) > 1:
+        yield Feature.SERVICES
     if task.outputs:
         yield Feature.OUTPUTS
     if task.names_env:

@@ -81,6 +81,7 @@ class Feature(StrEnum):
     STEP_SHELL = "step_shell"  # the keys `shell` and `compat`
     HOST_SHELLS = "host_shells"  # only with `allow_host_shells`
     MANUAL = "manual"  # the facts of a manual run
+    SERVICES = "services"  # their ports, users, volumes, secrets, resources and logs; `shm_size`
 
 
 class Trait(StrEnum):
@@ -92,6 +93,7 @@ class Trait(StrEnum):
     LIMITS = "limits"  # of processors or memory
     OTHER_USERS = "other_users"  # any user but root
     USERS = "users"  # root, a user by name, or several in one container
+    SAME_PORTS = "same_ports"  # services that could not share one network
 
 
 class HoldOutcome(StrEnum):

@@ -178,6 +178,7 @@ class Assign(Tagged, tag="assign"):
     git: GitFacts | None = None  # of a run of a commit
     run_url: str = ""  # the page of the run
     scheduled: ScheduledTime | None = None
+    keeps_service_logs: bool = False  # all masters take output under the ids of services
 
 
 class UnknownAssign(Tagged, tag="assign"):
@@ -371,7 +372,7 @@ def _checked(message: OutputFrame | OutputGap) -> OutputFrame | OutputGap:
     # Only values that the index of output and the dates of readers can hold. `type`, since True would pass for 1.
     step, numbers = message.step, (message.stream, message.offset, message.at)
     is_step = step.isascii() and step.isdigit() and step[0] != "0" and len(step) <= len(str(limits.PLAN_STEPS_MAX))
-    is_step = is_step and int(step) <= limits.PLAN_STEPS_MAX
+    is_step = is_step and int(step) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX
     is_placed = 0 <= message.offset < 1 << 53 and 0 <= message.at <= INSTANT_MAX and message.stream in {1, 2}
     is_placed = is_placed and all(type(number) is int for number in numbers)
     if isinstance(message, OutputGap):

@@ -20,6 +20,8 @@ _LIMITS: Final = {
         "Environment variable, or argument of `command`": "{WORD_BYTES_MAX}",
         "List of branches, tags or `paths`": "{FILTER_PATTERNS_MAX} patterns of {FILTER_PATTERN_CHARS_MAX} characters",
         "Matrix": "{LEGS_MAX} jobs",
+        "Services of a task": "{SERVICES_MAX}, each with {SERVICE_PORTS_MAX} ports",
+        "`shm_size`": "{SHM_BYTES_MAX}",
         "Script": "{SCRIPT_BYTES_MAX}, {SCRIPT_REQUIREMENTS_MAX} requirements",
         "Errors that `lint` reports": "{FINDINGS_MAX}",
     },

@@ -15,6 +15,9 @@ VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3,
 ADDED: dict[int, set[str]] = {}
 ADDED[5] = {
     "plan.fingerprints",
+    "contexts.shm_bytes",
+    *(f"services.{name}" for name in ("ports", "user", "mounts", "links", "secrets")),
+    *(f"services.{name}" for name in ("cpus_milli", "memory_bytes", "shm_bytes")),
     *("plan.caption", "plans.caption"),
     "children[step].shell",
     "children[step].compat",

@@ -17,6 +17,8 @@ CHANGED = {
     ("{% if .x %}yes{% endif %}", "0"): "echo ",
     **{("{{ .x | tojson }}", text): f"echo {text}" for text in ("0", "0.5", "1.20", "3", "true")},
 }
+#: The text of an example was corrected: its health check passed too early.
+CORRECTED_EXAMPLE = ("pg_isready -U postgres", "pg_isready -h 127.0.0.1 -U postgres")
 
 #: Where releases had the seed documents.
 MOVED = re.compile(r"conf/examples/seed-|tests/\w+/seeds/")
@@ -62,7 +64,7 @@ def _today(name: str) -> str:
 
 
 def _released(record: Path, kind: str) -> Any:
-    return json.loads(record.read_text(encoding="utf-8"))[kind]
+    return json.loads(record.read_text(encoding="utf-8").replace(*CORRECTED_EXAMPLE))[kind]
 
 
 def _without_actions(plan: Any) -> Any:

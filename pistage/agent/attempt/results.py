@@ -9,13 +9,13 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.runtimes.common.contract import Exit
 from pistage.core import limits
 from pistage.core.model import Result, State
-from pistage.core.plans.plan import Context, FailureClass, When
+from pistage.core.plans.plan import Context, FailureClass, Service, When
 from pistage.value import replace
 
 _ENDS_NO_PROCESS = {"SIGCHLD", "SIGCONT", "SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGURG", "SIGWINCH"}
 
 
-def result_of(ended: Exit, context: Context) -> Result:
+def result_of(ended: Exit, context: Context | Service) -> Result:
     """The result of a step whose last command ended like this."""
     if ended.code == 0:
         return Result(state=State.SUCCEEDED, exit_code=0)

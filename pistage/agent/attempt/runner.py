@@ -16,6 +16,7 @@ from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.remarks import Remarks
 from pistage.agent.attempt.report_files import ReportFiles
 from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secrets
+from pistage.agent.attempt.services import AttemptServices
 from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.stop import NO_CASES, Brake, Stop, StoppedError
 from pistage.agent.attempt.walk import AttemptWalk
@@ -93,6 +94,7 @@ class Runner:
             grace_s=grace_s,
             report=self._report,
         )
+        self._services = AttemptServices(entry, self._executor, outbox, self._secrets, self._report)
         self.shells = self._steps.shells
         self._outbox = outbox
         self._deadline: asyncio.TimerHandle | None = None
@@ -181,7 +183,7 @@ class Runner:
         self._files.give_up()
         self._steps.shorten_grace()
         self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason))
-        self._outbox.drop(self._steps.stream_keys())
+        self._outbox.drop((*self._steps.stream_keys(), *self._services.stream_keys()))
 
     async def run(self) -> None:
         """Run the attempt. On return its end is in the journal, and nothing of it is left on this machine."""
@@ -203,7 +205,9 @@ class Runner:
                         notes=(*self._runtime.notes(self._assign), *environment.notes_of(self._assign.task)),
                     )
                 )
-            result = results.with_complaints(await self._execute(), await self._executor.complaints())
+            async with self._services.followed():
+                result = await self._execute()
+                result = results.with_complaints(result, await self._services.stop(is_lost=result.state is State.LOST))
             result, outputs = await self._outputs.with_values(result)
             reports = await self._reports.summary(result)
             result = await self._files.store(result)
@@ -246,7 +250,7 @@ class Runner:
         if secrets := (*self._assign.masks, *self._secrets.values):
             # Encoding fifty keys of thirty lines each takes seconds.
             self._masks = await asyncio.to_thread(Masks, secrets)
-            self._steps.masks = self._outputs.masks = self._remarks.masks = self._masks
+            self._steps.masks = self._outputs.masks = self._remarks.masks = self._services.masks = self._masks
             masked_log.use(self._masks)
 
     def _fail_at_once(self, failure: ExecutionError) -> None:
@@ -379,9 +383,10 @@ class Runner:
         try:
             async with self._brake.scope(cases=cases):
                 await self._executor.prepare()
-                if not self._steps.has_begun(self._assign.task.body):
+                if is_new := not self._steps.has_begun(self._assign.task.body):
                     await self._checkout.put()
                     await self._files.put_at_start()
+                await self._services.start(is_new=is_new)
         except StoppedError:
             pass
         except ExecutionError as failure:

@@ -10,7 +10,7 @@ from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, no_login
 from pistage.agent.session.master_calls import MasterCalls
-from pistage.core.plans.plan import FailureClass, Step
+from pistage.core.plans.plan import FailureClass, Service, Step
 from pistage.core.plans.secrets import SECRET_NAME, kept_passwords
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
@@ -135,8 +135,7 @@ class AttemptSecrets:
 
     def __init__(self, assign: Assign, fetch: FetchSecrets, fetch_login: FetchLogin = no_login) -> None:
         self._assign, self._fetch, self._fetch_login = assign, fetch, fetch_login
-        steps = (step for step in assign.task.steps() if step.skip_reason is None)
-        self.is_needed = any(step.secrets for step in steps) or bool(kept_passwords(assign.task))
+        self.is_needed = any(assign.task.secret_uses()) or bool(kept_passwords(assign.task))
         self._values: Mapping[str, str] = {}
 
     @property
@@ -146,7 +145,7 @@ class AttemptSecrets:
 
     def title_of(self, value: str) -> str:
         """What people call the secret that has this value: by its name if they gave it one, else by its variable."""
-        for use in (use for step in self._assign.task.steps() for use in step.secrets):
+        for use in self._assign.task.secret_uses():
             if self._values.get(use.name) == value:
                 return f"'{use.name}'" if re.fullmatch(SECRET_NAME, use.name) else f"${use.variable}"
         return "the password of a registry"
@@ -165,15 +164,15 @@ class AttemptSecrets:
             return RegistryLogin(username="", password=self._values[registry])
         return await self._fetch_login(assign, registry)
 
-    def variables(self, step: Step) -> dict[str, str]:
+    def variables(self, step: Step | Service) -> dict[str, str]:
         """The secrets that the step gets as variables."""
         return self._of(step, is_file=False)
 
-    def files(self, step: Step) -> dict[str, str]:
+    def files(self, step: Step | Service) -> dict[str, str]:
         """The contents of files, by the variables that get their paths."""
         return self._of(step, is_file=True)
 
-    def _of(self, step: Step, *, is_file: bool) -> dict[str, str]:
+    def _of(self, step: Step | Service, *, is_file: bool) -> dict[str, str]:
         uses = [use for use in step.secrets if use.is_file is is_file]
         if any(use.name not in self._values for use in uses):
             raise ExecutionError(FailureClass.REFUSED, "the attempt was stopped before it got its secrets")

@@ -47,7 +47,8 @@ def notes_of_steps(run: Run, progress: RunProgress, selection: Selection) -> Ite
 def _steps(run: Run, selection: Selection) -> Iterator[tuple[Source, Step]]:
     for task in run.get("tasks") or []:
         for attempt in task.get("attempts") or []:
-            for step in attempt.get("steps") or []:
+            services = (attempt.get("services") or []) if selection.step else []
+            for step in (*(attempt.get("steps") or []), *services):
                 if selection.task in {None, task["name"], task.get("leg_of")} and selection.step in {None, step["id"]}:
                     place = Source(task=task["name"], attempt=attempt["number"], step=step["id"], stream="", at="")
                     yield place, step

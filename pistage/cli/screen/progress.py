@@ -11,6 +11,7 @@ from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
 from pistage.cli.screen.holds import command_lines
 from pistage.core import limits
+from pistage.core.plans.service_steps import service_step
 
 if TYPE_CHECKING:
     from pistage.client import Event, Run, Source, Task
@@ -64,6 +65,7 @@ class TaskProgress(Work):
     ) -> None:
         super().__init__(name)
         self.needs, self.rows, self.steps, self.retry_limits = needs, rows, steps, retry_limits
+        self.services: dict[str, str] = {}  # their names, by the ids of their logs
         self.attempts = 0
         self.asked: list[str] = []  # the request for its approval, while that waits
         self.held: dict[str, str] = {}  # what is said of each step that is held, by its id
@@ -202,8 +204,9 @@ class RunProgress:
             return shortened(chunk.task)
         task = self.task(chunk.task)
         step = task.steps.get(chunk.step) if task else None
+        name = step.name if step else (task.services if task else {}).get(chunk.step, chunk.step)
         again = f" (attempt {chunk.attempt})" if chunk.attempt > 1 else ""
-        return f"{shortened(chunk.task)}/{shortened(step.name if step else chunk.step)}{again}"
+        return f"{shortened(chunk.task)}/{shortened(name)}{again}"
 
     def is_single(self, task: str | None = None, step: str | None = None) -> bool:
         """Whether one step alone prints all output of the run, or of this task or step. A matrix has many legs."""
@@ -314,7 +317,9 @@ def _task(plan: Mapping[str, Any]) -> TaskProgress:
     steps = {row.step: Work(row.label) for row in rows if row.step is not None}
     retries = (plan.get("retry") or {}).get("limits") or {}
     needs = tuple(plan.get("needs") or ())
-    return TaskProgress(name=str(plan["name"]), needs=needs, rows=rows, steps=steps, retry_limits=retries)
+    task = TaskProgress(name=str(plan["name"]), needs=needs, rows=rows, steps=steps, retry_limits=retries)
+    task.services = {service_step(at): one["name"] for at, one in enumerate(plan.get("services") or ())}
+    return task
 
 
 def _keep(task: TaskProgress, kept: Task) -> None:

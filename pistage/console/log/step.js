@@ -5,7 +5,7 @@ import { may } from '../access.js'
 import { get } from '../api.js'
 import { h } from '../dom.js'
 import { stepsOf } from '../run/plan.js'
-import { sentence } from '../run/words.js'
+import { logsOf, sentence } from '../run/words.js'
 import { stateIcon, wordOf } from '../states.js'
 import { duration, tookOf } from '../time.js'
 import { bytes } from '../units.js'
@@ -23,7 +23,7 @@ const CHARS = 240
 export function partsOf(run, selection) {
   const task = run?.tasks.find(({ name }) => name === selection.task)
   const attempt = selection.attempt ? task?.attempts.find(({ number }) => String(number) === selection.attempt) : task?.attempts.at(-1)
-  return { task, attempt, step: attempt?.steps.find(({ id }) => id === selection.step) }
+  return { task, attempt, step: attempt && logsOf(attempt).find(({ id }) => id === selection.step) }
 }
 
 /** @param {{id: string, name: string}} step */

@@ -3,6 +3,7 @@
 import { h } from '../dom.js'
 import { link } from '../router.js'
 import { listedOf } from '../run/choice.js'
+import { logsOf } from '../run/words.js'
 import { hasFailed, stateIcon, wordOf } from '../states.js'
 import { taken } from '../time.js'
 import { partsOf, titleOf } from './step.js'
@@ -55,8 +56,8 @@ function taskView(task, { shown, chosen, hrefOf, isOpen }) {
   const rowsOf = (attempt) => [
     attempts.length > 1 && h('li', { key: attempt.number, class: 'attempt' },
       rowView(hrefOf({ task: name, attempt: attempt.number }), attempt, `Attempt ${attempt.number}`, isAttemptShown && attempt === chosen.attempt)),
-    (attempt === attempts.at(-1) || attempt === chosen.attempt) && attempt.steps.map((step) => h('li', { key: `${attempt.number}/${step.id}`, class: 'step' },
-      rowView(hrefOf({ task: name, step: step.id, attempt: attempt.number }), step, titleOf(step), step === chosen.step))),
+    (attempt === attempts.at(-1) || attempt === chosen.attempt) && logsOf(attempt).map((step) => h('li', { key: `${attempt.number}/${step.id}`, class: 'step' },
+      rowView(hrefOf({ task: name, step: step.id, attempt: attempt.number }), step, titleOf(step), attempt === chosen.attempt && step.id === chosen.step?.id))),
   ]
   return h('li', { key: name, class: ['entry', matrix && 'is-leg', isChosen && 'is-chosen'] },
     rowView(hrefOf({ task: name }), task, name, isChosen && !chosen.step && !isAttemptShown),

@@ -2,7 +2,7 @@
 
 import { hasFailed } from '../states.js'
 import { moment } from '../time.js'
-import { hasPrinted } from './words.js'
+import { hasPrinted, logsOf } from './words.js'
 
 // Failed tasks, the first to fail first: it is the cause more often than those after it. Those that may fail come last.
 // For a matrix its failed legs stand.
@@ -30,7 +30,7 @@ export function shownOf(tasks, query) {
   const task = chosenOf(tasks, query.get('task'))
   const asked = (name) => (task?.name === query.get('task') ? query.get(name) : null)
   const attempt = task?.attempts.find(({ number }) => String(number) === asked('attempt')) ?? task?.attempts.at(-1)
-  return { task, attempt, step: attempt && (attempt.steps.find(({ id }) => id === asked('step')) ?? stepOfNote(attempt)) }
+  return { task, attempt, step: attempt && (logsOf(attempt).find(({ id }) => id === asked('step')) ?? stepOfNote(attempt)) }
 }
 
 // What is held, what failed, what runs, or the last one that printed or began. Of several that failed, some may have

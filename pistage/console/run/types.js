@@ -13,7 +13,7 @@
  * @property {string} reason
  * @property {string?} outcome
  * @property {string?} by
- * @typedef {Timed & {number: number, steps: Step[], holds?: Hold[]}} Attempt
+ * @typedef {Timed & {number: number, steps: Step[], services?: Step[], holds?: Hold[]}} Attempt
  * @typedef {Timed & {name: string, leg_of?: string?, attempts: Attempt[], hold_s?: number, holds?: Hold[]}} Task
  * @typedef {{by: string[], run: string, task: string}} Debugged
  * @typedef {Timed & {id: string, name: string, number: number, project: string, tasks: Task[]}} Run

@@ -72,6 +72,9 @@ export function sentence(given) {
   return `${apart(`${text.charAt(0).toUpperCase()}${text.slice(1)}`)}${/[.!?…]$/.test(text) ? '' : '.'}`
 }
 
+// All that has a log of its own in an attempt: its steps, and then its services.
+export const logsOf = ({ steps, services = [] }) => [...steps, ...services.map((one) => ({ ...one, name: `service ${one.name}` }))]
+
 export const hasPrinted = (step) => step.stdout_bytes + step.stderr_bytes > 0
 
 // Why a step has no lines, if more is known than that it has none yet. Other steps may have printed, or an earlier attempt.

@@ -36,6 +36,8 @@ GUARDED_CODE_SINCE: Final = 5
 RESULTS_SINCE: Final = 5
 #: From this version on, untrusted runs have an allow-list and are counted apart, and projects have shares of limits.
 ALLOW_LISTS_SINCE: Final = 5
+#: From this version on, masters keep the logs of services.
+SERVICE_LOGS_SINCE: Final = 5
 #: From this version on, users have linked accounts, and single sign-on numbers no names.
 PERSONS_SINCE: Final = 5
 #: From this version on, all that depends on a user's role stops with it.

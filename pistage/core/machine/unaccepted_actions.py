@@ -57,7 +57,7 @@ def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:
 
 
 def _has_storage(task: Mapping[str, Any]) -> bool:
-    return any(context["mounts"] or context["networks"] for context in task["contexts"])
+    return any(one.get("mounts") or one.get("networks") for one in (*task["contexts"], *(task.get("services") or ())))
 
 
 def _actions_in(node: Mapping[str, Any]) -> Iterator[str]:

@@ -27,14 +27,7 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
 
     if not mounts:
         return plan
-    tasks = [
-        replace(
-            task,
-            contexts=tuple(mounted(context) for context in task.contexts),
-            body=_with_secrets(task.body, _exposed),
-        )
-        for task in plan.tasks
-    ]
+    tasks = [replace(_with_secrets(task, _exposed), contexts=tuple(map(mounted, task.contexts))) for task in plan.tasks]
     return replace(plan, tasks=tuple(tasks))
 
 
@@ -44,7 +37,7 @@ def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
     def exposed(secret: StepSecret) -> StepSecret:
         return replace(secret, is_exposed=True, shared=secret.shared or why)
 
-    return replace(plan, tasks=tuple(replace(task, body=_with_secrets(task.body, exposed)) for task in plan.tasks))
+    return replace(plan, tasks=tuple(_with_secrets(task, exposed) for task in plan.tasks))
 
 
 def with_hold(plan: Plan, hold_s: int) -> Plan:
@@ -59,8 +52,14 @@ def with_shared_mounts_read_only(task: Task, volumes: Sequence[Volume]) -> Task:
     def guarded(mount: Mount) -> Mount:
         return replace(mount, is_read_only=True) if mount.kind == "bind" or mount.source in external else mount
 
-    contexts = (replace(context, mounts=tuple(map(guarded, context.mounts))) for context in task.contexts)
-    return replace(task, contexts=tuple(contexts))
+    return with_each_mount(task, guarded)
+
+
+def with_each_mount(task: Task, change: Callable[[Mount], Mount]) -> Task:
+    """The task with every mount of its steps and services changed."""
+    contexts = (replace(one, mounts=tuple(map(change, one.mounts))) for one in task.contexts)
+    services = (replace(one, mounts=tuple(map(change, one.mounts))) for one in task.services)
+    return replace(task, contexts=tuple(contexts), services=tuple(services))
 
 
 def as_approved(task: Task, variables: Mapping[str, str]) -> Task:
@@ -74,10 +73,12 @@ def _exposed(secret: StepSecret) -> StepSecret:
     return replace(secret, action="", is_exposed=True)
 
 
-def _with_secrets(block: Block, change: Callable[[StepSecret], StepSecret]) -> Block:
-    return with_steps(
-        block, lambda step: replace(step, secrets=tuple(map(change, step.secrets))) if step.secrets else step
+def _with_secrets(task: Task, change: Callable[[StepSecret], StepSecret]) -> Task:
+    body = with_steps(
+        task.body, lambda step: replace(step, secrets=tuple(map(change, step.secrets))) if step.secrets else step
     )
+    services = (replace(one, secrets=tuple(map(change, one.secrets))) for one in task.services)
+    return replace(task, body=body, services=tuple(services))
 
 
 def with_steps(block: Block, change: Callable[[Step], Step]) -> Block:
@@ -104,7 +105,7 @@ def redacted(plan: Plan) -> Plan:
 def _redacted_task(task: Task) -> Task:
     contexts = tuple(replace(context, auth=_redacted_auth(context.auth)) for context in task.contexts)
     services = tuple(replace(service, auth=_redacted_auth(service.auth)) for service in task.services)
-    return replace(task, contexts=contexts, services=services, body=_with_secrets(task.body, _redacted_secret))
+    return _with_secrets(replace(task, contexts=contexts, services=services), _redacted_secret)
 
 
 def _redacted_secret(secret: StepSecret) -> StepSecret:

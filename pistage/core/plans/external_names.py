@@ -10,6 +10,7 @@ import re
 from typing import Final
 
 from pistage.core.access import DEFAULT_PROJECT
+from pistage.core.plans.changes import with_each_mount
 from pistage.core.plans.plan import Context, Mount, Plan, Task
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -49,11 +50,11 @@ def with_external_names(plan: Plan, task: Task, project: str) -> tuple[Plan, Tas
 
     def renamed(context: Context) -> Context:
         joined = tuple(replace(one, network=networks.get(one.network, one.network)) for one in context.networks)
-        return replace(context, mounts=tuple(map(mounted, context.mounts)), networks=joined)
+        return replace(context, networks=joined)
 
     plan = replace(
         plan,
         volumes=tuple(replace(one, name=volumes.get(one.name, one.name)) for one in plan.volumes),
         networks=tuple(replace(one, name=networks.get(one.name, one.name)) for one in plan.networks),
     )
-    return plan, replace(task, contexts=tuple(map(renamed, task.contexts)))
+    return plan, with_each_mount(replace(task, contexts=tuple(map(renamed, task.contexts))), mounted)

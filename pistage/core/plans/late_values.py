@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Annotated
 
+from pistage.core.plans.service_steps import is_service_step
 from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, field
@@ -40,9 +41,9 @@ class LateText(Frozen):
 class LateKind(StrEnum):
     """What a late value is of its task."""
 
-    ENV = "env"  # the variable `name` of the step `at`
+    ENV = "env"  # the variable `name` of the step or service `at`
     PARAMETER = "parameter"  # the parameter `name` of the step `at`, or of the task
-    IMAGE = "image"  # of the context `at`
+    IMAGE = "image"  # of the context or service `at`
     AGENT = "agent"  # constraints on the agent: the value of the label `name`, or whole ones; `at` as for WHEN
     WHEN = "when"  # a condition of the step `at`, of the constraints `at` ("a1", …), or of the task
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
@@ -55,7 +56,7 @@ class LateValue(Frozen):
     """A late text, and its place in the task. Until it is known, the plan has the template there."""
 
     kind: LateKind
-    at: str = ""
+    at: Annotated[str, Since(5, is_service_step)] = ""
     name: str = ""
     text: LateText
 

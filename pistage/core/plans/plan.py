@@ -143,7 +143,21 @@ class HealthCheck(Frozen):
 
     command: str
     interval_s: float = 1.0
-    retries: int = 30
+    retries: int = limits.SERVICE_READY_TIMEOUT_S + 1  # so that the time limit comes first
+
+
+class ServicePort(Frozen):
+    """Steps reach the TCP port `target` of a service at localhost:`local`."""
+
+    local: int
+    target: int
+
+
+class WorkspaceLink(Frozen):
+    """A service has the path `source`, relative to the workspace of its task, read-only at `target`."""
+
+    source: str
+    target: str
 
 
 class Service(Frozen):
@@ -155,6 +169,19 @@ class Service(Frozen):
     env: Mapping[str, str] = field(default_factory=dict)
     auth: RegistryAuth | None = None
     health: HealthCheck | None = None
+    ports: Annotated[tuple[ServicePort, ...], Since(5)] = ()
+    user: Annotated[str | None, Since(5)] = None
+    mounts: Annotated[tuple[Mount, ...], Since(5)] = ()
+    links: Annotated[tuple[WorkspaceLink, ...], Since(5)] = ()
+    secrets: Annotated[tuple[StepSecret, ...], Since(5)] = ()
+    # No `Resources`: older agents refuse a task with an unknown field that is not empty.
+    cpus_milli: Annotated[int | None, Since(5)] = None
+    memory_bytes: Annotated[int | None, Since(5)] = None
+    shm_bytes: Annotated[int, Since(5)] = 0
+
+    @property
+    def resources(self) -> Resources:
+        return Resources(cpus_milli=self.cpus_milli, memory_bytes=self.memory_bytes)
 
 
 class Context(Frozen):
@@ -171,6 +198,7 @@ class Context(Frozen):
     resources: Resources = Resources()
     networks: tuple[Attachment, ...] = ()
     mounts: tuple[Mount, ...] = ()
+    shm_bytes: Annotated[int, Since(5)] = 0  # the size of /dev/shm; 0 for the default of the runtime
 
 
 class Program(Frozen):
@@ -348,9 +376,19 @@ class Task(Frozen):
         """Whether its steps have $PISTAGE_ENV. Scripts of a checkout may use that, and no plan shows them."""
         return self.names_env or self.checkout is not None
 
+    @property
+    def containers(self) -> tuple[Context | Service, ...]:
+        """Those of its steps, and its services."""
+        return (*self.contexts, *self.services)
+
     def steps(self) -> Iterator[Step]:
         """Every step, in the order of the document."""
         return self.body.steps()
+
+    def secret_uses(self) -> Iterator[StepSecret]:
+        """The secrets of the steps that are not skipped, and of the services."""
+        yield from (use for step in self.steps() if step.skip_reason is None for use in step.secrets)
+        yield from (use for service in self.services for use in service.secrets)
 
     def steps_in(self, context: Context) -> list[Step]:
         """The steps that run in `context`."""
@@ -373,7 +411,7 @@ class Task(Frozen):
 
     def credentials(self) -> tuple[str, ...]:
         """The secrets in the task, which must be masked: passwords of registries."""
-        auths = (*(context.auth for context in self.contexts), *(service.auth for service in self.services))
+        auths = (one.auth for one in self.containers)
         return tuple(dict.fromkeys(auth.password for auth in auths if auth is not None and auth.password))
 
     def is_shared(self, context: Context) -> bool:

@@ -74,7 +74,7 @@ def without_registry(image: str) -> str:
 
 def registries_of(task: Task) -> frozenset[str]:
     """The registries of the images of a task that say nothing themselves about who pulls them."""
-    images = [(one.image, one.auth) for one in task.contexts] + [(one.image, one.auth) for one in task.services]
+    images = [(one.image, one.auth) for one in task.containers]
     return frozenset(registry_of(image) for image, auth in images if image and not (auth and auth.username))
 
 

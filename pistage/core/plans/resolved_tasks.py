@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from pistage.core.plans.kept_files import Cache, ReportPaths
 from pistage.core.plans.late_values import LateKind
-from pistage.core.plans.plan import Block, Node, Parameter, Step, Task
+from pistage.core.plans.plan import Block, Node, Parameter, Service, Step, Task
+from pistage.core.plans.service_steps import service_step
 from pistage.value import replace
 
 #: Values by their place: kind, step or context, name.
@@ -32,6 +33,7 @@ def with_late_values(task: Task, values: Sequence[str]) -> Task:
             replace(context, image=known.get((LateKind.IMAGE, context.id, ""), context.image))
             for context in task.contexts
         ),
+        services=tuple(_service(one, service_step(index), known) for index, one in enumerate(task.services)),
         parameters=_filled(task.parameters, "", known),
         artifacts=tuple(
             replace(one, paths=_patterns(one.paths, "", known), exclude=_patterns(one.exclude, "", known))
@@ -73,6 +75,11 @@ def _step(step: Step, known: _Values) -> Step:
         parameters=_filled(step.parameters, step.id, known),
         cache=step.cache and _cache(step.cache, step.id, known),
     )
+
+
+def _service(service: Service, at: str, known: _Values) -> Service:
+    env = {name: known.get((LateKind.ENV, at, name), value) for name, value in service.env.items()}
+    return replace(service, image=known.get((LateKind.IMAGE, at, ""), service.image), env=env)
 
 
 def _cache(cache: Cache, at: str, known: _Values) -> Cache:

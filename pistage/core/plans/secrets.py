@@ -75,7 +75,8 @@ def kept_passwords(task: Task) -> tuple[str, ...]:
 def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[StepSecret]:
     """The secrets in the JSON of a task, but for those of steps that an output or a value of the matrix skips."""
     late = zip(task.get("late") or (), json.loads(late_values or "[]"), strict=False)
-    return list(secret_uses_in(task["body"], {one["at"] for one, reason in late if one["kind"] == "when" and reason}))
+    skipped = {one["at"] for one, reason in late if one["kind"] == "when" and reason}
+    return [use for node in (task["body"], *(task.get("services") or ())) for use in secret_uses_in(node, skipped)]
 
 
 def secret_uses_in(node: Mapping[str, Any], skipped: Container[str] = ()) -> Iterator[StepSecret]:

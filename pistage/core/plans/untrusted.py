@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from typing import Final
 
-from pistage.core.plans.plan import Context, Plan, Step, Task
+from pistage.core.plans.plan import Context, Plan, Service, Step, Task
 from pistage.value import default_of, replace
 
 _DEFAULT_QUEUE: Final = "default"
@@ -15,7 +15,8 @@ OWN: Final = {
     Task: """name body contexts needs when skip_reason services parameters resources retry timeout_s queue_timeout_s
         cleanup_s on_partition gang shares_workspace outputs late matrix may_fail artifacts files reports approval
         names_env hold_s""",
-    Context: "id language auth resources",
+    Context: "id language auth resources shm_bytes",
+    Service: "name command env auth health ports user links cpus_milli memory_bytes shm_bytes",
     Step: """id name context script program entrypoint command env parameters shares_parameters workdir user
         timeout_s when skip_reason is_async retries retried reentry failed action may_fail is_plugin shell compat""",
 }
@@ -41,6 +42,11 @@ GUARDED: Final = {
         "mounts": "what outlasts the run is read-only",
         "networks": "`allow_untrusted` of agents",
     },
+    Service: {
+        "image": "the rule of the registry's login",
+        "mounts": "what outlasts the run is read-only",
+        "secrets": "the rule of each secret",
+    },
     Step: {"secrets": "the rule of each secret", "cache": "each stranger stores caches of their own"},
 }
 _ALLOWED: Final = {kind: {*names.split(), *GUARDED[kind]} for kind, names in OWN.items()}
@@ -65,9 +71,9 @@ def confined(plan: Plan, *, receivers: Container[str], is_queue_open: bool) -> t
 
 
 def _closed_fields(plan: Plan) -> Iterator[str]:
-    parts: list[Plan | Task | Context | Step] = [plan, *plan.tasks]
+    parts: list[Plan | Task | Context | Service | Step] = [plan, *plan.tasks]
     for task in plan.tasks:
-        parts += [*task.contexts, *task.steps()]
+        parts += [*task.containers, *task.steps()]
     for part in parts:
         for name in part.__struct_fields__:
             if name not in _ALLOWED[type(part)] and getattr(part, name) != default_of(type(part), name):

@@ -35,9 +35,7 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
         for plan in plans
         for task in plan.tasks
         if task.skip_reason is None
-        for step in task.steps()
-        if step.skip_reason is None
-        for use in step.secrets
+        for use in task.secret_uses()
         if ":" not in use.name
     }
     if not asking:

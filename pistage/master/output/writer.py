@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from pistage.core import ids, limits
+from pistage.core.plans.service_steps import is_service_step
 from pistage.errors import Code, PistageError
 from pistage.master.output import run_index
 from pistage.master.output.promised_term import promised_term, write_promise
@@ -155,6 +156,8 @@ class OutputWriter:
         if stream.tail is not None:
             return stream.tail + record.length <= limits.LOG_TAIL_BYTES_MAX
         of_step = run.steps[record.attempt_id, record.step] + record.length
+        if is_service_step(record.step) and of_step > limits.SERVICE_LOG_BYTES_MAX:
+            return False
         return run.disk_bytes + record.length <= self._bounds.run_bytes_max and of_step <= self._bounds.step_bytes_max
 
     # --- for other masters --------------------------------------------------------------------------------------

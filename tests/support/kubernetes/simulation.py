@@ -1,6 +1,7 @@
 """A simulated API server, for more pods than a machine can run. It speaks TLS, the larger part of a connection.
 
-Pods run at once. Each command prints a line, and goes on until `finish`.
+Pods run at once. Each command prints a line, and goes on until `finish`, that of a service until a signal. The
+forwarder of ports and health checks end at once.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ class SimulatedCluster:
         self.requests: Counter[str] = Counter()
         self.pods: dict[str, dict[str, Any]] = {}
         self.running: dict[str, bytes] = {}  # with the nonce of each
-        self._followers: dict[web.WebSocketResponse, str] = {}  # with the pod of each
+        self.orders: list[tuple[str, str, list[bytes]]] = []  # each with its container, but for pings and leases
+        self._nonces: dict[tuple[str, bytes], bytes] = {}  # by pod and key
+        self._followers: dict[web.WebSocketResponse, tuple[str, bytes]] = {}  # with the pod and the key of each
         self._is_finished = False
         self._others: dict[str, dict[str, Any]] = {}  # by path
         self._changes: list[bytes] = []  # a version is the number of those before it
@@ -63,7 +66,7 @@ class SimulatedCluster:
 
     async def _send_end(self, socket: web.WebSocketResponse) -> None:
         if socket in self._followers:
-            trailer = b"\x01" + self.running[self._followers.pop(socket)] + b":0\n"
+            trailer = b"\x01" + self._nonces[self._followers.pop(socket)] + b":0\n"
             await socket.send_bytes(
                 b"\x01" + frame(SupervisorAnswer.STDOUT, trailer) + frame(SupervisorAnswer.STDERR, trailer)
             )
@@ -144,16 +147,27 @@ class SimulatedCluster:
                         await socket.send_bytes(
                             b"\x01" + frame(SupervisorAnswer.CLOCK, b"%d" % (10 * time.monotonic()))
                         )
-                    elif kind == SupervisorOrder.START:
-                        self.running[pod] = words[int(words[0]) + 2]
-                    elif kind == SupervisorOrder.FOLLOW:
-                        printed = frame(SupervisorAnswer.STDOUT, b"at work\n"[int(words[1]) :])
-                        await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.BEGUN, b"") + printed)
-                        self._followers[socket] = pod
-                        if self._is_finished:
-                            await self._send_end(socket)
+                    elif kind != SupervisorOrder.LEASE:
+                        self.orders.append((request.query["container"], kind, words[:-1]))
+                        await self._obey(socket, pod, kind, words)
         self._followers.pop(socket, None)
         return socket
+
+    async def _obey(self, socket: web.WebSocketResponse, pod: str, kind: str, words: list[bytes]) -> None:
+        if kind == SupervisorOrder.START:
+            key, nonce = words[int(words[0]) + 1 :][:2]
+            self.running[pod] = self._nonces[pod, key] = nonce
+        elif kind == SupervisorOrder.FOLLOW:
+            printed = frame(SupervisorAnswer.STDOUT, b"at work\n"[int(words[1]) :])
+            await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.BEGUN, b"") + printed)
+            self._followers[socket] = (pod, words[0])
+            if words[0].startswith((b"ports", b"check-")) or (self._is_finished and words[0] != b"service"):
+                await self._send_end(socket)
+        elif kind == SupervisorOrder.SIGNAL and words[1] == b"service":
+            for follower in [one for one, followed in self._followers.items() if followed == (pod, words[1])]:
+                await self._send_end(follower)
+        elif kind == SupervisorOrder.VERB:  # an empty list of files
+            await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.VERB, b"") + b"\0")
 
 
 @asynccontextmanager

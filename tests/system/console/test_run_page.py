@@ -375,3 +375,14 @@ async def test_a_task_is_said_to_have_printed_nothing_only_if_no_step_did(cluste
         )
         await page.goto(f"/runs/{run['id']}?task=a")
         await expect(page.locator(".task .log")).to_contain_text(shown)
+
+
+async def test_a_service_is_listed_below_the_steps_and_has_its_own_log(cluster: Served, page: Page) -> None:
+    task = made_task("test", state="failed")
+    (attempt,) = task["attempts"]
+    attempt["services"] = [attempt["steps"][0] | {"id": "10001", "name": "db", "state": "succeeded"}]
+    await show_run(page, made_run([task], "failed"))
+    await expect(side(page).locator("[aria-current]")).to_contain_text("work")
+    async with page.expect_request(re.compile(r"/runs/made/logs\?.*step=10001")):
+        await side(page).get_by_role("link", name="service db").click()
+    await expect(side(page).locator("[aria-current]")).to_contain_text("service db")

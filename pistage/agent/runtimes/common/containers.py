@@ -8,14 +8,18 @@ from enum import StrEnum
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand, script_argv
-from pistage.core.plans.plan import FailureClass, HealthCheck, Service
+from pistage.core.plans.plan import Context, FailureClass, HealthCheck, Service, Task
 from pistage.core.plans.users import is_root
+from pistage.core.values.text import beginning_of, end_of
 
 WORKSPACE: Final = "/workspace"
 #: Where secrets are as files: it is memory.
 SECRETS: Final = "/dev/shm"
+#: Where a service with links has the workspace of its task, read-only.
+SERVICE_WORKSPACE: Final = "/.workspace"
 #: How much of a service's output is quoted where it fails.
 LAST_WORDS_CHARS: Final = 1_200
+_CHECK_WORDS_CHARS: Final = 500
 #: An image's own health check runs at least this often, since a task waits for it.
 _CHECK_EVERY_S: Final = 2.0
 #: Docker's defaults for images that do not set them.
@@ -64,3 +68,31 @@ def own_check(interval_s: float, retries: int) -> HealthCheck:
 def service_environment(service: Service) -> dict[str, str]:
     """The variables of a service, without those that are reserved."""
     return {name: value for name, value in service.env.items() if not name.startswith("PISTAGE_")}
+
+
+def service_command(service: Service, index: int = 0) -> StepCommand:
+    """The command of the service at that place in its task, without secrets."""
+    env = service_environment(service)
+    return StepCommand(key=f"s{index}", script=None, command=service.command, env=env, user=service.user)
+
+
+def workspace_target(task: Task, container: Context | Service) -> str:
+    """Where a container has the workspace that those of the task share; "" if it has not."""
+    if isinstance(container, Service):
+        return SERVICE_WORKSPACE if task.shares_workspace and container.links else ""
+    return WORKSPACE if task.shares_workspace and all(one.target != WORKSPACE for one in container.mounts) else ""
+
+
+def links_of(service: Service) -> dict[str, str]:
+    """What the symbolic links of a service point at, by their paths."""
+    return {link.target: f"{SERVICE_WORKSPACE}/{link.source}" for link in service.links}
+
+
+def service_failure(service: Service, what: str, printed: bytes, of_check: bytes = b"") -> str:
+    """A sentence on what became of a service, with the end of what it has `printed`, and what its last check said."""
+    if service.secrets:  # a quote may begin in the middle of one, and then no mask matches
+        return f"service {service.name} {what}; see its log"
+    own, check = (one.decode(errors="replace").strip() for one in (printed, of_check))
+    quotes = [end_of(own, LAST_WORDS_CHARS)] if own else []
+    quotes += [f"{own and 'its check said: '}{beginning_of(check, _CHECK_WORDS_CHARS)}"] if check else []
+    return f"service {service.name} {what}{': ' * bool(quotes)}{'; '.join(quotes)}"

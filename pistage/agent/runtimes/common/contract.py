@@ -191,6 +191,10 @@ class Running(Protocol):
         """Send "TERM" or "KILL" to all processes of the command; does nothing if it has ended."""
 
 
+#: Takes the command of a service, whose output is then read until it ends.
+FollowService = Callable[[Running], None]
+
+
 class ShellPipes(Protocol):
     """The input and the output of the supervisor's verb `shell` (shell.c)."""
 
@@ -246,7 +250,13 @@ class Executor(Protocol):
         """
 
     async def prepare(self) -> None:
-        """Create what all contexts need: networks, volumes, services. ExecutionError if that fails."""
+        """Create what all contexts need: networks and volumes. ExecutionError if that fails."""
+
+    async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
+        """Start the service at that place in the task, or find it, and wait until it is ready. ExecutionError if not.
+
+        `follow` is called once it runs. Called after `prepare`, when the workspace has its files.
+        """
 
     async def start(self, context: Context, command: StepCommand) -> Running:
         """Start `command`, or find it if an earlier agent process started it. ExecutionError if neither works."""

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.core.plans.plan import Context, FailureClass, Volume
+from pistage.core.plans.plan import Context, FailureClass, Service, Volume
 from pistage.wire import Assign
 
 #: Of volumes and networks.
@@ -32,7 +32,7 @@ def volume_names(assign: Assign) -> dict[str, str]:
     return {volume.name: physical_volume(volume, assign.run_id, index) for index, volume in enumerate(assign.volumes)}
 
 
-def own_volumes(assign: Assign, context: Context) -> tuple[str, ...]:
+def own_volumes(assign: Assign, context: Context | Service) -> tuple[str, ...]:
     """Where a context has volumes of the run itself that are writable."""
     own = {volume.name for volume in assign.volumes if not volume.is_external}
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -10,10 +11,11 @@ from functools import partial
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import (
     ExecutionError,
     FetchLogin,
+    FollowService,
     Notebook,
     Running,
     ShellPlace,
@@ -34,20 +36,23 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneE
 from pistage.agent.runtimes.docker.engine.shortages import retry_during_shortage
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.agent.runtimes.docker.inits import brings_init, is_missing
+from pistage.agent.runtimes.docker.kept_service import KeptService, needs_keeper
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
-from pistage.agent.runtimes.docker.services import Services
+from pistage.agent.runtimes.docker.services import Services, archive_of_links
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
+from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
 from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
-from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Step
+from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Service, Step
 from pistage.core.plans.users import is_root
 from pistage.value import replace
 from pistage.wire import Assign
 
 _NOT_FOUND = 404
+_FORWARDS = "forwards:"  # note, before the id of a context that has the ports of services
 
 
 class DockerExecutor:
@@ -81,6 +86,7 @@ class DockerExecutor:
         self._shared: dict[str, SharedContainer] = {}
         self._supervised: set[str] = set()  # containers of one command that have got the supervisor for a shell
         self._supervisor_lock = asyncio.Lock()
+        self._ports_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._workspace_container = ""
         self._workspace_lock = asyncio.Lock()
         self._programs = DockerPrograms(self._engine, self._images, resources.packages, assign, create=self._create_as)
@@ -97,12 +103,54 @@ class DockerExecutor:
             await wait_for_engine(self._engine, EngineGoneError("it was away when the task arrived"))
         with translated_errors():
             await self._make_networks_and_volumes()
-            await self._services.start()
+            await self._services.launch_those_that_need_nothing()
+
+    async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
+        service, name = self._assign.task.services[index], f"{self._prefix}-{command.key}"
+        with translated_errors():
+            if needs_keeper(service):
+                image = await self._images.ensure(service.image, service.auth)
+                shared = self._shared_of_service(service, command.key)
+                kept = self._services.kept[name] = KeptService(service, name, shared, image, self._notebook)
+                await kept.start(command, follow)
+            else:
+                await self._services.launch(name)
+                follow(await self._found(name, command))
+                await self._services.wait_until_ready(name)
+
+    def _shared_of_service(self, service: Service, key: str) -> SharedContainer:
+        return SharedContainer(
+            self._engine,
+            self._notebook,
+            context_id=key,
+            image=lambda: self._images.ensure(service.image, service.auth),
+            create=lambda spec: self._create_service(key, spec),
+            name=f"{self._prefix}-{key}",
+            workdirs=(),
+            own=own_volumes(self._assign, service),
+            users=(service.user or "",),
+            keys=(key,),
+        )
+
+    async def _forward_ports(self, context: Context) -> None:
+        async with self._ports_locks[context.id]:
+            if not self._has_ports or self._notebook.read(_FORWARDS + context.id):
+                return
+            if words := forward_words(supervisor.PATH, await self._services.routes()):
+                command = StepCommand(key=f"ports-{context.id}", script=None, entrypoint=words, workdir="/", user="0")
+                await wait_until_forwarding(await self._shared_container(context).start(command))
+            self._notebook.write(_FORWARDS + context.id, True)
+
+    @property
+    def _has_ports(self) -> bool:
+        return any(service.ports for service in self._assign.task.services)
 
     async def _make_networks_and_volumes(self) -> None:
         contexts = self._assign.task.contexts
         networks = {attachment.network for context in contexts for attachment in context.networks}
-        volumes = {mount.source for context in contexts for mount in context.mounts if mount.kind == "volume"}
+        volumes = {
+            mount.source for one in self._assign.task.containers for mount in one.mounts if mount.kind == "volume"
+        }
         of_run = {key: self._labels[key] for key in ("pistage.cluster", "pistage.agent", "pistage.run")}
         for index, network in enumerate(self._assign.networks):
             name = policy.physical_network(network, self._assign.run_id, index)
@@ -126,6 +174,7 @@ class DockerExecutor:
             if command.program is not None:
                 command = await self._programs.prepared(context, command, command.program)
             if self._has_keeper(context) or await self._needs_keeper(context, command):
+                await self._forward_ports(context)
                 return await self._shared_container(context).start(command)
             return await self._start_own(context, command)
 
@@ -145,9 +194,11 @@ class DockerExecutor:
         return ShellPlace(pipes=pipes, env=command.env, workdir=command.workdir)
 
     def _has_keeper(self, context: Context) -> bool:
-        """Whether a process of ours is beside the steps anyhow: for several commands, for caches or for secrets."""
+        """Whether a process of ours is beside the steps anyhow: for several commands, ports, caches or secrets."""
         steps = self._assign.task.steps_in(context)
-        return self._assign.task.is_shared(context) or any(step.cache or step.secrets for step in steps)
+        return (
+            self._assign.task.is_shared(context) or self._has_ports or any(step.cache or step.secrets for step in steps)
+        )
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         with translated_errors():
@@ -182,6 +233,7 @@ class DockerExecutor:
                 own=(*own_volumes(self._assign, context), WORKSPACE),
                 users=tuple(step.user or "" for step in steps),
                 marked=partial(marked_if_private, self._assign.task, context, self.known_user),
+                keys={step.id for step in steps},
             )
         return self._shared[context.id]
 
@@ -303,6 +355,7 @@ class DockerExecutor:
             networks=self._networks(context),
             mounts=mounts,
             resources=context.resources,
+            shm_bytes=context.shm_bytes,
         )
         container = await self._create(f"{self._prefix}-{context.id}", spec, context.auth, vetted)
         if container is not None and (directories := output_files.directories_of(self._assign.task, context)):
@@ -310,7 +363,20 @@ class DockerExecutor:
         return container
 
     async def _create_service(self, suffix: str, spec: policy.ContainerSpec) -> str | None:
-        return await self._create(f"{self._prefix}-{suffix}", spec, None, ())
+        service = self._assign.task.services[int(suffix.removeprefix("s"))]
+        mounts, vetted = self._mounts(service)
+        spec = replace(
+            spec,
+            image=service.image,
+            networks=[(self._prefix, (service.name,))],
+            mounts=mounts,
+            resources=service.resources,
+            shm_bytes=service.shm_bytes,
+        )
+        container = await self._create(f"{self._prefix}-{suffix}", spec, service.auth, vetted)
+        if container is not None and service.links:
+            await self._engine.unpack(container, archive_of_links(service), replaces_directories=True)
+        return container
 
     async def _create(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
@@ -373,7 +439,7 @@ class DockerExecutor:
             joined.append((self._prefix, ()))
         return joined
 
-    def _mounts(self, context: Context) -> tuple[list[policy.VolumeMount], tuple[str, ...]]:
+    def _mounts(self, context: Context | Service) -> tuple[list[policy.VolumeMount], tuple[str, ...]]:
         """The context's mounts by their names in the engine, and the vetted binds among them."""
         names = volume_names(self._assign)
         mounts, vetted = [], []
@@ -389,8 +455,8 @@ class DockerExecutor:
                     source=source, target=mount.target, is_read_only=mount.is_read_only, is_bind=mount.kind == "bind"
                 )
             )
-        if self._assign.task.shares_workspace and all(mount.target != WORKSPACE for mount in mounts):
-            mounts.append(policy.VolumeMount(source=self._prefix, target=WORKSPACE))
+        if at := workspace_target(self._assign.task, context):
+            mounts.append(policy.VolumeMount(source=self._prefix, target=at, is_read_only=at == SERVICE_WORKSPACE))
         return mounts, tuple(vetted)
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:

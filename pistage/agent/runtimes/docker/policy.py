@@ -54,6 +54,7 @@ _HOST_CONFIG = frozenset(
         "NanoCpus",
         "Memory",
         "MemorySwap",
+        "ShmSize",
         "PidsLimit",
         "DeviceRequests",
         "Devices",
@@ -100,6 +101,7 @@ class ContainerSpec(Frozen):
     has_init: bool = False
     has_network: bool = True  # unless it joins others, the engine's own
     log_driver: str = "local"
+    shm_bytes: int = 0
 
     def render(self) -> dict[str, Any]:
         """The body of the engine's create call."""
@@ -140,6 +142,8 @@ class ContainerSpec(Frozen):
         if self.resources.memory_bytes:
             # The same figure for both: no swap beyond the limit.
             config["Memory"] = config["MemorySwap"] = self.resources.memory_bytes
+        if self.shm_bytes:
+            config["ShmSize"] = self.shm_bytes
         if cards := [gpu for gpu in self.gpus if gpu.vendor == "nvidia"]:
             config["DeviceRequests"] = [device_request(cards)]
         if nodes := [gpu.id for gpu in self.gpus if gpu.vendor == "amd"]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import io
+import tarfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final
 
-from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, own_check, service_environment
+from pistage.agent.runtimes.common.containers import links_of, own_check, service_environment, service_failure
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
@@ -14,10 +16,10 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
 from pistage.agent.runtimes.docker.engine.loglines import untimed
 from pistage.agent.runtimes.docker.engine.shortages import is_shortage, retry_during_shortage
+from pistage.agent.runtimes.supervisor.services import SupervisedService
 from pistage.background import all_of
 from pistage.core import limits
-from pistage.core.plans.plan import FailureClass, HealthCheck, Service
-from pistage.core.values.text import beginning_of, end_of
+from pistage.core.plans.plan import FailureClass, HealthCheck, Service, ServicePort
 from pistage.wire import Assign
 
 _POLL_S: Final = 0.2
@@ -25,7 +27,7 @@ _LAST_LINES: Final = 20
 
 
 class Services:
-    """The services of one attempt."""
+    """The services of one attempt. Each is the main process of its container, unless it is among the `kept` ones."""
 
     def __init__(
         self,
@@ -41,23 +43,48 @@ class Services:
         self._services = {f"{network}-s{index}": service for index, service in enumerate(assign.task.services)}
         self._create = create
         self._network = network
+        self._launched: set[str] = set()
+        self.kept: dict[str, SupervisedService] = {}  # by their containers
 
     async def start(self) -> None:
         """Start all services at the same time, and wait until each is ready."""
-        await all_of(self._start(name, service) for name, service in self._services.items())
+        await all_of(map(self.launch, self._services))
+        await all_of(map(self.wait_until_ready, self._services))
+
+    async def launch_those_that_need_nothing(self) -> None:
+        """Start the services without secrets and files, so that they get ready during the checkout."""
+        services = self._services.items()
+        await all_of(self.launch(name) for name, one in services if not (one.secrets or one.mounts or one.links))
 
     async def complaints(self) -> Sequence[str]:
         """Failures of services since they were ready."""
-        found = [await self._complaint(name, service) for name, service in self._services.items()]
+        found = [
+            await (self.kept[name].complaint() if name in self.kept else self._complaint(name, service))
+            for name, service in self._services.items()
+        ]
         return [complaint for complaint in found if complaint is not None]
 
-    async def _start(self, name: str, service: Service) -> None:
+    async def routes(self) -> list[tuple[ServicePort, str]]:
+        """The ports of all services, each with its address."""
+        routes = []
+        for name, service in self._services.items():
+            known = (await self._engine.inspect(name) if service.ports else None) or {}
+            joined = (known.get("NetworkSettings") or {}).get("Networks") or {}
+            routes += [(port, joined.get(self._network, {}).get("IPAddress", "")) for port in service.ports]
+        return routes
+
+    async def launch(self, name: str) -> None:
+        """Start the service of that container, unless that has been done."""
+        if name in self._launched:
+            return
+        self._launched.add(name)
+        service = self._services[name]
         image = await self._images.ensure(service.image, service.auth)
         spec = policy.ContainerSpec(
             image=service.image,
             command=service.command,
             env=service_environment(service),
-            networks=[(self._network, (service.name,))],
+            user=service.user or "",
             health=service.health or _check_of(image),
         )
         await self._create(name.removeprefix(f"{self._network}-"), spec)
@@ -68,12 +95,17 @@ class Services:
                 raise
             reason = f"service {service.name} could not be started: {error.message}"
             raise ExecutionError(FailureClass.FAILURE, reason) from None
+
+    async def wait_until_ready(self, name: str) -> None:
+        """ExecutionError if the service of that container ends first, or takes too long."""
+        service = self._services[name]
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
                 await self._ready(name, service)
         except TimeoutError:
-            reason = f"service {service.name} was not ready within {limits.SERVICE_READY_TIMEOUT_S} s"
-            raise ExecutionError(FailureClass.FAILURE, reason + await self._last_words(name)) from None
+            what, check = f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s", _said(await self._state(name))
+            reason = service_failure(service, what, await self._last_lines(name), check)
+            raise ExecutionError(FailureClass.FAILURE, reason) from None
 
     async def _ready(self, name: str, service: Service) -> None:
         while True:
@@ -90,7 +122,8 @@ class Services:
     ) -> str | None:
         """What is wrong with a service, with its last output; None if nothing is.
 
-        A service that ended successfully is no problem, unless others are about to start.
+        A service that ended successfully is no problem, unless others are about to start. Until then only the time
+        limit and the pipeline's own `retries` count, and not those of the image.
         """
         state = await self._state(name) if state is None else state
         health = state.get("Health") or {}
@@ -99,20 +132,35 @@ class Services:
             if code == 0 and not is_starting:
                 return None
             memory = ", killed for its memory" if state.get("OOMKilled") else ""
-            return f"service {service.name} ended with exit code {code}{memory}{await self._last_words(name)}"
-        if health.get("Status") == "unhealthy":
-            said = beginning_of(str((health.get("Log") or [{}])[-1].get("Output", "")).strip(), LAST_WORDS_CHARS)
-            return f"service {service.name} is not healthy: {said}"
+            return service_failure(service, f"ended with exit code {code}{memory}", await self._last_lines(name))
+        if health.get("Status") == "unhealthy" and not (is_starting and service.health is None):
+            printed = await self._last_lines(name) if is_starting else b""
+            return service_failure(service, "is not healthy", printed, _said(state))
         return None
 
     async def _state(self, name: str) -> Mapping[str, Any]:
         known: dict[str, Any] = await self._engine.inspect(name) or {}
         return known.get("State") or {}
 
-    async def _last_words(self, name: str) -> str:
+    async def _last_lines(self, name: str) -> bytes:
         said = [untimed(text) async for _, text in self._engine.logs(name, is_following=False, tail=_LAST_LINES)]
-        text = b"".join(said).decode("utf-8", "replace").strip()
-        return f": {end_of(text, LAST_WORDS_CHARS)}" if text else ""
+        return b"".join(said)
+
+
+def archive_of_links(service: Service) -> bytes:
+    """A tar with the links of a service into the workspace, to be unpacked at the root."""
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w") as tar:
+        for path, target in links_of(service).items():
+            link = tarfile.TarInfo(path.lstrip("/"))
+            link.type, link.linkname = tarfile.SYMTYPE, target
+            tar.addfile(link)
+    return packed.getvalue()
+
+
+def _said(state: Mapping[str, Any]) -> bytes:
+    """The output of the last health check."""
+    return str(((state.get("Health") or {}).get("Log") or [{}])[-1].get("Output", "")).encode(errors="replace")
 
 
 def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:

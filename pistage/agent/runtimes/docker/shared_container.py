@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -67,6 +67,7 @@ class SharedContainer:
         own: Sequence[str],
         users: Sequence[str],
         marked: Callable[[Sequence[str]], Awaitable[list[str]]] | None = None,  # see `marked_if_private`
+        keys: Collection[str] | None = None,
     ) -> None:
         self._engine = engine
         self._notebook = notebook
@@ -78,6 +79,7 @@ class SharedContainer:
         self._own = own
         self._users = users
         self._marked = marked
+        self._keys = keys  # with which those of its commands begin; None for any
         self._lock = asyncio.Lock()
         self._container = ""
         self._config: dict[str, Any] = {}
@@ -161,7 +163,8 @@ class SharedContainer:
     async def _inherited(self, fresh: str | None) -> str:
         """The container of an earlier agent process; if it is gone after commands ran in it, the attempt is lost."""
         known = await self._engine.inspect(fresh or self._name)
-        has_run = any(True for _ in self._notebook.notes("exec:"))
+        begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notebook.notes("exec:"))
+        has_run = any(self._keys is None or key in self._keys for key in begun)
         status = known["State"]["Status"] if known else "gone"
         if known and status == "running":
             if known["Path"] != supervisor.PATH:  # made by an earlier version, which ran commands by a shell

@@ -13,6 +13,7 @@ from pistage.agent.runtimes.common.contract import (
     STDOUT,
     ExecutionError,
     FetchLogin,
+    FollowService,
     Notebook,
     Running,
     ShellPlace,
@@ -38,7 +39,6 @@ from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.kubernetes.site import PodSite, translated_errors
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, secret_orders, secret_removals
-from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Step
 from pistage.core.plans.users import numbers_of
@@ -110,9 +110,10 @@ class KubernetesExecutor:
         return True
 
     async def prepare(self) -> None:
-        """See `Executor`: starts the services."""
         await self.wait_for_place(None)
-        await all_of(one.start() for one in self._services())
+
+    async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
+        await self._services()[index].start(command, follow)
 
     def _services(self) -> list[PodService]:
         containers = [one for one in self._containers.values() if one.context is None]

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, service_environment
-from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, Notebook, Sink
+from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, secret_paths
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Exit, Notebook, Running, Sink
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
-from pistage.agent.runtimes.kubernetes.specs import SPOOLS, PodContainer
+from pistage.agent.runtimes.kubernetes.specs import PROGRAM, SPOOLS, PodContainer
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.orders import link_orders, secret_orders
+from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import Service
@@ -35,13 +37,30 @@ class PodService(SupervisedService):
         return await self._images.of(self._container, self._pod.container(self._container.name).image_id)
 
     async def launch(self, words: Sequence[str]) -> None:
-        await self._command.start(words, service_environment(self._service), workdir=".")
+        # The containers of a pod have one localhost, so only a port with another number needs to be relayed.
+        routes = ((port, "127.0.0.1") for port in self._service.ports if port.local != port.target)
+        if forward := forward_words(PROGRAM, routes):
+            forwarder = PodCommand(self._pod, self._container.name, "ports")
+            await forwarder.start(forward, {}, workdir="/")
+            await wait_until_forwarding(forwarder)
+        before = [*link_orders(self._service), await self._become(), *secret_orders(self.command)]
+        await self._command.start(words, self._environment(), workdir=".", before=before)
         self._command.let_go()
+
+    async def found(self) -> Running:
+        return self._command
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
         command = PodCommand(self._pod, self._container.name, key)
-        await command.start(words, service_environment(self._service), workdir=".")
+        await command.start(words, self._environment(), workdir=".", before=[await self._become()])
         return (await command.ended(said)).code
+
+    async def _become(self) -> bytes:
+        user = self._container.switches and (self._service.user or (await self.image()).user)
+        return order(SupervisorOrder.USER, user) if user else b""
+
+    def _environment(self) -> dict[str, str]:
+        return {**self.command.env, **secret_paths(self.command)}
 
     async def look(self) -> tuple[Exit | None, bytes]:
         spools = PodTree(self._pod, self._container.name, top=f"{SPOOLS}/{KEY}")

@@ -16,7 +16,7 @@ from typing import Final
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import programs
-from pistage.agent.runtimes.common.containers import SECRETS, WORKSPACE
+from pistage.agent.runtimes.common.containers import SECRETS, SERVICE_WORKSPACE, WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
@@ -26,7 +26,7 @@ from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.demand import REFUSALS, traits_of
 from pistage.core.model import Trait
-from pistage.core.plans.plan import Context, RegistryAuth, Resources, Task
+from pistage.core.plans.plan import Context, RegistryAuth, Resources, Service, Task
 from pistage.core.plans.registries import DOCKER_HUB
 from pistage.core.plans.users import numbers_of
 from pistage.value import Frozen
@@ -91,6 +91,12 @@ class PodContainer(Frozen):
     context: Context | None = None
     user: str | None = None
     switches: bool = False
+    service: Service | None = None
+
+    @property
+    def asked(self) -> Context | Service:
+        """What the task says of it."""
+        return self.context or self.service or Context(id=self.name, image=self.image)
 
 
 def labels_of_agent(agent_id: str) -> dict[str, str]:
@@ -112,7 +118,7 @@ def architecture_of(settings: AgentConfig, template: Manifest) -> str:
 def refused_by(settings: AgentConfig) -> tuple[Trait, ...]:
     """What no pod of this agent can have."""
     is_restricted = settings.kubernetes_security == "restricted"
-    return (Trait.BINDS, Trait.NETWORKS, Trait.SHARED_GPUS, *([Trait.USERS] if is_restricted else []))
+    return (Trait.BINDS, Trait.NETWORKS, Trait.SHARED_GPUS, Trait.SAME_PORTS, *([Trait.USERS] if is_restricted else []))
 
 
 def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
@@ -145,7 +151,13 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
                 switches=switches,
             )
         )
-    return found + [PodContainer(name=f"s{at}", image=one.image, auth=one.auth) for at, one in enumerate(task.services)]
+    for at, one in enumerate(task.services):
+        switches = bool(one.user or one.links) and not is_restricted
+        user = None if switches else one.user
+        found.append(
+            PodContainer(name=f"s{at}", image=one.image, auth=one.auth, user=user, switches=switches, service=one)
+        )
+    return found
 
 
 def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
@@ -154,7 +166,7 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
     Agents may share a namespace, and each removes its own claims, so these have its mark.
     """
     own = f"{_OURS}{assign.run_id}-{agent_id[-8:]}".lower()
-    mounted = {one.source for context in assign.task.contexts for one in context.mounts if one.kind == "volume"}
+    mounted = {one.source for container in assign.task.containers for one in container.mounts if one.kind == "volume"}
     claims = {}
     for at, volume in enumerate(assign.volumes):
         if volume.name not in mounted:
@@ -210,7 +222,7 @@ def pod_of(
     sources = {one["name"]: one for one in spec.pop("volumes", ())}
     containers = containers_of(task, settings)
     mounts = {one.name: list(_mounts(one, task, list(claims))) for one in containers}
-    volumes = _volumes({one["name"] for some in mounts.values() for one in some}, sources)
+    volumes = _volumes({one["name"] for some in mounts.values() for one in some}, sources, containers)
     volumes += [
         {"name": f"claim-{at}", "persistentVolumeClaim": {"claimName": one}} for at, one in enumerate(claims.values())
     ]
@@ -282,12 +294,13 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
     yield {"name": "pistage-lease", "mountPath": "/.pistage-pod"}
     yield {"name": f"output-{own}", "mountPath": SPOOLS}
     yield {"name": f"shm-{own}", "mountPath": SECRETS}
-    if container.context is None:
-        return
-    yield {"name": f"files-{own}", "mountPath": programs.ROOT}
-    if all(mount.target != WORKSPACE for mount in container.context.mounts):
-        yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
-    for mount in container.context.mounts:
+    if container.context is not None:
+        yield {"name": f"files-{own}", "mountPath": programs.ROOT}
+        if all(mount.target != WORKSPACE for mount in container.context.mounts):
+            yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
+    elif workspace_target(task, container.asked):
+        yield {"name": "workspace-all", "mountPath": SERVICE_WORKSPACE, "readOnly": True}
+    for mount in container.asked.mounts:
         yield {
             "name": f"claim-{claimed.index(mount.source)}",
             "mountPath": mount.target,
@@ -295,14 +308,17 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
         }
 
 
-def _volumes(mounted: set[str], sources: dict[str, Manifest]) -> list[Manifest]:
+def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequence[PodContainer]) -> list[Manifest]:
     """A template's volumes `workspace`, `output` and `shm` say what each of that kind is made of."""
     kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files")}
     kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
     volumes = [source for name, source in sources.items() if name not in kinds]
     volumes.append({"name": "pistage-lease", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
+    sizes = {f"shm-{one.name}": one.asked.shm_bytes for one in containers}
     for name in sorted(mounted):
-        if (kind := name.partition("-")[0]) in kinds:
+        if sizes.get(name):
+            volumes.append({"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": str(sizes[name])}})
+        elif (kind := name.partition("-")[0]) in kinds:
             volumes.append(sources.get(kind, kinds[kind]) | {"name": name})
     return volumes
 
@@ -326,7 +342,7 @@ def _resources(
         "memory": Fraction(reserved.memory_bytes or _MEMORY_BYTES_LEAST),
     }
     found = {}
-    sizes = [(one, one.context.resources if one.context else Resources()) for one in containers]
+    sizes = [(one, one.asked.resources) for one in containers]
     # Those with limits first: a LimitRange gives the others a small one, and refuses a request above it.
     for container, own in sorted(sizes, key=lambda size: (not size[1].memory_bytes, not size[1].cpus_milli)):
         asked = {"cpu": own.cpus_milli and f"{own.cpus_milli}m", "memory": own.memory_bytes}

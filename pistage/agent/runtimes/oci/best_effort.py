@@ -19,7 +19,7 @@ _NO_DRIVERS: Final = "external networks and drivers need an engine: the run has 
 def notes_of_effort(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
     """What an attempt goes without."""
     lacks = {
-        _NO_LIMITS: any(possible_resources(one.resources, machine) != one.resources for one in assign.task.contexts),
+        _NO_LIMITS: any(possible_resources(one.resources, machine) != one.resources for one in assign.task.containers),
         _ONLY_ROOT: machine.settings.oci_best_effort and machine.privileges.has_only_root,
         _NO_DRIVERS: with_possible_drivers(assign, machine) != assign,
     }

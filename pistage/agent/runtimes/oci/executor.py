@@ -7,11 +7,13 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
+from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files, programs
 from pistage.agent.runtimes.common.containers import WORKSPACE, DirectoryOwner, owner_of, secret_paths, words_of
 from pistage.agent.runtimes.common.contract import (
     ExecutionError,
     FetchLogin,
+    FollowService,
     Notebook,
     Running,
     ShellPlace,
@@ -37,8 +39,8 @@ from pistage.agent.runtimes.oci.specification import HOME, ContainerWish
 from pistage.agent.runtimes.supervisor.attended_files import AttendedTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.orders import directory_orders, program_orders, secret_orders, secret_removals
+from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
-from pistage.background import all_of
 from pistage.core.plans.left_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, Step
 from pistage.value import replace
@@ -64,7 +66,7 @@ class OciExecutor:
         self._containers = AttemptContainers(machine, assign.attempt_id, notebook)
         self._commands: list[OciCommand] = []
         self._services = [
-            OciService(service, f"s{index}", self._containers, self._images, notebook)
+            OciService(service, f"s{index}", self._containers, self._images, notebook, machine=machine, assign=assign)
             for index, service in enumerate(assign.task.services)
         ]
 
@@ -73,16 +75,18 @@ class OciExecutor:
         return False
 
     async def prepare(self) -> None:
-        """See `Executor`: starts the services."""
         for context in self._assign.task.contexts:
             self._networks(context)  # for its refusals
-        await all_of(service.start() for service in self._services)
+
+    async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
+        await self._services[index].start(command, follow)
 
     async def start(self, context: Context, command: StepCommand) -> Running:
         running = self._containers.command(context.id, command.key)
         if self._notebook.is_inherited and (self._notebook.read(_STARTED + command.key) or running.has_spool):
             return running
         command, before = await self._prepared(context, command)
+        await self._forward_ports(context)
         image = await self._image(context)
         words = words_of(command, image.configuration.entrypoint, image.configuration.command)
         self._containers.note_use(context.id)
@@ -91,6 +95,13 @@ class OciExecutor:
         await running.start(words, command.env, workdir=command.workdir, stdin=command.input, before=before)
         self._notebook.write(_STARTED + command.key, True)
         return running
+
+    async def _forward_ports(self, context: Context) -> None:
+        """Once for each container: the supervisor starts no command twice."""
+        if words := forward_words(supervisor.PATH, (route for one in self._services for route in one.routes())):
+            forwarder = self._containers.command(context.id, "ports")
+            await forwarder.start(words, {}, workdir="/", before=())
+            await wait_until_forwarding(forwarder)
 
     async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
         command, before = await self._prepared(context, command)
@@ -143,7 +154,7 @@ class OciExecutor:
         ]
         with mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
-            wish = ContainerWish(mounts=[*mounts, *packages], resources=resources)
+            wish = ContainerWish(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
             await container.start(image, wish, self._networks(context))
 
     def _networks(self, context: Context) -> Joined:

@@ -8,14 +8,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from pistage.agent.runtimes.common import binds
-from pistage.agent.runtimes.common.containers import WORKSPACE
+from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.common.volumes import declared, volume_names
 from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
 from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
 from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.config.opened import opened_paths
-from pistage.core.plans.plan import Context, Mount
+from pistage.core.plans.plan import Context, Mount, Service
 from pistage.wire import Assign
 
 #: Its name in the directory of an attempt, beside those of containers.
@@ -23,7 +23,7 @@ WORKSPACE_DIRECTORY = "workspace"
 
 
 @contextmanager
-def mounts_of(machine: OciMachine, assign: Assign, context: Context) -> Iterator[list[DirectoryMount]]:
+def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -> Iterator[list[DirectoryMount]]:
     """The mounts of a context, for the time in which its container starts. ExecutionError `refused` for a wrong one."""
     with ExitStack() as stack:
         try:
@@ -31,15 +31,15 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context) -> Iterator
                 _bind(machine, mount, stack) if mount.kind == "bind" else _volume(machine, assign, mount)
                 for mount in context.mounts
             ]
-            if assign.task.shares_workspace and all(mount.target != WORKSPACE for mount in mounts):
+            if target := workspace_target(assign.task, context):
                 shared = make_directory(machine.attempts / assign.attempt_id / WORKSPACE_DIRECTORY)
-                mounts.append(DirectoryMount(source=shared, target=WORKSPACE))
+                mounts.append(DirectoryMount(source=shared, target=target, is_read_only=target == SERVICE_WORKSPACE))
         except OSError as error:
             raise no_room(error) from None
         yield mounts
 
 
-def empty_volumes(machine: OciMachine, assign: Assign, context: Context) -> list[str]:
+def empty_volumes(machine: OciMachine, assign: Assign, context: Context | Service) -> list[str]:
     """Where a context has writable volumes that are empty. Their first user gets them, also external ones."""
     names = volume_names(assign)
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)

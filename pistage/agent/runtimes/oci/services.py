@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, DirectoryOwner, service_environment
-from pistage.agent.runtimes.common.contract import Exit, Notebook, Sink
+from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, DirectoryOwner, owner_of, secret_paths
+from pistage.agent.runtimes.common.contract import Exit, Notebook, Running, Sink
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.agent.runtimes.common.volumes import own_volumes
+from pistage.agent.runtimes.oci.best_effort import possible_resources
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
+from pistage.agent.runtimes.oci.machine import OciMachine
+from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.specification import ContainerWish
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
+from pistage.agent.runtimes.supervisor.orders import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
-from pistage.core.plans.plan import Service
+from pistage.core.plans.plan import Service, ServicePort
+from pistage.wire import Assign
 
 _KILLED = 137
 
@@ -30,32 +36,56 @@ class OciService(SupervisedService):
         containers: AttemptContainers,
         images: AttemptImages[StoredImage],
         notebook: Notebook,
+        *,
+        machine: OciMachine,
+        assign: Assign,
     ) -> None:
         super().__init__(service, name, notebook)
         self._name = name
         self._containers = containers
         self._images = images
+        self._machine = machine
+        self._assign = assign
+
+    def routes(self) -> list[tuple[ServicePort, str]]:
+        """Its ports, each with its address."""
+        address = self._machine.networks.address_of(self._containers.named(self._name).id)
+        return [(port, address) for port in self._service.ports]
 
     async def image(self) -> ImageConfiguration:
         return (await self._images.ensure(self._service.image, self._service.auth)).configuration
 
     async def launch(self, words: Sequence[str]) -> None:
-        await self._containers.opened(self._name, self._make)
-        (await self._started(KEY, words)).let_go()
+        container = await self._containers.opened(self._name, self._make)
+        if not self._containers.command(self._name, KEY).has_spool:
+            service, image = self._service, await self.image()
+            own = (*own_volumes(self._assign, service), *empty_volumes(self._machine, self._assign, service))
+            await container.carry_out(
+                order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, image.workdir or "/", *image.volumes),
+                order(SupervisorOrder.DIRECTORIES, owner_of([service.user or image.user]), "--", *own),
+                *link_orders(service),
+            )
+            (await self._started(KEY, words, *secret_orders(self.command))).let_go()
+
+    async def found(self) -> Running:
+        return self._containers.command(self._name, KEY)
 
     async def _make(self, container: OciContainer) -> None:
         image = await self._images.ensure(self._service.image, self._service.auth)
-        await container.start(image, ContainerWish(), [(self._containers.network, (self._service.name,))])
+        with mounts_of(self._machine, self._assign, self._service) as mounts:
+            resources = possible_resources(self._service.resources, self._machine)
+            wish = ContainerWish(mounts=mounts, resources=resources, shm_bytes=self._service.shm_bytes)
+            await container.start(image, wish, [(self._containers.network, (self._service.name,))])
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
         return (await (await self._started(key, words)).ended(said)).code
 
-    async def _started(self, key: str, words: Sequence[str]) -> OciCommand:
+    async def _started(self, key: str, words: Sequence[str], *orders: bytes) -> OciCommand:
         image, command = await self.image(), self._containers.command(self._name, key)
-        workdir, become = image.workdir or "/", self._containers.named(self._name).become(image.user)
-        before = [order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, workdir, *image.volumes), become]
+        before = [self._containers.named(self._name).become(self._service.user or image.user), *orders]
+        env = {**self.command.env, **secret_paths(self.command)}
         self._containers.note_use(self._name)
-        await command.start(words, service_environment(self._service), workdir=workdir, before=before)
+        await command.start(words, env, workdir=image.workdir or "/", before=before)
         return command
 
     async def look(self) -> tuple[Exit | None, bytes]:

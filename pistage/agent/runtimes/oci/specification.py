@@ -67,6 +67,7 @@ class ContainerWish(Frozen):
     mounts: Sequence[DirectoryMount] = ()
     resources: Resources = field(default_factory=Resources)
     endpoint: ContainerEndpoint | None = None
+    shm_bytes: int = 0
 
 
 class ContainerHost(Frozen):
@@ -95,7 +96,7 @@ def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hos
         "root": {"path": "root"},
         "hostname": hostname,
         "process": _process({"PATH": _PATH, "HOSTNAME": hostname, **wish.env}, host),
-        "mounts": [*_own_mounts(host), *_wished_mounts(wish), _bind("home", HOME)],  # last: nothing covers it
+        "mounts": [*_own_mounts(wish, host), *_wished_mounts(wish), _bind("home", HOME)],  # last: nothing covers it
         "linux": {
             "namespaces": [*({"type": kind} for kind in kinds), network],
             "sysctl": dict(wish.endpoint.sysctls) if wish.endpoint else {},
@@ -151,14 +152,14 @@ def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]
     return {"cgroupsPath": groups.path_of(name), "resources": held}
 
 
-def _own_mounts(host: ContainerHost) -> list[dict[str, Any]]:
+def _own_mounts(wish: ContainerWish, host: ContainerHost) -> list[dict[str, Any]]:
     terminals = ["newinstance", "ptmxmode=0666", "mode=0620"]
     terminals += [f"gid={_TERMINALS_GROUP}"] if host.gids > _TERMINALS_GROUP else []
     return [
         _mount("proc", "/proc", *_INERT),
         _mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=64m"),
         _mount("devpts", "/dev/pts", "nosuid", "noexec", *terminals),
-        _mount("tmpfs", "/dev/shm", *_INERT, "mode=1777", "size=64m"),
+        _mount("tmpfs", "/dev/shm", *_INERT, "mode=1777", f"size={wish.shm_bytes or '64m'}"),
         _mount("mqueue", "/dev/mqueue", *_INERT),
         _mount("sysfs", "/sys", "ro", *_INERT),
         *([_mount("cgroup", "/sys/fs/cgroup", "ro", *_INERT)] if host.groups else []),

@@ -13,6 +13,7 @@ from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import (
     SHORTAGE_ERRNOS,
     ExecutionError,
+    FollowService,
     Notebook,
     Running,
     RuntimeOffer,
@@ -158,6 +159,9 @@ class ProcessExecutor(ABC):
         if image is None or self._resources.ignores_images:
             return None
         return f"this agent runs no containers, so it cannot run {image}; ignore_images runs steps without them"
+
+    async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
+        raise AssertionError("`prepare` refuses a task with services")
 
     async def start(self, context: Context, command: StepCommand) -> Running:
         note = f"process:{command.key}"

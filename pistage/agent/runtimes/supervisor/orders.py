@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from pistage.agent.runtimes.common import output_files, programs
-from pistage.agent.runtimes.common.containers import DirectoryOwner, secret_paths
+from pistage.agent.runtimes.common.containers import DirectoryOwner, links_of, secret_paths
 from pistage.agent.runtimes.common.contract import StepCommand
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, frame, order
 from pistage.core import limits
-from pistage.core.plans.plan import Context, Program, Task
+from pistage.core.plans.plan import Context, Program, Service, Task
 
 PIECE_BYTES: Final = 256 * limits.KIB
 
@@ -35,6 +35,11 @@ def directory_orders(
         order(SupervisorOrder.DIRECTORIES, owner, *workdirs, "--", *own),
         order(SupervisorOrder.DIRECTORIES, DirectoryOwner.SEVERAL, *output_files.directories_of(task, context)),
     ]
+
+
+def link_orders(service: Service) -> list[bytes]:
+    """The orders that give a service its paths of the workspace."""
+    return [order(SupervisorOrder.LINK, path, target) for path, target in links_of(service).items()]
 
 
 def file_orders(path: str, content: bytes, mode: int | None = None) -> Iterator[bytes]:

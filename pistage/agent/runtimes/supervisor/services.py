@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Final
 
-from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, own_check, words_of
-from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Notebook, Sink, StepCommand
+from pistage.agent.runtimes.common.containers import own_check, service_command, service_failure, words_of
+from pistage.agent.runtimes.common.contract import (
+    ExecutionError,
+    Exit,
+    FollowService,
+    Notebook,
+    Running,
+    Sink,
+    StepCommand,
+)
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service
-from pistage.core.values.text import beginning_of, end_of
 
 #: Of a service's command.
 KEY: Final = "service"
@@ -28,6 +36,8 @@ class SupervisedService(ABC):
         self._service = service
         self._note = _READY + container
         self._notebook = notebook
+        self._of_check = b""  # what the last one has printed
+        self.command = service_command(service)
 
     @abstractmethod
     async def image(self) -> ImageConfiguration:
@@ -35,7 +45,11 @@ class SupervisedService(ABC):
 
     @abstractmethod
     async def launch(self, words: Sequence[str]) -> None:
-        """Start its command under `KEY`, unless that has been done. Nobody follows it."""
+        """Start its command under `KEY`, unless that has been done."""
+
+    async def found(self) -> Running:
+        """Its command, which this agent process or an earlier one has launched."""
+        raise NotImplementedError
 
     @abstractmethod
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
@@ -45,14 +59,20 @@ class SupervisedService(ABC):
     async def look(self) -> tuple[Exit | None, bytes]:
         """How it has ended, None while it runs, and the end of its output."""
 
-    async def start(self) -> None:
-        """Start it, and wait until it is ready."""
+    async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
+        """Start it, and wait until it is ready. See `Executor.start_service`."""
+        self.command, was_ready = command or self.command, self._notebook.read(self._note)
+        if not was_ready:
+            image = await self.image()
+            await self.launch(words_of(self.command, image.entrypoint, image.command))
+        if follow is not None:
+            follow(await self.found())
+        if not was_ready:
+            await self._wait_until_ready(image)
+            self._notebook.write(self._note, True)
+
+    async def _wait_until_ready(self, image: ImageConfiguration) -> None:
         service = self._service
-        if self._notebook.read(self._note):
-            return
-        image = await self.image()
-        command = StepCommand(key=KEY, script=None, command=service.command)
-        await self.launch(words_of(command, image.entrypoint, image.command))
         check = service.health or (own_check(image.health.interval_s, image.health.retries) if image.health else None)
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
@@ -65,20 +85,22 @@ class SupervisedService(ABC):
                 else:
                     await self._refuse_if_ended()
         except TimeoutError:
-            reason = f"service {service.name} was not ready within {limits.SERVICE_READY_TIMEOUT_S} s"
-            raise ExecutionError(FailureClass.FAILURE, reason + _last_words((await self.look())[1])) from None
-        self._notebook.write(self._note, True)
+            raise await self._failure(f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s") from None
 
     async def _wait_until_healthy(self, check: HealthCheck, words: list[str], start_period_s: float) -> None:
-        """As in an engine, failures in the image's start period do not count, whoever has written the check."""
-        said, uncounted = OutputTail(), int(start_period_s / check.interval_s) if check.interval_s else 0
-        for _ in range(uncounted + max(1, check.retries)):
+        """Only the pipeline's own `retries` count, and as in an engine not in the image's start period."""
+        uncounted = int(start_period_s / check.interval_s) if check.interval_s else 0
+        for _ in range(uncounted + max(1, check.retries)) if check.command else itertools.count():
             await asyncio.sleep(check.interval_s)
             if await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail()) == 0:
                 return
+            self._of_check = said.text
             await self._refuse_if_ended()
-        text = beginning_of(said.text.decode(errors="replace").strip(), LAST_WORDS_CHARS)
-        raise ExecutionError(FailureClass.FAILURE, f"service {self._service.name} is not healthy: {text}")
+        raise await self._failure("is not healthy")
+
+    async def _failure(self, what: str) -> ExecutionError:
+        _, printed = await self.look()
+        return ExecutionError(FailureClass.FAILURE, service_failure(self._service, what, printed, self._of_check))
 
     async def _refuse_if_ended(self) -> None:
         if (complaint := await self.complaint(is_starting=True)) is not None:
@@ -90,9 +112,4 @@ class SupervisedService(ABC):
         if ended is None or (ended.code == 0 and not is_starting):
             return None
         memory = ", killed for its memory" if ended.is_oom else ""
-        return f"service {self._service.name} ended with exit code {ended.code}{memory}{_last_words(said)}"
-
-
-def _last_words(said: bytes) -> str:
-    text = said.decode(errors="replace").strip()
-    return f": {end_of(text, LAST_WORDS_CHARS)}" if text else ""
+        return service_failure(self._service, f"ended with exit code {ended.code}{memory}", said)

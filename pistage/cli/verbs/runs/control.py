@@ -22,7 +22,7 @@ from pistage.config.layers import Config
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import NoticeOfRun, ShownUsage
-    from pistage.client import Attempt, Run, Task
+    from pistage.client import Attempt, Run, Step, Task
 
 _OUTPUT_CHARS_MAX = 200
 _BESIDE_RUN = 46  # cells that state, times and the beginning of a reason take in a row of `ps`
@@ -328,7 +328,8 @@ def _notice_line(notice: NoticeOfRun) -> str:
 
 def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
     held = {hold["step"]: hold for hold in attempt.get("holds") or [] if hold["outcome"] is None}
-    for step in attempt.get("steps") or []:
+    services: list[Step] = [{**one, "name": f"service {one['name']}"} for one in attempt.get("services") or []]
+    for step in (*(attempt.get("steps") or []), *services):
         image = f" [{step['image']}]" if step.get("image") else ""
         if step["id"] in held:
             about = terminal.styled(holds.held_text(held[step["id"]]), fg=stdio.STATE_COLOURS["held"])

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     help="""Print or search the logs of a run, task or step.
 
     RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run. A matrix task selects all
-    its jobs. Without RUN, --grep searches all runs, newest first.
+    its jobs. STEP can also be the name of a service. Without RUN, --grep searches all runs, newest first.
 
     A file or pipe receives the exact bytes, in order of arrival. On a terminal, and with --grep or --timestamps, the
     command prints lines without control sequences, each prefixed with its task and step if several steps are shown.
@@ -184,8 +184,9 @@ def _task_and_step(progress: RunProgress, rest: str) -> tuple[str, str | None]:
     task = max((name for name in tasks if rest.startswith(f"{name}/")), key=len, default=None)
     if task is None:
         raise references.unknown("task", rest, list(tasks))
-    wanted, steps = rest.removeprefix(f"{task}/"), tasks[task].steps
-    for step_id, step in steps.items():
-        if wanted in {step_id, step.name}:
+    wanted = rest.removeprefix(f"{task}/")
+    names = {step_id: step.name for step_id, step in tasks[task].steps.items()} | tasks[task].services
+    for step_id, name in names.items():
+        if wanted in {step_id, name}:
             return task, step_id
-    raise references.unknown("step", wanted, [f"{step_id} ({step.name})" for step_id, step in steps.items()])
+    raise references.unknown("step", wanted, [f"{step_id} ({name})" for step_id, name in names.items()])

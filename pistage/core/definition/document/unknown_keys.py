@@ -312,8 +312,9 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "an artifact": _rows(("keep", "expire_in expires retention_days", "write for example keep: 7d")),
     "a cache": _rows(("", "restore_keys", "a run without these very 'files' begins with the newest cache of the key")),
     "a service": _rows(
-        ("health", "healthcheck health_check options", "write for example health: pg_isready"),
-        ("", "ports expose", "the steps reach it by its name, at any port"),
+        ("health", "healthcheck health_check", "write for example health: pg_isready -h 127.0.0.1"),
+        ("", "options", "write for example health: {command: pg_isready -h 127.0.0.1, interval: 10s}, shm_size: 1g"),
+        ("", "expose", "the steps reach it by its name, at any port, and on localhost at its 'ports'"),
         ("", "depends_on", "all services start before the first step, which waits for those with 'health'"),
     ),
 }

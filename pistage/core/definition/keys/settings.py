@@ -49,6 +49,7 @@ class SharedSettings(Frozen):
     cpus_milli: int | None = None
     memory_bytes: int | None = None
     gpus: int | None = None
+    shm_bytes: int | None = None
     constraints: tuple[Constraint | LateConstraint, ...] | None = None
     mounts: tuple[Mount, ...] = ()
     networks: tuple[Attachment, ...] = ()
@@ -118,6 +119,7 @@ class SharedSettings(Frozen):
             cpus_milli=_first(self.cpus_milli, far.cpus_milli),
             memory_bytes=_first(self.memory_bytes, far.memory_bytes),
             gpus=_first(self.gpus, far.gpus),
+            shm_bytes=_first(self.shm_bytes, far.shm_bytes),
             constraints=_first(self.constraints, far.constraints),
             mounts=tuple({mount.target: mount for mount in (*far.mounts, *self.mounts)}.values()),
             networks=tuple({joined.network: joined for joined in (*far.networks, *self.networks)}.values()),
@@ -160,6 +162,7 @@ def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]
         cpus_milli=cpus_milli,
         memory_bytes=memory_bytes,
         gpus=gpus,
+        shm_bytes=said.pop("shm_size", None),
         constraints=said.pop("agent", None),
         mounts=said.pop("volumes", ()),
         networks=said.pop("networks", ()),

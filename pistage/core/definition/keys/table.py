@@ -25,6 +25,7 @@ from pistage.core.definition.document.schemas import (
     name,
     path,
     refer,
+    size,
     text,
     texts,
     word,
@@ -38,7 +39,7 @@ from pistage.core.definition.readers.kept_files import CACHE, REPORTS, artifact_
 from pistage.core.definition.readers.matrix import matrix_schema
 from pistage.core.definition.readers.notices import notify_field, notify_schema
 from pistage.core.definition.readers.reactions import ON
-from pistage.core.definition.readers.resources import resources_field
+from pistage.core.definition.readers.resources import resources_field, shm_size_field
 from pistage.core.definition.readers.retries import retry_field
 from pistage.core.definition.readers.schedules import schedules_schema
 from pistage.core.definition.readers.scripts import STDIN
@@ -310,6 +311,16 @@ _SETTINGS: Final = (
         read=resources_field,
     ),
     KeySpec(
+        "shm_size",
+        "The size of `/dev/shm` in the containers, such as `1Gi`.",
+        size(),
+        EVERYWHERE,
+        read=shm_size_field,
+        more="The default is 64 MiB. It counts against `memory`, or else is reserved like it.",
+        spellings=("shmSize",),
+        is_minor=True,
+    ),
+    KeySpec(
         "env",
         "Environment variables.",
         variables_schema(),
@@ -452,7 +463,7 @@ _SETTINGS: Final = (
         refer("services"),
         EVERYWHERE,
         read=lambda report, node, _: services_field(report, node),
-        more="See [services](../guides/pipelines.md#run-services-such-as-databases).",
+        more="See [services](../guides/services.md).",
     ),
 )
 

@@ -138,7 +138,5 @@ def gangs_of(tasks: Sequence[Task]) -> dict[str, str]:
 
 def _shared_of(task: Task) -> set[tuple[str, str]]:
     networks = {("network", joined.network) for context in task.contexts for joined in context.networks}
-    volumes = {
-        ("volume", mount.source) for context in task.contexts for mount in context.mounts if mount.kind == "volume"
-    }
+    volumes = {("volume", mount.source) for one in task.containers for mount in one.mounts if mount.kind == "volume"}
     return networks | volumes

@@ -92,6 +92,8 @@ class _Others:
     def _storage_in(self, task: str, contexts: set[str]) -> Iterator[Storage]:
         for context in filter(None, map(self._contexts[task].get, contexts)):
             yield from _storage_of(context)
+        for service in self._tasks[task].services if contexts else ():
+            yield from (("volume", mount.source) for mount in service.mounts)
 
 
 def _storage_of(context: Context) -> Iterator[Storage]:

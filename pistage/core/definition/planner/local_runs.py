@@ -21,7 +21,7 @@ def within_secrets(planned: Planned, known: Container[str], reserved: Container[
     tasks, warnings = [], {}
     for task in planned.plan.tasks:
         live = [step for step in task.steps() if task.skip_reason is None and step.skip_reason is None]
-        lacking = {step.id: name for step in live if (name := _lacked_by(step, known))}
+        lacking = {step.id: name for step in live if (name := _lacked_by(step, task, known))}
         for name in lacking.values():
             warnings[name] = _warning(name, task, reserved)
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
@@ -30,8 +30,9 @@ def within_secrets(planned: Planned, known: Container[str], reserved: Container[
     return replace(planned, plan=plan, findings=(*planned.findings, *warnings.values()))
 
 
-def _lacked_by(step: Step, known: Container[str]) -> str | None:
-    names = (use.name for use in step.secrets if not use.name.startswith(SECRET_GIVEN))
+def _lacked_by(step: Step, task: Task, known: Container[str]) -> str | None:
+    uses = (*step.secrets, *(use for service in task.services for use in service.secrets))
+    names = (use.name for use in uses if not use.name.startswith(SECRET_GIVEN))
     return next((name for name in names if name not in known), None)
 
 

@@ -25,6 +25,7 @@ from pistage.core.definition.inputs import inputs_field
 from pistage.core.definition.keys.levels import JSON_STEP, JSON_TASK, PIPELINE, PIPELINE_SPELLINGS, SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings, without
 from pistage.core.definition.planner.admission import admit_to_run
+from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.graph import checked_needs
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.reservation import reservation_of
@@ -44,7 +45,7 @@ from pistage.core.definition.readers.schedules import crontab_field
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes, directory_field
 from pistage.core.definition.templates.late_templates import LateNames, LateString, names_of_group
 from pistage.core.definition.templates.parameter_checks import check_names
-from pistage.core.definition.templates.rendering import Renderer
+from pistage.core.definition.templates.rendering import LATE_IN_SERVICES, Renderer, with_each_service
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.late_values import LateValue, Matrix
@@ -181,7 +182,7 @@ class _Pipeline(Frozen, kw_only=False):
         contexts = tuple(builder.contexts)
         check_growth(report, own.retry, name, contexts)
         parameters = builder.shared_parameters()  # before the late values, to which these may add
-        return Task(
+        task = Task(
             name=name,
             body=body,
             contexts=contexts,
@@ -192,10 +193,12 @@ class _Pipeline(Frozen, kw_only=False):
             matrix=matrix,
             may_fail=boolean_field(report, node.get("mayFail"), "mayFail"),
             constraints=tuple(builder.constraints),
-            resources=reservation_of(body, contexts),
+            resources=reservation_of(body, contexts, builder.services.values()),
             names_env=names_env(body.steps()),
             **builder.task_fields(own),
         )
+        check_containers(task, report, node)
+        return task
 
     def with_files(
         self, task: Task, node: MapNode, needed: Mapping[str, frozenset[str]], late: LateNames | None
@@ -232,7 +235,8 @@ class _Pipeline(Frozen, kw_only=False):
         entries = {
             key: self.renderer.late_texts(node.entries[key], scope, self.report) for key in keys if node.get(key)
         }
-        return replace(node, entries={**node.entries, **{key: item for key, item in entries.items() if item}})
+        node = replace(node, entries={**node.entries, **{key: item for key, item in entries.items() if item}})
+        return with_each_service(node, lambda service: self._with_late_texts(service, LATE_IN_SERVICES, late))
 
     def _step(self, item: Node, task: SharedSettings, builder: TaskBuilder, late: LateNames | None) -> Step | None:
         report = self.report

@@ -473,7 +473,7 @@ def _used_networks(tasks: tuple[Task, ...], declared: Mapping[str, Network]) -> 
 
 
 def _used_volumes(tasks: tuple[Task, ...], declared: Mapping[str, Volume]) -> tuple[Volume, ...]:
-    mounts = [mount for task in tasks for context in task.contexts for mount in context.mounts]
+    mounts = [mount for task in tasks for one in task.containers for mount in one.mounts]
     used = [mount.source for mount in mounts if mount.kind == "volume"]
     implicit = {name: Volume(name=name) for name in used if name not in declared}
     return (*declared.values(), *implicit.values())

@@ -3,27 +3,29 @@
 A container exists from its first step to its last, not counting skipped steps. The steps of a sequence run one after
 another; branches of a parallel block, and an async step with all that follows it in its sequence, are assumed to run at
 the same time. CPU, memory and GPUs each count at their own peak, so the reservation is never too small.
+Services exist all the time. Shared memory is a part of a memory limit, and is reserved by itself where there is none.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from pistage.core import limits
-from pistage.core.plans.plan import Block, Context, Node, ParallelBlock, Resources, Step
+from pistage.core.plans.plan import Block, Context, Node, ParallelBlock, Resources, Service, Step
 
 
-def reservation_of(body: Block, contexts: tuple[Context, ...]) -> Resources:
+def reservation_of(body: Block, contexts: tuple[Context, ...], services: Collection[Service] = ()) -> Resources:
     """The reservation of a task; None for resources that no container asks for."""
-    cpus = _peak_of(body, contexts, lambda asked: asked.cpus_milli or 0)
-    memory = _peak_of(body, contexts, lambda asked: asked.memory_bytes or 0)
-    gpus = _peak_of(body, contexts, lambda asked: asked.gpus)
+
+    def peak_of(weigh: Callable[[Context | Service], int]) -> int:
+        weights = {context.id: weigh(context) for context in contexts if weigh(context)}
+        of_steps = _weight(_peak(body, weights), weights) if weights else 0
+        return min(of_steps + sum(map(weigh, services)), limits.AMOUNT_MAX)
+
+    cpus = peak_of(lambda one: one.resources.cpus_milli or 0)
+    memory = peak_of(lambda one: one.resources.memory_bytes or one.shm_bytes)
+    gpus = peak_of(lambda one: one.resources.gpus)
     return Resources(cpus_milli=cpus or None, memory_bytes=memory or None, gpus=gpus)
-
-
-def _peak_of(body: Block, contexts: tuple[Context, ...], weigh: Callable[[Resources], int]) -> int:
-    weights = {context.id: weigh(context.resources) for context in contexts if weigh(context.resources)}
-    return min(_weight(_peak(body, weights), weights), limits.AMOUNT_MAX) if weights else 0
 
 
 def _weight(names: frozenset[str], weights: dict[str, int]) -> int:

@@ -19,6 +19,7 @@ from pistage.core.paths.patterns import PathPatternError, clean_pattern
 from pistage.core.plans.environment import bytes_of
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.plan import Constraint, Task
+from pistage.core.plans.service_steps import is_service_step
 from pistage.core.values.nodes import shortened
 from pistage.core.values.parameters import loads
 from pistage.core.values.text import strip_invisible
@@ -147,7 +148,7 @@ def _resolved(task: Task, evaluation: LateEvaluation, needed: Sequence[NeededTas
     for one in task.late:
         if one.kind is LateKind.WHEN:
             values.append(skipped.get(one.at, ""))
-        elif one.kind is LateKind.IMAGE and one.at not in contexts:
+        elif one.kind is LateKind.IMAGE and one.at not in contexts and not is_service_step(one.at):
             values.append(shortened(one.text.template))
         elif one.kind is LateKind.MATRIX or one.at in skipped or (_is_shared_parameter(one) and not is_shared):
             values.append("")

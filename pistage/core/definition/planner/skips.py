@@ -163,7 +163,7 @@ class DataFlow(Frozen):
 
 def volumes_of(task: Task) -> set[str]:
     """The names of the volumes that a task mounts."""
-    return {mount.source for context in task.contexts for mount in context.mounts if mount.kind == "volume"}
+    return {mount.source for one in task.containers for mount in one.mounts if mount.kind == "volume"}
 
 
 def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]) -> Iterator[str]:

@@ -19,6 +19,7 @@ from pistage.core.plans.git import Checkout
 from pistage.core.plans.kept_files import Cache
 from pistage.core.plans.late_values import LateKind, LateText, LateValue, Matrix
 from pistage.core.plans.plan import Constraint, Context, Parameter, RegistryAuth, Retry, Service, Step, Task, Workspace
+from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import SharedParameters, size_of
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field, replace
@@ -184,6 +185,7 @@ class TaskBuilder(Mutable, kw_only=False):
             resources=settings.resources,
             networks=settings.networks,
             mounts=settings.mounts,
+            shm_bytes=settings.shm_bytes or 0,
         )
         self.contexts.append(context)
         if isinstance(image, LateString):
@@ -234,7 +236,9 @@ class TaskBuilder(Mutable, kw_only=False):
 
         With volumes or networks they count in any case: another task may choose the agent before conditions are known.
         """
-        is_bound = any(one.networks or any(mount.kind == "volume" for mount in one.mounts) for one in self.contexts)
+        containers: list[Context | Service] = [*self.contexts, *self.services.values()]
+        mounts = (mount for one in containers for mount in one.mounts)
+        is_bound = any(one.networks for one in self.contexts) or any(mount.kind == "volume" for mount in mounts)
         for number, (constraints, conditions) in enumerate(self._conditional, 1):
             if is_bound:
                 self.add_constraints(constraints)
@@ -265,10 +269,17 @@ class TaskBuilder(Mutable, kw_only=False):
     def add_services(self, services: tuple[Service, ...], report: DocumentReport, at: SourcePosition) -> None:
         """Add the sidecars of a step. Several steps may have the same one."""
         for service in services:
-            if self.services.setdefault(service.name, service) != service:
+            if service.name not in self.services:
+                self._add_service(service, service_step(len(self.services)))
+            elif self.services[service.name] != service:
                 report.error(
                     at,
                     "service-conflict",
                     f"two steps of one task ask for different services called '{service.name}'",
                     "rename one of them",
                 )
+
+    def _add_service(self, service: Service, at: str) -> None:
+        self.late += (*_late_in(LateKind.IMAGE, at, {"": service.image}), *_late_in(LateKind.ENV, at, service.env))
+        env = {name: str(value) for name, value in service.env.items()}
+        self.services[service.name] = replace(service, image=str(service.image), env=env)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.planner.admission import admit_to_run, with_text_inputs
+from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
@@ -175,7 +176,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
         services=tuple(builder.services.values()),
         parameters=parameters,
         constraints=tuple(builder.constraints),
-        resources=reservation_of(body, contexts),
+        resources=reservation_of(body, contexts, builder.services.values()),
         outputs=group.outputs,
         artifacts=kept.artifacts,
         files=kept.files,
@@ -195,6 +196,7 @@ def _check_containers(
 ) -> None:
     if report.lint_report.errors_count:
         return
+    check_containers(task, report, group.node)
     check_image_is_used(group, task, image, report)
     check_clone_is_seen(group, task, report)
     if renderer.is_strict:

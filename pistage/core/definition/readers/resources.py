@@ -1,9 +1,10 @@
-"""Reads `resources`: the cores, memory and GPUs of a container."""
+"""Reads `resources`: the cores, memory and GPUs of a container, and `shm_size`."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, level_of
 from pistage.core.definition.document.fields import check_keys, count_field, map_field, measure_field
@@ -32,3 +33,13 @@ def resources_field(report: DocumentReport, node: Node, label: str) -> tuple[int
         measure_field(report, memory, "memory", bytes_of, expected="a size of at least 6m", sample="512Mi or 2g"),
         count_field(report, asked.get("gpus"), "gpus", _GPUS_MAX),
     )
+
+
+def shm_size_field(report: DocumentReport, node: Node | None, label: str) -> int | None:
+    """The bytes of /dev/shm."""
+
+    def bounded(text: str) -> int | None:
+        return size if (size := bytes_of(text)) and size <= limits.SHM_BYTES_MAX else None
+
+    expected = f"a size from 6m to {limits.SHM_BYTES_MAX // limits.GIB}g"
+    return measure_field(report, node, label, bounded, expected=expected, sample="256Mi or 2g")

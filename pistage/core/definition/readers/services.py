@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+import posixpath
 import re
 from typing import Final
 
+from pistage.core import limits
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
 from pistage.core.definition.document.fields import (
@@ -13,21 +16,31 @@ from pistage.core.definition.document.fields import (
     duration_field,
     list_field,
     map_field,
+    measure_field,
     text_field,
+    user_field,
     words_field,
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.environment import environment_field, variables_schema
-from pistage.core.plans.plan import HealthCheck, Service
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, shortened
+from pistage.core.definition.readers.resources import RESOURCES, resources_field, shm_size_field
+from pistage.core.definition.readers.secrets import secrets_field, secrets_schema
+from pistage.core.definition.readers.storage import is_path, mounts_field, mounts_schema
+from pistage.core.plans.plan import HealthCheck, Mount, Service, ServicePort, WorkspaceLink
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened
+from pistage.value import replace
 
 _NAME = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+_PORT = re.compile(r"(?:([0-9]{1,5}):)?([0-9]{1,5})(?:/tcp)?")
+_PORT_MAX: Final = 65_535
+_LINKS_MAX: Final = 50
+_LINK = re.compile(r"(\.|\./[^:]*):([^:]+)(?::ro)?")
 
 HEALTH: Final = level_of(
     "health",
     KeySpec("command", "A command that succeeds once the service is ready.", schemas.text()),
     KeySpec("interval", "The time between checks.", schemas.duration()),
-    KeySpec("retries", "The number of checks.", schemas.count(1000)),
+    KeySpec("retries", "Give up after so many failed checks, before the time limit.", schemas.count(1000)),
 )
 SERVICE: Final = level_of(
     "a service",
@@ -37,6 +50,16 @@ SERVICE: Final = level_of(
     KeySpec("env", "Environment variables.", variables_schema()),
     KeySpec("environment", "Environment variables.", variables_schema()),
     KeySpec("health", "The health check.", schemas.any_of(schemas.text(), schemas.mapping(HEALTH, "command"))),
+    KeySpec(
+        "ports",
+        "TCP ports that steps also reach on localhost: `PORT` or `LOCAL:PORT`.",
+        schemas.list_of(schemas.any_of(schemas.count(_PORT_MAX, 1), schemas.text()), most=limits.SERVICE_PORTS_MAX),
+    ),
+    KeySpec("user", "Overrides the image's user.", schemas.word()),
+    KeySpec("volumes", "Volumes, host directories and `./PATH` of the checkout.", mounts_schema()),
+    KeySpec("secrets", "Secrets, by the variables that get them.", secrets_schema()),
+    KeySpec("resources", "Its CPUs and memory.", schemas.mapping(RESOURCES)),
+    KeySpec("shm_size", "The size of its `/dev/shm`.", schemas.size()),
 )
 
 
@@ -92,14 +115,84 @@ def _service(report: DocumentReport, node: Node, at: SourcePosition, name: str) 
     image = text_field(report, mapping.get("image"), "image")
     command = words_field(report, mapping.get("command"), "command")
     env = environment_field(report, mapping.get("env") or mapping.get("environment"), "env")
-    health = _health(report, mapping.get("health"))
-    return None if image is None else Service(name=name, image=image, command=command, env=env, health=health)
+    secrets = secrets_field(report, mapping.get("secrets"))
+    for variable in sorted(env.keys() & secrets.keys()):
+        message = f"the variable '{shortened(variable)}' is both in 'env' and in 'secrets'"
+        report.error(mapping.entries["secrets"], "set-twice", message, "remove one of them")
+    mounts, links = _volumes(report, mapping.get("volumes"))
+    cpus_milli, memory_bytes = _resources(report, mapping.get("resources"))
+    service = Service(
+        name=name,
+        image=image or "",
+        command=command,
+        env=env,
+        health=_health(report, mapping.get("health")),
+        ports=_ports(report, mapping.get("ports")),
+        user=user_field(report, mapping.get("user")),
+        mounts=mounts,
+        links=links,
+        secrets=tuple(secrets.values()),
+        cpus_milli=cpus_milli,
+        memory_bytes=memory_bytes,
+        shm_bytes=shm_size_field(report, mapping.get("shm_size"), "shm_size") or 0,
+    )
+    return None if image is None else service
+
+
+def _ports(report: DocumentReport, node: Node | None) -> tuple[ServicePort, ...]:
+    items = list_field(report, node, "ports", "a list of ports")
+    if len(items) > limits.SERVICE_PORTS_MAX:
+        message = f"a service has at most {limits.SERVICE_PORTS_MAX} ports"
+        report.error(items[0], "bad-value", message, "steps reach the others by the name of the service")
+    expected, sample = "a TCP port, or LOCAL:PORT", "5432 or '5433:5432'; nothing is published on the agent's machine"
+    found = (measure_field(report, item, "a port", _port_of, expected=expected, sample=sample) for item in items)
+    return tuple(dict.fromkeys(filter(None, found)))
+
+
+def _port_of(text: str) -> ServicePort | None:
+    if (found := _PORT.fullmatch(text)) is None:
+        return None
+    local, target = int(found[1] or found[2]), int(found[2])
+    return ServicePort(local=local, target=target) if 0 < local <= _PORT_MAX and 0 < target <= _PORT_MAX else None
+
+
+def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ...], tuple[WorkspaceLink, ...]]:
+    if not isinstance(node, ListNode):
+        return mounts_field(report, node), ()
+    own = {id(one): one for one in node.items if isinstance(one, ScalarNode) and one.text.startswith(("./", ".:"))}
+    mounts = mounts_field(report, replace(node, items=tuple(one for one in node.items if id(one) not in own)))
+    if len(own) > _LINKS_MAX:
+        report.error(node, "bad-volume", f"a service has at most {_LINKS_MAX} of ./PATH", "name their directory")
+        return mounts, ()
+    links: list[WorkspaceLink] = []
+    for item in own.values():
+        if (found := _LINK.fullmatch(item.text)) is None or ".." in found[1].split("/"):
+            message = f"'{shortened(item.text)}' is not ./PATH:/target, with a PATH inside of the checkout"
+            report.error(item, "bad-volume", message, "write for example ./seed:/seed; it is always read-only")
+        elif is_path(report, item, found[2], "a volume's path"):
+            target = posixpath.normpath(found[2])
+            # The link replaces what is at its target, which must not be the contents of another volume.
+            others = [mount.target for mount in mounts] + [link.target for link in links]
+            if target == "/" or any(posixpath.commonpath([one, target]) in {one, target} for one in others):
+                message = f"{shortened(target)} is '/', or overlaps with the target of another volume"
+                report.error(item, "repeated-target", message, "give each volume a directory of its own")
+            links.append(WorkspaceLink(source=posixpath.normpath(found[1]), target=target))
+    return mounts, tuple(links)
+
+
+def _resources(report: DocumentReport, node: Node | None) -> tuple[int | None, int | None]:
+    if node is None:
+        return None, None
+    cpus_milli, memory_bytes, gpus = resources_field(report, node, "resources") or (None, None, None)
+    if gpus:
+        report.error(node, "bad-value", "a service gets no GPUs", "run the server in a step with 'async: true'")
+    return cpus_milli, memory_bytes
 
 
 def _health(report: DocumentReport, node: Node | None) -> HealthCheck | None:
     if node is None or isinstance(node, ScalarNode):
         command = text_field(report, node, "health")
-        return None if command is None else HealthCheck(command=command)
+        return None if command is None else _check(command, None, None)
     mapping = map_field(report, node, "health", "a command or a mapping with 'command'")
     if mapping is None:
         return None
@@ -109,11 +202,12 @@ def _health(report: DocumentReport, node: Node | None) -> HealthCheck | None:
     command = text_field(report, mapping.get("command"), "health.command")
     interval = duration_field(report, mapping.get("interval"), "health.interval")
     retries = count_field(report, mapping.get("retries"), "health.retries", 1000)
-    if command is None:
-        return None
-    default = HealthCheck(command=command)
-    return HealthCheck(
-        command=command,
-        interval_s=default.interval_s if interval is None else interval,
-        retries=default.retries if retries is None else retries,
-    )
+    return None if command is None else _check(command, interval, retries)
+
+
+def _check(command: str, interval_s: float | None, retries: int | None) -> HealthCheck:
+    """Without `retries` there are more checks than fit into the time limit, so that alone counts."""
+    interval_s = interval_s or HealthCheck(command=command).interval_s
+    if retries is None:
+        retries = math.ceil(limits.SERVICE_READY_TIMEOUT_S / interval_s) + 1
+    return HealthCheck(command=command, interval_s=interval_s, retries=retries)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Flag, auto
 from typing import Final
 
@@ -87,6 +87,8 @@ class Special(Flag):
 #: Settings whose values may be late.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
 _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET | Special.TEXT}
+#: The same of a service.
+LATE_IN_SERVICES: Final = ("image", "env", "environment")
 _GRAMMAR: Final = "write for example .branch == 'main' and not .dry: parameters after a dot, strings in straight quotes"
 _NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
 
@@ -163,18 +165,21 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Settings of a definition, a group or a step, rendered."""
-        services = node.get("services")
-        listed = services.items if isinstance(services, ListNode) else ()
-        for service in services.entries.values() if isinstance(services, MapNode) else listed:
-            if isinstance(service, MapNode):
-                self.refuse_free_text(service.get("command"), scope, report, are_words=True)
-                self.refuse_free_text(service.get("health"), scope, report)
         for name, item in env.entries.items() if isinstance(env := node.get("env"), MapNode) else ():
             if self.git is not None and chooses_code(name):
                 self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
-        if isinstance(node.entries.get("env"), ScalarNode):  # wrong, and the error would quote a secret in it
-            return self.map(node, scope, report, dict.fromkeys(LATE_SETTINGS, Special.LATE))
-        return self.map(node, scope, report, _IN_SETTINGS)
+        if not node.entries:
+            return node
+        node = with_each_service(node, lambda service: self._service(service, scope, report))
+        is_wrong = isinstance(node.entries.get("env"), ScalarNode)  # the error would quote a secret in it
+        may_have = dict.fromkeys(LATE_SETTINGS, Special.LATE) if is_wrong else _IN_SETTINGS
+        others = self.map(node.without("services"), scope, report, may_have)
+        return replace(node, entries={**node.entries, **others.entries})
+
+    def _service(self, service: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
+        self.refuse_free_text(service.get("command"), scope, report, are_words=True)
+        self.refuse_free_text(service.get("health"), scope, report)
+        return self.map(service, scope, report, dict.fromkeys(LATE_IN_SERVICES, Special.LATE))
 
     def code(
         self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False, after: Sequence[str] = ()
@@ -531,6 +536,22 @@ class Renderer(Mutable, kw_only=False, dict=True):
         note = report.error if self.is_strict else report.warn
         note(node, "missing-parameter", f"{subject}{known}", hint)
         return unknown
+
+
+def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -> MapNode:
+    """The settings with each service changed that is a mapping, as all right ones are."""
+
+    def changed(node: Node) -> Node:
+        return change(node) if isinstance(node, MapNode) else node
+
+    match services := settings.get("services"):
+        case ListNode():
+            services = replace(services, items=tuple(map(changed, services.items)))
+        case MapNode():
+            services = replace(services, entries={name: changed(one) for name, one in services.entries.items()})
+        case _:
+            return settings
+    return replace(settings, entries={**settings.entries, "services": services})
 
 
 def _unknown(node: ScalarNode) -> ScalarNode:

@@ -130,7 +130,7 @@ def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
 
 def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, message: str) -> None:
     project, pipeline, number = tx.db.execute(_RUN, (key.run_id,)).fetchone()
-    named = {use.name for step in (task.steps() if task else ()) if step.skip_reason is None for use in step.secrets}
+    named = {use.name for use in (task.secret_uses() if task else ())}
     mark = load_mark(tx.db, key.run_id)
     terms = ApprovalTerms(
         by=approval.by,

@@ -18,6 +18,7 @@ from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
 from pistage.core.plans.changes import with_more_memory
 from pistage.core.plans.plan import Backoff, FailureClass, Task
+from pistage.core.plans.service_steps import is_service_step
 from pistage.errors import PistageError
 from pistage.value import replace
 
@@ -136,7 +137,7 @@ def _finish_step(tx: Transaction, event: c.StepFinished, run_id: str, task: str)
     )
     if changed.rowcount and (used := event.usage) is not None and command_version(tx.db) >= 4:  # others would lack it
         tx.db.execute(_KEEP_USAGE, (used.cpu_ms, used.memory_bytes, event.attempt_id, event.step))
-    if changed.rowcount:
+    if changed.rowcount and not is_service_step(event.step):
         tx.record(
             run_id,
             "step_finished",

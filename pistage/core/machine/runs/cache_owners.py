@@ -14,7 +14,7 @@ from typing import Any, Final
 from pistage.core.commands import versions
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
-from pistage.core.plans.secrets import secret_uses_in
+from pistage.core.plans.secrets import secret_uses_of
 from pistage.value import Frozen
 
 #: How the `action` of an owner begins that is a digest.
@@ -55,7 +55,7 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
     if int(version or versions.FIRST) < versions.STRANGERS_SINCE:  # every master must store the same rows
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
     task = json.loads(spec)
-    asking = {use.action for use in secret_uses_in(task["body"])}
+    asking = {use.action for use in secret_uses_of(task, None)}
     texts = (pin["sha256"] for pin in json.loads(plan)["pins"] if pin["name"] in asking and not pin["is_predefined"])
     action = whole or " ".join(texts)
     if int(version) >= versions.GUARDED_CODE_SINCE and (apart := _apart_by(task, *guards)):
@@ -79,7 +79,7 @@ def _apart_by(
     An editor can approve a task of their own, so the approver counts, and the secrets that the approval was for. The
     other tasks of a submitted run with an approval hand their files on to it, so they share only with the same text.
     """
-    secrets = sorted({use.name for use in secret_uses_in(task["body"]) if ":" not in use.name})
+    secrets = sorted({use.name for use in secret_uses_of(task, None) if ":" not in use.name})
     parts = {
         "unaccepted": reaching(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],

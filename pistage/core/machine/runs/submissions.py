@@ -386,7 +386,7 @@ def _task_row(
     wanted = (room.cpus_milli or 0, room.memory_bytes or 0, room.gpus)
     reason = "" if move is None else move.reason
     head = (position, task.name, state, reason, needs, task.when, is_skip_planned, task.gang)
-    has_volumes = int(any(mount.kind == "volume" for context in task.contexts for mount in context.mounts))
+    has_volumes = int(any(mount.kind == "volume" for one in task.containers for mount in one.mounts))
     late_state = None if not _is_late(task) else "due" if is_due else "waiting"
     matrix = task.matrix
     of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))

@@ -29,8 +29,9 @@ from pistage.core.definition.readers.captions import given_to
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.plans.captions import Caption, caption_of
-from pistage.core.plans.plan import Plan, Resources, Task
+from pistage.core.plans.plan import Plan, Resources, Service, Task
 from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
 from pistage.master.api import visitors
@@ -258,8 +259,20 @@ def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
             {**planned, **_step(steps.get(planned["id"]), row["state"]), "usage": usage.get(planned["id"])}
             for planned in _planned_steps(spec)
         ],
+        "services": [_service(one, service_step(at), steps, row) for at, one in enumerate(spec.services)],
         "holds": [],
     }
+
+
+def _service(service: Service, step_id: str, steps: Mapping[str, Row], attempt: Row) -> Step:
+    """Agents report only the end of a service, which runs as long as its attempt."""
+    shown: Step = {"id": step_id, "name": service.name, "image": service.image, "action": None, "usage": None}
+    shown |= _step(steps.get(step_id), attempt["state"])
+    if step_id not in steps and attempt["state"] in {State.RUNNING, State.LOST}:
+        shown |= {"state": attempt["state"], "finished_at": rfc3339(attempt["finished_at"])}
+    if shown["state"] != State.SKIPPED:
+        shown["started_at"] = rfc3339(attempt["started_at"])
+    return shown
 
 
 def attempt_head(row: Row) -> AttemptHead:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from pistage.core.plans.service_steps import is_service_step
 from pistage.master.output.run_index import StreamKey
 from pistage.master.state.queries.output_queries import AttemptOrigin
 from pistage.master.state.timestamps import FOREVER
@@ -20,7 +21,7 @@ class OutputQuery(Frozen):
     """Which part of a run's output is wanted: None stands for all. `since` <= time < `until`, in milliseconds UTC."""
 
     task: str | None = None  # of a matrix, all of its legs
-    step: str | None = None
+    step: str | None = None  # the log of a service is read only by its id
     attempt: str | None = None  # its id, or its number
     stream: int | None = None
     since: int = 0
@@ -73,7 +74,7 @@ class StreamSelection:
         origin = self.origin(attempt_id)
         return (
             origin.is_of(query.task)
-            and (query.step is None or query.step == step)
+            and (query.step == step or (query.step is None and not is_service_step(step)))
             and (query.attempt is None or query.attempt in {attempt_id, str(origin.number)})
             and (query.stream is None or query.stream == stream)
         )

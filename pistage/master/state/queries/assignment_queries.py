@@ -13,6 +13,7 @@ from pistage.core import codec
 from pistage.core import demand as demands
 from pistage.core.approvals import variables_of
 from pistage.core.commands import Finished
+from pistage.core.commands.versions import SERVICE_LOGS_SINCE
 from pistage.core.machine.access.walls import HAS_WALLS
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
@@ -75,7 +76,7 @@ def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
 
 @lru_cache(maxsize=1024)
 def _has(info: str, feature: Feature) -> bool:
-    """Agents of earlier releases refuse an assignment with the address of its run, or with a logical date."""
+    """Agents of earlier releases refuse an assignment with a field that they do not know."""
     return feature in codec.from_json(AgentInfo, info).features
 
 
@@ -87,6 +88,7 @@ SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number A
   task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name
                            AND hold.outcome IN ('failed', 'expired')) AS is_never_held,
   (SELECT value FROM meta WHERE key = 'cluster_id') AS cluster_id,
+  (SELECT CAST(value AS INTEGER) >= {SERVICE_LOGS_SINCE} FROM meta WHERE key = 'command_version') AS has_service_logs,
   (SELECT json_group_array(secret.name) FROM secret
    WHERE secret.project = run.project AND secret.name >= 'registry:' AND secret.name < 'registry;') AS logins
 FROM json_each(?) AS asked JOIN attempt ON attempt.id = asked.value AND attempt.state = 'queued'
@@ -127,6 +129,7 @@ def _assignment(row: Row) -> wire.Assign:
         registries=_registries_with_login(row["logins"], task),
         git=head.git,
         scheduled=head.scheduled if _has(row["info"], Feature.DATES) else None,
+        keeps_service_logs=bool(task.services and row["has_service_logs"] and _has(row["info"], Feature.SERVICES)),
     )
 
 

@@ -15,6 +15,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import limits
+from pistage.core.plans.service_steps import service_step
 from pistage.errors import Code, PistageError
 from pistage.master.output import index_blocks, run_state
 from pistage.master.output.index_blocks import block_of
@@ -173,6 +174,15 @@ async def test_a_stream_at_its_limit_accepts_a_gap_and_then_a_tail_also_after_a_
             (9_800, 800, 4, None),
             (9_804, 804, 1, None),
         ]
+
+
+async def test_the_log_of_a_service_has_a_lower_limit_than_that_of_a_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "SERVICE_LOG_BYTES_MAX", 10)
+    async with a_store(tmp_path) as store:
+        frames = [replace(a_frame(b"x" * 11), step=step) for step in ("1", service_step(0))]
+        assert [(await put(store, frame)).is_full for frame in frames] == [False, True]
 
 
 async def test_a_tail_has_a_limit_of_its_own(tmp_path: Path) -> None:

@@ -263,10 +263,10 @@ class Engine:
         async with self._calling("create") as docker:
             return (await docker.containers.create(body, name=name)).id
 
-    async def unpack(self, container: str, archive: bytes) -> None:
+    async def unpack(self, container: str, archive: bytes, *, replaces_directories: bool = False) -> None:
         """Unpack a tar at the root of a container, started or not."""
         path, headers = f"containers/{container}/archive", {"Content-Type": "application/x-tar"}
-        query = {"path": "/", "noOverwriteDirNonDir": "1"}
+        query = {"path": "/", "noOverwriteDirNonDir": "0" if replaces_directories else "1"}
         data = io.BytesIO(archive)  # sent in pieces
         async with self._request("PUT", path, query=query, data=data, headers=headers, timeout_s=_CALL_TIMEOUT_S):
             pass

@@ -108,6 +108,11 @@ class Networks:
             sysctls={"net.ipv4.ping_group_range": f"0 {groups}", "net.ipv4.ip_unprivileged_port_start": "0"},
         )
 
+    def address_of(self, container: str) -> str:
+        """The address of a container; "" if it has none."""
+        member = self._members.get(container)
+        return member.address if member else ""
+
     def detach(self, container: str) -> None:
         """The container has ended: its names go at once, the rest in the background. May be called again."""
         if (member := self._members.get(container)) is not None:

@@ -75,6 +75,13 @@ async def test_an_images_own_check_counts_where_the_document_has_none(
     assert engine.states == [ENDED], "asked until it was ready, and no longer"
 
 
+async def test_the_retries_of_an_images_own_check_are_no_second_limit() -> None:
+    unhealthy = {"Status": "running", "Health": {"Status": "unhealthy"}}
+    engine = OneService(unhealthy, HEALTHY, ENDED, check={"Test": ["CMD", "ready"]})
+    await services_of(engine).start()
+    assert engine.states == [ENDED]
+
+
 async def test_a_service_that_fails_at_its_start_is_reported_with_its_output() -> None:
     with pytest.raises(ExecutionError) as caught:
         await services_of(OneService(STARTING, ENDED), HealthCheck(command="true")).start()

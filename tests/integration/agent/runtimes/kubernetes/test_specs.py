@@ -15,7 +15,17 @@ from pistage.agent.runtimes.kubernetes.quotas import amount_of, capacity_in
 from pistage.agent.runtimes.kubernetes.template import template_in
 from pistage.config import AgentConfig
 from pistage.core.model import Capacity
-from pistage.core.plans.plan import Constraint, Context, Mount, Resources, Service, Task, Volume
+from pistage.core.plans.plan import (
+    Constraint,
+    Context,
+    Mount,
+    Resources,
+    Service,
+    ServicePort,
+    Task,
+    Volume,
+    WorkspaceLink,
+)
 from pistage.wire import new_id
 from tests.support.agent.fake_master import an_assign, script, task
 
@@ -172,3 +182,25 @@ def test_the_phase_of_a_pod_says_nothing_of_its_containers() -> None:
     running = {"name": "c1", "state": {"running": {}}}
     pod = {"metadata": {"uid": "u"}, "status": {"phase": "Failed", "containerStatuses": [running]}}
     assert (state_of(pod).end, state_of(pod).containers["c1"].ended) == ("its pod has ended", "")
+
+
+def test_a_service_has_its_user_limits_and_mounts_and_no_port_of_the_node() -> None:
+    service = Service(
+        name="db",
+        image="db",
+        ports=(ServicePort(local=5433, target=5432),),
+        user="70",
+        mounts=(Mount(kind="volume", source="data", target="/data"),),
+        links=(WorkspaceLink(source="seed", target="/seed"),),
+        memory_bytes=2**30,
+        shm_bytes=2**28,
+    )
+    work = task(script("x"), services=(service,), shares_workspace=True)
+    pod = pod_of(work, volumes=(Volume(name="data"),))
+    container = pod["spec"]["containers"][1]
+    mounts = {one["mountPath"]: (one["name"], one.get("readOnly")) for one in container["volumeMounts"]}
+    assert (mounts["/data"], mounts["/.workspace"]) == (("claim-0", False), ("workspace-all", True))
+    assert (container["securityContext"]["runAsUser"], container["resources"]["limits"]) == (70, {"memory": str(2**30)})
+    sizes = {one["name"]: one["emptyDir"]["sizeLimit"] for one in pod["spec"]["volumes"] if "shm" in one["name"]}
+    assert sizes == {"shm-c1": "64Mi", "shm-s0": str(2**28)}
+    assert "hostPort" not in json.dumps(pod)

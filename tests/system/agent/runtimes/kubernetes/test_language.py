@@ -22,9 +22,11 @@ from pistage.core.plans.plan import (
     RegistryAuth,
     Resources,
     Service,
+    ServicePort,
     Step,
     Volume,
 )
+from pistage.core.plans.service_steps import service_step
 from pistage.wire import Release, StoredFiles, new_id
 from tests.support.agent.fake_master import FakeMaster, info_of, program, script, task
 from tests.support.agent.fixtures import StartAgent
@@ -181,6 +183,25 @@ async def test_services_are_reached_by_name_once_healthy_and_their_failures_are_
     assert master.stdout(succeeded(good)) == b"pa$$word\n"
     assert failed.result.reason == "service web ended with exit code 3: no such table"
     assert unhealthy.result.reason == "service web is not healthy: not yet"
+
+
+async def test_a_service_answers_on_localhost_as_its_user_and_has_a_log(
+    master: FakeMaster, start_agent: StartAgent, baseline: Namespace
+) -> None:
+    await start_agent(**settings_in(baseline, kubernetes_security="baseline"))
+    serve = "mkdir /tmp/www; id -u >/tmp/www/index.html; echo serves; exec httpd -f -p 8080 -h /tmp/www"
+    web = Service(
+        name="web",
+        image="busybox",
+        command=("sh", "-c", serve),
+        health=HealthCheck(command="wget -qO- http://127.0.0.1:8080/", interval_s=0.5, retries=200),
+        ports=(ServicePort(local=8080, target=8080), ServicePort(local=8081, target=8080)),
+        user="1000",
+    )
+    asks = script("wget -qO- http://127.0.0.1:8080/ http://127.0.0.1:8081/")
+    attempt_id = succeeded(await master.run(task(asks, services=(web,)), keeps_service_logs=True))
+    assert master.stdout(attempt_id) == b"1000\n1000\n"
+    assert master.stdout(attempt_id, service_step(0)) == b"serves\n"
 
 
 async def test_a_volume_is_a_claim_that_the_tasks_of_a_run_share_until_it_ends(

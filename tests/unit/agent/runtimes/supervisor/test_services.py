@@ -39,6 +39,7 @@ async def test_failed_checks_do_not_count_in_the_start_period_of_the_image(
 ) -> None:
     service = SlowService(Service(name="db", image="db", health=health), "s0", Mock(read=lambda _: None))
     service.start_period_s = start_period_s
-    with nullcontext() if start_period_s else pytest.raises(ExecutionError, match="is not healthy"):
+    is_patient = bool(start_period_s) or health is None  # the image's own retries are no second limit
+    with nullcontext() if is_patient else pytest.raises(ExecutionError, match="is not healthy"):
         await service.start()
-    assert (service.checks == 10) == bool(start_period_s)
+    assert (service.checks == 10) == is_patient

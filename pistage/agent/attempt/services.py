@@ -1,0 +1,176 @@
+"""The services of one attempt: started with their secrets, followed into logs of their own, and stopped at its end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Final
+
+from pistage.agent.attempt import results
+from pistage.agent.attempt.output import StepOutput
+from pistage.agent.attempt.secrets import AttemptSecrets
+from pistage.agent.journal.entries import JournalEntry
+from pistage.agent.output.masking import Masks
+from pistage.agent.output.outbox import Outbox, OutputRefusedError, StreamKey
+from pistage.agent.runtimes.common.containers import WORKSPACE, service_command
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, Running
+from pistage.agent.runtimes.common.output_tail import OutputTail
+from pistage.background import all_of, begin_in, running
+from pistage.core.attempt_events import AttemptEvent, StepFinished
+from pistage.core.model import Result, State
+from pistage.core.plans.plan import FailureClass, Service
+from pistage.core.plans.service_steps import service_step
+from pistage.value import Frozen, replace
+from pistage.wire import now_ms
+
+_STOPPED: Final = "services:stopped"  # journal key: the complaints about them, from before they were killed
+_DRAIN_S: Final = 30.0  # for the rest of a service's output, once it is killed
+
+
+class _ServiceLog(Frozen, kw_only=False):
+    command: Running
+    output: StepOutput
+    reading: asyncio.Task[Exit | None]
+
+
+class AttemptServices:
+    """Call `start` and `stop` inside of `followed`."""
+
+    def __init__(
+        self,
+        entry: JournalEntry,
+        executor: Executor,
+        outbox: Outbox,
+        secrets: AttemptSecrets,
+        report: Callable[[AttemptEvent], Awaitable[None]],
+    ) -> None:
+        self._entry = entry
+        self._task = entry.assign.task
+        self._executor = executor
+        self._outbox = outbox
+        self._secrets = secrets
+        self._report = report
+        self.masks = Masks(())  # set when the attempt begins
+        self._logs: dict[int, _ServiceLog] = {}
+        self._failures: dict[int, Result] = {}  # of those that are not ready
+        self._group: asyncio.TaskGroup | None = None
+
+    def stream_keys(self) -> Iterator[StreamKey]:
+        """The streams that are in the outbox now."""
+        return (key for log in self._logs.values() for key in log.output.keys)
+
+    @asynccontextmanager
+    async def followed(self) -> AsyncIterator[None]:
+        """Own the tasks that read the output of services."""
+
+        async def own_readers() -> None:
+            async with asyncio.TaskGroup() as self._group:
+                is_open.set()
+                await asyncio.Event().wait()
+
+        if not self._task.services:
+            yield
+            return
+        is_open = asyncio.Event()
+        try:
+            async with running(own_readers()):
+                await is_open.wait()
+                yield
+        finally:
+            self._outbox.drop(list(self.stream_keys()))
+
+    async def start(self, *, is_new: bool) -> None:
+        """Start all, and wait until each is ready; ExecutionError if one is not. `is_new`: no step has begun."""
+        if self._task.services and self._entry.read(_STOPPED) is None:
+            await all_of(self._start(index, one, is_new=is_new) for index, one in enumerate(self._task.services))
+
+    async def _start(self, index: int, service: Service, *, is_new: bool) -> None:
+        command, self._failures[index] = service_command(service, index), Result(state=State.CANCELLED)
+        try:
+            if is_new and service.links:
+                await self._refuse_dangling_links(service)
+            env, files = {**command.env, **self._secrets.variables(service)}, self._secrets.files(service)
+            command = replace(command, env=env, secret_files=files, has_secrets=bool(service.secrets))
+            await self._executor.start_service(index, command, partial(self._follow, index))
+        except ExecutionError as failure:
+            is_clear = failure.failure is not FailureClass.FAILURE or failure.reason.startswith("service ")
+            reason = failure.reason if is_clear else f"service {service.name} could not be started: {failure.reason}"
+            self._failures[index] = results.failed(failure.failure, reason)
+            raise ExecutionError(failure.failure, reason) from None
+        del self._failures[index]
+
+    async def _refuse_dangling_links(self, service: Service) -> None:
+        """A database without its seed data would start all the same."""
+        covered = [mount.target for context in self._task.contexts for mount in context.mounts]
+        for source in (link.source for link in service.links):
+            why = ""
+            if not self._task.shares_workspace:
+                why = "the task has no checkout, and no 'files' of other tasks"
+            elif any(f"{WORKSPACE}/{source}/".startswith(f"{target}/") for target in covered):
+                why = "the task mounts a volume there; give the service that volume"
+            elif source != "." and not await (await self._executor.workspace()).look_at([source]):
+                why = "the workspace has no such file or directory before the first step"
+            if why:
+                raise ExecutionError(FailureClass.FAILURE, f"service {service.name} cannot have ./{source}: {why}")
+
+    def _follow(self, index: int, command: Running) -> None:
+        assert self._group is not None, "services are started inside of `followed`"
+        entry = self._entry
+        output = StepOutput(
+            self._outbox, entry.attempt_id, service_step(index), is_new=not entry.is_inherited, masks=self.masks
+        )
+        self._logs[index] = _ServiceLog(command, output, begin_in(self._group, self._read(command, output)))
+
+    async def _read(self, command: Running, output: StepOutput) -> Exit | None:
+        output.begin_part()
+        with suppress(ExecutionError, OutputRefusedError):
+            ended = await command.ended(output if self._entry.assign.keeps_service_logs else OutputTail())
+            await output.end_part()
+            return ended
+        return None
+
+    async def stop(self, *, is_lost: bool) -> Sequence[str]:
+        """Kill the services and complete their logs; returns their failures in sentences. `is_lost`: do not wait."""
+        if (complaints := self._entry.read(_STOPPED)) is not None:  # by an earlier agent process
+            return list(complaints)
+        # The reason of the attempt has the first failure already, and of a service that never ran there is none.
+        first = min((index for index, one in self._failures.items() if one.failure), default=None)
+        mute = tuple(
+            f"service {one.name} " for at, one in enumerate(self._task.services) if at == first or at not in self._logs
+        )
+        complaints = [self.masks.in_text(one) for one in await self._executor.complaints() if not one.startswith(mute)]
+        if self._logs and not is_lost:
+            self._entry.write(_STOPPED, complaints)
+            await all_of(self._stop(index, log) for index, log in self._logs.items())
+        return complaints
+
+    async def _stop(self, index: int, log: _ServiceLog) -> None:
+        result = Result(state=State.SUCCEEDED)
+        if log.reading.done() and (ended := log.reading.result()) is not None and ended.code:
+            result = results.result_of(ended, self._task.services[index])
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_DRAIN_S):
+                if not log.reading.done() or log.reading.result() is None:
+                    await log.command.signal("KILL")
+                await asyncio.wait([log.reading])
+        if not self._entry.assign.keeps_service_logs:
+            return
+        log.output.is_cut_off = log.reading.cancel() or log.reading.result() is None
+        await asyncio.wait([log.reading])
+        with suppress(OutputRefusedError):  # the ends say what is missing
+            await log.output.complete(commands=0)
+        stdout, stderr = log.output.ends()
+        assign, result = self._entry.assign, self._failures.get(index, result)
+        await self._report(
+            StepFinished(
+                at=now_ms(),
+                attempt_id=assign.attempt_id,
+                fence=assign.fence,
+                step=service_step(index),
+                result=result,
+                stdout=stdout,
+                stderr=stderr,
+            )
+        )

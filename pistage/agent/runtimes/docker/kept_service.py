@@ -1,0 +1,65 @@
+"""A service whose command is an exec beside a process of ours, as steps are: then the engine stores no secret of it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from pistage.agent.runtimes.common.containers import secret_paths
+from pistage.agent.runtimes.common.contract import Exit, Notebook, Running, Sink
+from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, read_configuration
+from pistage.agent.runtimes.docker.shared_container import SharedContainer
+from pistage.agent.runtimes.supervisor.services import SupervisedService
+from pistage.core.plans.plan import Service
+from pistage.core.plans.users import is_root
+from pistage.value import replace
+
+
+def needs_keeper(service: Service) -> bool:
+    """Whether it has secrets, or a user who cannot write to the volumes that an engine creates."""
+    return bool(service.secrets or (service.mounts and not is_root(service.user)))
+
+
+class KeptService(SupervisedService):
+    """One service. It is also its own `Running`, since only who follows an exec learns of its end."""
+
+    def __init__(
+        self, service: Service, name: str, shared: SharedContainer, image: Mapping[str, Any], notebook: Notebook
+    ) -> None:
+        super().__init__(service, name, notebook)
+        self.container = name
+        self._shared = shared
+        self._image = read_configuration(json.dumps({"config": image.get("Config")}).encode(), "")
+        self._process: Running | None = None
+        self._exit: Exit | None = None
+
+    async def image(self) -> ImageConfiguration:
+        return self._image
+
+    async def launch(self, words: Sequence[str]) -> None:
+        command = replace(self.command, entrypoint=tuple(words), command=(), workdir=self._image.workdir or "/")
+        self._process = await self._shared.start(command)
+
+    async def found(self) -> Running:
+        self._process = self._process or await self._shared.start(self.command)
+        return self
+
+    async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+        env = {**self.command.env, **secret_paths(self.command)}
+        command = replace(self.command, key=key, entrypoint=tuple(words), command=(), env=env, secret_files={})
+        return (await (await self._shared.start(replace(command, workdir=self._image.workdir or "/"))).ended(said)).code
+
+    async def look(self) -> tuple[Exit | None, bytes]:
+        return self._exit, b""  # its log has the output
+
+    async def ended(self, sink: Sink) -> Exit:
+        """See `Running`."""
+        assert self._process is not None, "it is followed once it is `found`"
+        self._exit = await self._process.ended(sink)
+        return self._exit
+
+    async def signal(self, name: str) -> None:
+        """See `Running`."""
+        if self._process is not None:
+            await self._process.signal(name)

@@ -1,0 +1,42 @@
+"""Checks what the containers of a task ask for together: shared memory, and the ports of services."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import Final
+
+from pistage.core import limits
+from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.plans.plan import Task
+from pistage.core.values.nodes import SourcePosition, shortened
+
+_LOOPBACK: Final = re.compile(r"(?<![\w.-])(?:localhost|127\.0\.0\.1)(?![\w.-])(?::([0-9]{1,5}))?")
+
+
+def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> None:
+    """Report what no agent could give to the task, and warn if its steps look for a service where it is not."""
+    if any(one.shm_bytes > (one.resources.memory_bytes or one.shm_bytes) for one in task.containers):
+        hint = "shared memory counts against 'memory': raise that, or lower 'shm_size'"
+        report.error(at, "shm-too-large", "'shm_size' is larger than the 'memory' of its container", hint)
+    if len(task.services) > limits.SERVICES_MAX:
+        message = f"the task has {len(task.services)} services; at most {limits.SERVICES_MAX} are started"
+        report.error(at, "too-many-services", message, "split it into several tasks")
+    ports = Counter(port.local for service in task.services for port in service.ports)
+    for local in (local for local, count in ports.items() if count > 1):
+        names = " and ".join(f"'{one.name}'" for one in task.services if any(p.local == local for p in one.ports))
+        hint = f"give each its own port on localhost, as in ports: ['{local % 65535 + 1}:{local}']"
+        report.error(at, "port-conflict", f"localhost:{local} is in 'ports' more than once, of {names}", hint)
+    _check_localhost(task, set(ports), report, at)
+
+
+def _check_localhost(task: Task, ports: set[int], report: DocumentReport, at: SourcePosition) -> None:
+    """Tests that find no database often skip themselves, so the task would pass."""
+    hidden = next((service.name for service in task.services if not service.ports), None)
+    for step in task.steps() if hidden else ():
+        for found in _LOOPBACK.finditer("\n".join((step.script or "", *step.env.values(), *(step.command or ())))):
+            if int(found[1]) not in ports if found[1] else not ports:
+                message = f"'{shortened(step.name, 40)}' names {found[0]}, where the service '{hidden}' does not answer"
+                hint = f"give the service ports: [{found[1] or 'PORT'}], or use its host name '{hidden}'"
+                report.warn(at, "service-not-on-localhost", message, hint)
+                return

@@ -1,0 +1,39 @@
+"""A service in a pod, by a simulated API server: what its supervisor is told, and what becomes of its log."""
+
+from pathlib import Path
+
+from pistage.agent.runtimes.kubernetes.specs import PROGRAM
+from pistage.agent.runtimes.supervisor.frames import SupervisorOrder
+from pistage.core.model import State
+from pistage.core.plans.plan import HealthCheck, Service, ServicePort
+from pistage.core.plans.service_steps import service_step
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent
+from tests.support.kubernetes.simulation import a_simulated_cluster
+from tests.support.oci_images import FakeRegistry, Layer, entry
+
+
+async def test_a_service_is_started_as_its_user_behind_its_forwarder_and_followed_to_its_end(
+    master: FakeMaster, start_agent: StartAgent, tmp_path: Path
+) -> None:
+    async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster, FakeRegistry.serving() as registry:
+        await start_agent(runtime="kubernetes", kubeconfig=tmp_path / "kubeconfig", kubernetes_security="baseline")
+        await cluster.finish()
+        service = Service(
+            name="db",
+            image=registry.push("db", [Layer.of(entry("a"))], Cmd=["serve"]),
+            health=HealthCheck(command="ask", interval_s=0.01),
+            ports=(ServicePort(local=5432, target=5432), ServicePort(local=5433, target=5432)),
+            user="postgres",
+        )
+        end = await master.run(task(script("work"), services=(service,)), keeps_service_logs=True)
+    assert (end.result.state, end.result.reason) == (State.SUCCEEDED, "")
+    told = [
+        b" ".join(words[int(words[0]) + 5 :] if kind == SupervisorOrder.START else words).decode()
+        for container, kind, words in cluster.orders
+        if container == "s0" and kind in {SupervisorOrder.START, SupervisorOrder.USER, SupervisorOrder.SIGNAL}
+    ]
+    forwards = f"{PROGRAM} forward 5433 {0x7F000001} 5432"
+    assert told == [forwards, "postgres", "serve", "postgres", "/bin/sh -c ask", "KILL service"]
+    assert master.stdout(end.attempt_id, service_step(0)) == b"at work\n"
+    master.check_output(end.attempt_id)

@@ -1,0 +1,133 @@
+"""Services on an engine and with runc: ports on localhost, logs, users, volumes and limits, also across a restart."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from pistage.agent.service import AgentService
+from pistage.core import limits
+from pistage.core.model import State
+from pistage.core.plans.plan import HealthCheck, Mount, Service, ServicePort, Volume
+from pistage.core.plans.service_steps import service_step
+from pistage.wire import Release
+from tests.support import nightly
+from tests.support.agent.fake_master import FakeMaster, script, task
+from tests.support.agent.fixtures import StartAgent, StopAgent
+from tests.support.agent.runtimes.contexts import with_contexts
+from tests.support.agent.runtimes.oci import an_agent_on, oci_settings
+
+pytestmark = [pytest.mark.engine]
+
+LOG = service_step(0)
+PORT = 18_461
+
+
+@pytest.fixture(params=["docker", "oci"])
+def runtime(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(autouse=True)
+async def agent(runtime: str, start_agent: StartAgent, engine: str, tmp_path: Path) -> AsyncIterator[AgentService]:
+    async with an_agent_on(runtime, start_agent, engine, tmp_path) as agent:
+        yield agent
+
+
+def web(name: str, word: str, local: int = PORT) -> Service:
+    serve = f"echo {word} >/tmp/index.html; echo serves {word}; exec httpd -vv -f -p {PORT} -h /tmp"
+    health = HealthCheck(command=f"wget -qO- 127.0.0.1:{PORT}", interval_s=0.2, retries=200)
+    ports = (ServicePort(local=local, target=PORT),)
+    return Service(name=name, image="busybox", command=("sh", "-c", serve), health=health, ports=ports)
+
+
+async def test_parallel_tasks_each_have_their_own_services_on_localhost_and_the_machine_has_none(
+    master: FakeMaster,
+) -> None:
+    ask = f"wget -qO- localhost:{PORT} 127.0.0.1:80"
+    steps = script(ask, user="1000"), script(ask, id="2", context="c2")
+    assigns = {
+        word: await master.assign(task(*steps, services=(web("a", f"{word}-a"), web("b", f"{word}-b", local=80))))
+        for word in ("one", "two")
+    }
+    await master.until(lambda: any(master.stdout(one.attempt_id) or master.end_of(one) for one in assigns.values()))
+    assert f":{PORT:04X} 00000000:0000 0A" not in Path("/proc/net/tcp").read_text(encoding="ascii")
+    for word, assign in assigns.items():
+        end = await master.finished(assign)
+        assert end.result.state is State.SUCCEEDED, (end.result.reason, master.stderr(end.attempt_id))
+        assert [master.stdout(end.attempt_id, step) for step in "12"] == [f"{word}-a\n{word}-b\n".encode()] * 2
+        assert list(master.steps_of(end.attempt_id)) == ["1", "2"], "masters of an earlier release take no such log"
+
+
+@pytest.fixture
+def restart(
+    runtime: str, agent: AgentService, start_agent: StartAgent, stop_agent: StopAgent, engine: str
+) -> Callable[[], Awaitable[None]]:
+    async def restart() -> None:
+        await stop_agent(agent)
+        await start_agent(**(oci_settings() if runtime == "oci" else {"runtime": "docker", "engine": engine}))
+
+    return restart
+
+
+@pytest.mark.by_day("oci")
+@pytest.mark.parametrize("user", [None, *nightly.only("1000")], ids=lambda user: "kept" if user else "main")
+async def test_a_service_and_its_port_outlast_the_agent_and_its_log_has_every_line_once(
+    master: FakeMaster, restart: Callable[[], Awaitable[None]], user: str | None
+) -> None:
+    ask = f"wget -qO- localhost:{PORT}"
+    service = replace(web("a", "up"), user=user, mounts=(Mount(kind="volume", source="data", target="/data"),))
+    steps = script(f"{ask}; test -e again || ! touch again"), script(ask, id="2", context="c2")
+    work = task(*steps, services=(service,), hold_s=600)
+    assign = await master.assign(work, keeps_service_logs=True, volumes=(Volume(name="data"),))
+    held = await master.held(assign)
+    await master.until(lambda: master.stdout(assign.attempt_id, LOG) == b"serves up\n")
+    await restart()
+    await master.end_hold(held)
+    end = await master.finished(assign)
+    await master.send(Release(run_id=assign.run_id))
+    assert (end.result.state, end.result.reason) == (State.SUCCEEDED, "")
+    assert (master.stdout(end.attempt_id, "2"), master.stdout(end.attempt_id, LOG)) == (b"up\n", b"serves up\n")
+    assert master.stderr(end.attempt_id, LOG).endswith(b"response:200\n")
+    told = master.steps_of(end.attempt_id)[LOG]
+    assert (told.result.state, told.stdout and told.stdout.sha256) == (
+        State.SUCCEEDED,
+        sha256(b"serves up\n").hexdigest(),
+    )
+
+
+async def test_a_service_has_its_user_its_volume_and_its_limits(master: FakeMaster) -> None:
+    size = "df -k /dev/shm | awk 'NR == 2 {print $2}'"
+    limit = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null"
+    mounts = (Mount(kind="volume", source="data", target="/data"),)
+    service = Service(
+        name="db",
+        image="busybox",
+        command=("sh", "-c", f"(id -u; {size}; {limit}) >/data/draft; mv /data/draft /data/facts; exec sleep 300"),
+        health=HealthCheck(command="test -e /data/facts -a $(id -u) = 1000", interval_s=0.2, retries=100),
+        user="1000",
+        mounts=mounts,
+        memory_bytes=128 * limits.MIB,
+        shm_bytes=100 * limits.MIB,
+    )
+    work = task(script(f"cat /data/facts; {size}"), services=(service,))
+    assign = await master.assign(
+        with_contexts(work, mounts=mounts, shm_bytes=limits.GIB), volumes=(Volume(name="data"),)
+    )
+    end = await master.finished(assign)
+    await master.send(Release(run_id=assign.run_id))
+    assert end.result.state is State.SUCCEEDED, end.result.reason
+    assert list(map(int, master.stdout(end.attempt_id).split())) == [1000, 100 * 1024, 128 * limits.MIB, 1024**2]
+
+
+async def test_a_service_that_is_not_healthy_is_told_of_with_its_output_and_that_of_its_check(
+    master: FakeMaster,
+) -> None:
+    health = HealthCheck(command="echo refused; false", interval_s=0.3, retries=3)
+    service = Service(name="db", image="busybox", command=("sh", "-c", "echo locked; sleep 300"), health=health)
+    end = await master.run(task(script("true"), services=(service,)), keeps_service_logs=True)
+    assert end.result.reason == "service db is not healthy: locked; its check said: refused"
+    assert master.stdout(end.attempt_id, LOG) == b"locked\n"
+    assert master.steps_of(end.attempt_id)[LOG].result == end.result

@@ -194,6 +194,7 @@ def test_a_service_stays_on_localhost_and_is_asked_over_tcp() -> None:
     service = f"{{image: 'postgres:${{{{ matrix.v }}}}', ports: [5432/tcp], options: '{options}'}}"
     job = f"strategy: {{matrix: {{v: [15, 16]}}}}, services: {{db: {service}}},"
     text = workflow("{run: x, env: {PORT: '${{ job.services.db.ports[5432] }}'}}", job)
+    assert [steps[0].env["PORT"] for steps in what_runs(text).values()] == ["5432", "5432"]
     written = converted(text).text
-    assert "image: postgres:{{ .matrix.v }}" in written and "env: {PORT: '5432'}" in written
+    assert "image: postgres:{{ .matrix.v }}" in written
     assert all(one in written for one in ("ports: ['5432']", "health: pg_isready -h 127.0.0.1", "shm_size: 1g"))

@@ -103,6 +103,10 @@ class Looker:
             raise problem
         return has_moved
 
+    async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
+        """Its newest commit, without a look; None if the repository is empty."""
+        return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
+
     async def last_reader(self, repository: StoredRepository) -> CommitReader:
         """A reader of the heads as the last look saw them, for use until the next look."""
         assert self._sight is not None, "a repository was read before it was looked at"

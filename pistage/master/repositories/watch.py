@@ -76,9 +76,9 @@ class Watch:
         self._deliveries.append((cause, sender))
         self._must_look.set()
 
-    def ask(self, read: Read[T]) -> asyncio.Future[T]:
+    def ask(self, read: Read[Any] = CommitReader.read_default_branch) -> asyncio.Future[Any]:
         """Look, and then read."""
-        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._askers[answer] = read
         self._must_look.set()
         return answer

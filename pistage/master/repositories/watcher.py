@@ -57,7 +57,8 @@ class Watcher:
                     await self._is_settled.wait()
         if (watch := self._watches.get(repository_id)) is None:
             raise watch_is_gone()
-        return await watch.ask(read)
+        found: T = await watch.ask(read)
+        return found
 
     async def refresh(self, repository_id: str) -> None:
         """Look, on the leader, and wait a short time for that. Whatever comes of it stands in the state."""

@@ -23,7 +23,7 @@ const CHARS = 240
 export function partsOf(run, selection) {
   const task = run?.tasks.find(({ name }) => name === selection.task)
   const attempt = selection.attempt ? task?.attempts.find(({ number }) => String(number) === selection.attempt) : task?.attempts.at(-1)
-  return { task, attempt, step: attempt && logsOf(attempt).find(({ id }) => id === selection.step) }
+  return { task, attempt, step: attempt && logsOf(attempt).find((/** @type {Step} */ { id }) => id === selection.step) }
 }
 
 /** @param {{id: string, name: string}} step */

@@ -73,7 +73,7 @@ export function sentence(given) {
 }
 
 // All that has a log of its own in an attempt: its steps, and then its services.
-export const logsOf = ({ steps, services = [] }) => [...steps, ...services.map((one) => ({ ...one, name: `service ${one.name}` }))]
+export const logsOf = (attempt) => [...attempt.steps, ...(attempt.services ?? []).map((one) => ({ ...one, name: `service ${one.name}` }))]
 
 export const hasPrinted = (step) => step.stdout_bytes + step.stderr_bytes > 0
 

@@ -8,6 +8,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.commands import versions
+from pistage.core.model import Feature
 from pistage.master.group.replica import Replica
 from tests.support.e2e.processes import until
 from tests.support.master.fakes import HELLO_YAML, a_master, an_agent
@@ -36,6 +37,19 @@ async def test_a_task_is_not_given_to_an_agent_that_refuses_what_it_asks_for(tmp
             assert said in (await api.run(run["id"]))["tasks"][0]["waiting"]
         async with an_agent(api) as (other, _):
             assert (await other.receive(wire.Assign)).run_id in {run["id"] for run in runs}
+
+
+async def test_an_older_agent_gets_only_plain_services_and_is_not_asked_for_their_logs(tmp_path: Path) -> None:
+    text = "name: {}\nimage: a\nrun: x\nservices: {{db: {{image: b, {}}}}}"
+    async with a_master(tmp_path) as api, an_agent(api, features=tuple(set(Feature) - {Feature.SERVICES})) as (old, _):
+        run = await api.submit(text.format("Ports", "ports: [80]"))
+        await api.submit(text.format("Plain", "health: ask"))
+        assign = await old.receive(wire.Assign)
+        assert (assign.run_name, assign.keeps_service_logs) == ("Plain", False)
+        assert "of services: upgrade it" in (await api.run(run["id"]))["tasks"][0]["waiting"]
+        async with an_agent(api, features=tuple(Feature)) as (new, _):
+            assign = await new.receive(wire.Assign)
+            assert (assign.run_name, assign.keeps_service_logs) == ("Ports", True)
 
 
 async def test_an_agent_with_a_lease_of_its_own_is_not_lost_when_others_are(tmp_path: Path) -> None:

@@ -277,7 +277,7 @@ async def test_what_a_pod_cannot_have_is_declared_and_refused(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
-    assert info_of(master).refuses == ("binds", "networks", "shared_gpus", "users")
+    assert info_of(master).refuses == ("binds", "networks", "shared_gpus", "same_ports", "users")
     plain = task(script("true"))
     outside = {"networks": (Network(name="lan", is_external=True),)}
     anothers = {"volumes": (Volume(name="pistage-x-0", is_external=True),)}

@@ -63,6 +63,11 @@ FIELDS_OF_ANSWERS = re.compile(r"components\.schemas\.(?!JsonDefinition\.|\w+Bod
 CHOICES = re.compile(r"^/openapi\.json\..*\.enum$")
 #: There is a rule for each type of input, so a new type adds one at the end.
 RULES_OF_INPUTS = re.compile(r"components\.schemas\.JsonDefinition\.input\..*allOf$")
+#: Patterns of definitions, each with the one that replaced it and accepts more.
+WIDENED = {
+    r"^/|\{[{%]": r"\S",  # workdir
+    "^(?:push|tag|pull_request)$": "^(?:push|tag|pull_request|manual)$",
+}
 #: None of these is required, so there may be more, too.
 QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")
 
@@ -93,7 +98,9 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
         case str() | list(), list() if TYPES_IN_DEFINITIONS.search(where):
             return [f"{where}: {kind} is gone" for kind in ([old] if isinstance(old, str) else old) if kind not in new]
         case dict(), dict():
-            return [line for key in old for line in missing(old[key], new.get(key, "nothing"), f"{where}.{key}")]
+            is_wider = (str(old.get("pattern")), str(new.get("pattern"))) in WIDENED.items()
+            keys = [key for key in old if not (is_wider and key in {"pattern", "patternErrorMessage"})]
+            return [line for key in keys for line in missing(old[key], new.get(key, "nothing"), f"{where}.{key}")]
         case list(), list() if any(one.search(where) for one in (FIELDS_OF_ANSWERS, QUERY_OF_A_PATH, CHOICES)):
             return [f"{where}: {field} is gone" for field in old if field not in new]
         case list(), list() if len(old) == len(new) or (len(old) < len(new) and RULES_OF_INPUTS.search(where)):
@@ -123,7 +130,7 @@ def test_every_answer_is_as_it_was(cluster: Cluster) -> None:
             wrong += missing(old, today[path], path)
         else:
             wrong += missing(lasting(json.loads(old)), lasting(json.loads(today[path])), path)
-    assert wrong == []
+    assert wrong == [], "\n".join(wrong)
 
 
 def test_a_run_that_was_at_work_goes_on_to_its_end(cluster: Cluster) -> None:

@@ -143,7 +143,7 @@ class HealthCheck(Frozen):
 
     command: str
     interval_s: float = 1.0
-    retries: int = limits.SERVICE_READY_TIMEOUT_S + 1  # so that the time limit comes first
+    retries: int = 30
 
 
 class ServicePort(Frozen):

@@ -16,20 +16,26 @@ from pistage.core.plans.plan import Task
 from pistage.core.plans.secrets import SECRET_GIVEN
 from pistage.core.values.nodes import Node, ScalarNode
 from pistage.core.values.structures import INSIDE
+from pistage.value import replace
 
 
 def caption_field(report: DocumentReport, title: Node | None, scope: Scope, renderer: Renderer) -> Caption | None:
-    """The caption of a run whose root has this scope. The renderer refuses a title that is made of a secret."""
-    if report.forgives_slips:  # perhaps of a release that ignored the key: then it runs without a title
-        report = LintReport().for_document()
-    rendered = renderer.scalar(title, scope, report, Special.TEXT) if isinstance(title, ScalarNode) else title
+    """The caption of a run whose root has this scope. The renderer refuses a title that is made of a secret.
+
+    A wrong title is only a warning, because releases up to 0.3.0 took any `title` as a note.
+    """
+    apart = LintReport().for_document(report.action)
+    rendered = renderer.scalar(title, scope, apart, Special.TEXT) if isinstance(title, ScalarNode) else title
+    text = word_field(apart, rendered, "title") or ""
+    for one in apart.lint_report.errors:
+        report.lint_report.add(replace(one, severity="warning", message=f"{one.message}; runs get no title"))
     hidden = scope.secret_names_in(scope.entries)
     given = {
         name: _text(entry.value)
         for name, entry in scope.entries.items()
         if entry.origin == GIVEN_TO_RUN and name not in hidden
     }
-    return caption_of(word_field(report, rendered, "title") or "", given)
+    return caption_of(text, given)
 
 
 def given_to(tasks: Iterable[Task]) -> dict[str, object]:

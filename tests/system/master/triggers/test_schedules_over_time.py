@@ -70,6 +70,7 @@ class Group(simulated_masters.Group):
     """Its runs end after a while."""
 
     concurrency: Concurrency | None = None  # of their definition
+    deadliness = 0.25  # a short night has few proposals, and some must be lost
 
     def after_commit(self) -> None:
         rows = self.db.execute(
@@ -186,7 +187,7 @@ def test_each_schedule_time_is_decided_once_over_clock_changes_and_new_leaders(
         assert not [at for at in oracle[schedule.cron] if known < at <= end - 5_000], "what was due is not decided"
         outcomes += decided(group, name, expected)
     assert min(outcomes[what] for what in ("ran", "skipped", "missed", "failed")) > 0
-    assert min(group.counts[what] for what in ("leader killed", "proposal kept", "proposal lost")) > 0
+    assert min(group.counts[what] for what in ("leader killed", "proposal kept", "proposal lost")) > 0, group.counts
 
 
 class SerialGroup(Group):

@@ -36,6 +36,7 @@ THINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "secrets": ("Hello", {"json": {"value": "hunter2"}}),
     "registries": ("hello.example", {"json": {"username": "Hello", "password": "hunter2"}}),
     "retention": ("Hello", {"json": {"runs_max": 5}}),
+    "environments": ("Hello", {"json": {}}),
 }
 NAMES = {kind: name for kind, (name, _) in THINGS.items()} | {"caches": "Hello", "afters": "Again", "members": "bea"}
 NAMES |= {"repositories": "Hello", "statistics": "Hello"}
@@ -47,6 +48,8 @@ NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/shells": {"json": {"task": "main"}},
     f"{API}/actions/{{name}}/accept": {"json": {"sha256": "0" * 64}},
     f"{API}/repositories/{{name}}/runs": {"json": {"pipeline": "Hello"}},
+    f"{API}/runs/{{id}}/changes": {"params": {"task": "main"}},
+    f"{API}/schedules/{{name}}/backfill": {"json": {"from": "2024-02-29", "to": "2024-02-29"}},
     f"{API}/logs": {"params": {"grep": "hello"}},
     f"{API}/pipelines": {"params": {"name": "Hello"}},
 }
@@ -120,7 +123,10 @@ async def test_an_admin_of_one_project_neither_sees_nor_changes_the_things_of_an
         run_id, never = await a_report(api, "shop"), wire.new_id()
         before = await ask_everything(owner, run_id, {"GET"})
         unread = {route: status for route, (status, _) in before.items() if status != 200}
-        assert unread == {f"GET {API}/repositories/{{name}}/pipelines": 503}  # it has no Git server
+        assert unread == {
+            f"GET {API}/repositories/{{name}}/pipelines": 503,  # it has no Git server
+            f"GET {API}/runs/{{id}}/changes": 404,  # its task does not deploy, which only members are told
+        }
 
         there = await ask_everything(InProject(other, "shop"), run_id, {"GET", "PUT", "POST", "DELETE"})
         assert {(status, said["detail"]) for status, said in there.values()} == {(404, "no project 'shop'")}

@@ -120,9 +120,12 @@ def test_a_misplaced_key_is_reported_with_its_right_place(text: str, expected: s
     assert expected in said(text)
 
 
-@pytest.mark.parametrize(
-    "key", ["id", "title", "comment", "comments", "notes", "owner", "version", "x-team", "x-needs", "说明"]
-)
+def test_a_title_of_a_step_or_task_is_still_a_note() -> None:
+    for text in (in_step("title"), in_group("title")):
+        assert [(one.severity, one.code) for one in planned(text).findings] == [("warning", "misplaced-key")]
+
+
+@pytest.mark.parametrize("key", ["id", "comment", "comments", "notes", "owner", "version", "x-team", "x-needs", "说明"])
 def test_unknown_keys_that_are_notes_do_not_stop_a_document(key: str) -> None:
     for text in (in_step(key), in_group(key), f"{LEAF}{key}: 1\n"):
         findings = planned(text).findings

@@ -247,7 +247,7 @@ def test_services_of_steps_belong_to_their_task() -> None:
             command=("postgres", "-c", "a b"),
             health=HealthCheck(command="pg_isready", interval_s=0.5, retries=5),
         ),
-        Service(name="cache", image="redis", health=HealthCheck(command="redis-cli ping")),
+        Service(name="cache", image="redis", health=HealthCheck(command="redis-cli ping", retries=121)),
     )
 
 

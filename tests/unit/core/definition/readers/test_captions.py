@@ -10,7 +10,6 @@ from pistage.core.definition import lint, make_plan
 from pistage.core.plans.captions import Caption, short_line
 from pistage.core.plans.plan import Plan
 from pistage.core.since import versions_in
-from pistage.errors import PistageError
 
 HEAD = "name: Sales\nimage: alpine\nrun: 'true'\n"
 
@@ -53,14 +52,14 @@ def test_a_parameter_with_a_stored_secret_inside_is_not_in_a_caption() -> None:
         ("title: '{{ .needs.build.outputs.x }}'", "late-value"),
         ("title: '{{ oh'", "bad-template"),
         ("title: [a]", "wrong-kind"),
+        ("title: 'Use {{ .braces }} here'", "missing-parameter"),
     ],
 )
-def test_a_wrong_title_is_refused_unless_the_pipeline_was_stored_earlier(text: str, code: str) -> None:
+def test_a_wrong_title_is_a_warning_as_it_was_when_the_key_was_a_note(text: str, code: str) -> None:
     given = {"key": "hunter2-of-tests"} if "key" in text else {}
-    with pytest.raises(PistageError) as refusal:
-        planned(text, given)
-    assert [one["code"] for one in refusal.value.details["findings"]] == [code]
-    assert planned(text, given, is_stored=True).caption is None
+    made = make_plan(HEAD + text, actions=lambda _: None, parameters=given, has_caption=True, names_secrets=True)
+    assert [(one.severity, one.code) for one in made.findings] == [("warning", code)]
+    assert made.plan.caption is None
 
 
 def test_lint_names_the_parameters_that_a_title_needs() -> None:

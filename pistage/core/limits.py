@@ -277,6 +277,7 @@ PEER_QUEUE_BYTES_MAX: Final = 32 * MIB  # beyond that messages to the master are
 FORGES_MAX: Final = 100  # of a project
 REPOSITORIES_MAX: Final = 5_000  # of the cluster
 REPOSITORY_SCHEDULES_MAX: Final = 100  # in the files of each
+REPOSITORY_READERS_MAX: Final = 100  # requests that wait to list or start the pipelines of each
 REPOSITORY_EVENTS_KEPT: Final = 100  # of each
 REPOSITORY_PUSHES_KEPT: Final = 1_000  # of each; runs keep the accounts that they need
 PUSHER_WAIT_MS: Final = 15_000  # after a commit has arrived, for the forge to tell who pushed it

@@ -27,6 +27,7 @@ class CommitReader(Frozen):
     senders: Mapping[str, str | None] = field(default_factory=dict)
     were_open: tuple[SeenHead, ...] = ()  # pull requests, at the look before: one may be merged during this look
     distrust: Distrust = field(default_factory=Distrust)
+    is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
         """What is known of a move without its commit."""
@@ -52,7 +53,7 @@ class CommitReader(Frozen):
         A branch of the merge queue sees it twice: as a push, and as its pull request.
         """
         is_tag = event.git_ref.startswith(TAGS)  # they come by the hundred, mostly of commits that a branch has brought
-        if not (is_tag and await self.mirror.has(event.commit)):
+        if not ((is_tag or self.is_rereading) and await self.mirror.has(event.commit)):
             await self.mirror.fetch(event.git_ref)
         if (text := await self.mirror.text_of(event.commit)) is None:
             return []

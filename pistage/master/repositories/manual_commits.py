@@ -32,7 +32,7 @@ async def read_manual_commit(
         was_head, was_untrusted = await repository_queries.past_of_commit(snapshot, repository_id, ref, wanted)
     opened = tuple(one.pull_request for one in reader.seen.values() if one.git_ref == ref and one.pull_request)
     event = RepositoryEvent(moves=(move_to(ref, replace(head, commit=wanted)),), git_ref=ref, pull_requests=opened)
-    found = next(iter(await replace(reader, senders={ref: pusher}).read(event)), None)
+    found = next(iter(await replace(reader, senders={ref: pusher}, is_rereading=True).read(event)), None)
     if found is None:
         raise PistageError(Code.INVALID, f"{ref_text(ref)[:200]} names no commit")
     if found.git.is_of_fork:
@@ -48,7 +48,8 @@ async def _earlier_commit(reader: CommitReader, ref: str, prefix: str) -> str:
     if ref.startswith(TAGS):
         message = f"{ref_text(ref)[:200]} is at commit {head[:10]}, not at {prefix[:10]}"
         raise PistageError(Code.CONFLICT, message, hint="name only the tag")
-    await reader.mirror.fetch(ref)
+    if not await reader.mirror.has(head):
+        await reader.mirror.fetch(ref)
     if (found := await reader.mirror.ancestor_of(head, prefix)) is None:
         hint = "name the branch that has it, and give more digits if the id is ambiguous"
         raise PistageError(Code.NOT_FOUND, f"{ref_text(ref)[:200]} has no commit {prefix}", hint=hint)

@@ -35,6 +35,7 @@ _WITHOUT_POLL_S: Final = 300.0  # a delivery may be lost
 _AFTER_DELIVERY_S: Final = 5.0  # a forge may deliver before its API or its replicas have the change
 _RETRY_S_MAX: Final = 120.0
 _UNTIL_NOTED_S: Final = 0.2
+_RECENT_S: Final = 10.0  # for so long a look, or its failure, serves those who only want to see
 #: How long a schedule waits for a look at its repository.
 REFRESH_S: Final = 3.0
 _UNMOVED: Final = "no branch, tag or pull request has changed since the last poll"
@@ -67,6 +68,8 @@ class Watch:
         self._replica, self._looker, self._poster, self._slots = replica, looker, poster, slots
         self._deliveries: deque[tuple[str, str]] = deque(maxlen=limits.REPOSITORY_EVENTS_KEPT)  # causes and senders
         self._askers: dict[asyncio.Future[Any], Read[Any]] = {}
+        self._readers, self._one_viewer, self._is_over = 0, asyncio.Lock(), False
+        self._recent: tuple[float, CommitReader | PistageError] | None = None  # until when, and what the last look gave
         self._must_look, self._must_post = asyncio.Event(), asyncio.Event()
         self._by_run, self._open_runs = by_run, frozenset[str]()
         self._next_look_is_over, self._is_slow = asyncio.Event(), False
@@ -78,10 +81,23 @@ class Watch:
 
     def ask(self, read: Read[Any] = CommitReader.read_default_branch) -> asyncio.Future[Any]:
         """Look, and then read."""
+        if self._is_over:
+            raise watch_is_gone()
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._askers[answer] = read
         self._must_look.set()
         return answer
+
+    async def read(self, read: Read[T], *, is_viewer: bool) -> T:
+        """The same, for a bounded number at once. Viewers take turns, and cause no look if the last one is recent."""
+        if self._readers >= limits.REPOSITORY_READERS_MAX:
+            message = f"{self._readers} requests wait to read {self._repository.name} already"
+            raise PistageError(Code.UNAVAILABLE, message, hint="try again")
+        self._readers += 1
+        try:
+            return await (self._view(read) if is_viewer else self.ask(read))
+        finally:
+            self._readers -= 1
 
     async def refresh(self) -> None:
         """Look, and wait until the state has what was found; unless the last look was slow."""
@@ -106,8 +122,19 @@ class Watch:
             async with running(self._post_statuses()):
                 await self._look_when_due()
         finally:
+            self._is_over, self._recent = True, None
             _fail(self._askers, watch_is_gone())
             self._follow(frozenset())
+
+    async def _view(self, read: Read[T]) -> T:
+        async with self._one_viewer:  # so that a push waits for one of them at most
+            async with self._looker.mirror_lock(self._repository):
+                if self._recent is not None and time.monotonic() < self._recent[0]:
+                    if isinstance(found := self._recent[1], PistageError):
+                        raise PistageError(found.code, found.message, hint=found.hint)
+                    return await read(found)
+            answer: T = await self.ask(read)
+            return answer
 
     async def _look_when_due(self) -> None:
         cause, failures = "catching up", 0
@@ -144,13 +171,17 @@ class Watch:
     async def _look(self, cause: str) -> None:
         deliveries, askers, self._askers = list(self._deliveries), self._askers, {}
         self._deliveries.clear()
+        self._recent = None
         senders = {sender for _, sender in deliveries}
         cause = deliveries[-1][0] if deliveries else cause
         sender = senders.pop() if len(senders) == 1 else ""
         try:
             has_moved = await self._look_until_fresh(cause, sender, is_read=bool(askers))
             reader = await self._looker.last_reader(self._repository) if askers else None
+            self._recent = reader and (time.monotonic() + _RECENT_S, reader)
         except PistageError as problem:
+            wait_s = problem.wait_s if isinstance(problem, RateLimitedError) else _RECENT_S
+            self._recent = (time.monotonic() + wait_s, problem)
             _fail(askers, problem)
             if deliveries:
                 await self._note(cause=cause, reason=f"it could not be read, and is tried again: {problem}")

@@ -49,7 +49,7 @@ class Watcher:
         """
         return await self.read_now(repository_id, CommitReader.read_default_branch)
 
-    async def read_now(self, repository_id: str, read: Read[T]) -> T:
+    async def read_now(self, repository_id: str, read: Read[T], *, is_viewer: bool = False) -> T:
         """Look, on the leader, and then `read` from what was seen. PistageError says why that cannot be done."""
         while self._replica.is_leading and not self._is_settled.is_set():  # its services begin after the election
             with suppress(TimeoutError):
@@ -57,7 +57,7 @@ class Watcher:
                     await self._is_settled.wait()
         if (watch := self._watches.get(repository_id)) is None:
             raise watch_is_gone()
-        found: T = await watch.ask(read)
+        found: T = await watch.read(read, is_viewer=is_viewer)
         return found
 
     async def refresh(self, repository_id: str) -> None:

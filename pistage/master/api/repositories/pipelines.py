@@ -13,6 +13,7 @@ from pistage.api_types.requests.runs import RefBody
 from pistage.core.commands import versions
 from pistage.core.definition import form_schema
 from pistage.core.definition.repository.files import run_name
+from pistage.core.definition.source.registry_passwords import without_passwords
 from pistage.core.definition.source.starts import reason_for_no_run
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.repositories.commits import Commit
@@ -46,14 +47,15 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
         answers={200: RepositoryPipelines},
     )
     @summary("""List the pipelines at the head of the default branch, of ?branch= or of ?tag=, or at an earlier
-    &commit= of the branch. Each has its definition, the JSON Schema of its inputs, and whether it `is_manual`.""")
+    &commit= of the branch. Each has its definition, the JSON Schema of its inputs, and whether it `is_manual`. The
+    answer may be 10 seconds old.""")
     async def every(self, request: web.Request) -> web.Response:
         try:
             sent = RefBody.model_validate({key: request.query.get(key, "") for key in ("branch", "tag", "commit")})
         except InvalidValueError as error:
             raise PistageError(Code.USAGE, bodies.problem_of(error)) from None
         project, name = self.callers.project_of(request), request.match_info["name"]
-        _, commit = await fetch_commit(self.replica, self.watcher, project, name, sent)
+        _, commit = await fetch_commit(self.replica, self.watcher, project, name, sent, is_viewer=True)
         items = await asyncio.to_thread(list, _pipelines_of(commit))
         shown: RepositoryPipelines = {
             "git": facts_view(commit.git),
@@ -63,7 +65,9 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
         return http.answer(shown)
 
 
-async def fetch_commit(replica: Replica, watcher: Watcher, project: str, name: str, at: RefBody) -> tuple[str, Commit]:
+async def fetch_commit(
+    replica: Replica, watcher: Watcher, project: str, name: str, at: RefBody, *, is_viewer: bool = False
+) -> tuple[str, Commit]:
     """The id of a repository, and the commit that a manual run would have. Call it on the leader."""
     if at.branch and at.tag:
         raise PistageError(Code.INVALID, "expected a branch or a tag, got both")
@@ -75,7 +79,7 @@ async def fetch_commit(replica: Replica, watcher: Watcher, project: str, name: s
         raise PistageError(Code.NOT_FOUND, f"no repository {name[:200]!r}", hint="see pistage repo ls")
     ref = TAGS + at.tag if at.tag else at.branch and BRANCHES + at.branch
     read = partial(read_manual_commit, replica, repository.id, ref, at.commit.lower())
-    return repository.id, await watcher.read_now(repository.id, read)
+    return repository.id, await watcher.read_now(repository.id, read, is_viewer=is_viewer)
 
 
 def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
@@ -89,7 +93,7 @@ def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
             "name": run_name(commit.git, name),
             "file": file,
             "is_manual": reason_for_no_run(of_file) is None,
-            "definition": submission_of(of_file).text,
+            "definition": without_passwords(submission_of(of_file).text, lambda _: "***"),
             "schema": schema if schema.get("additionalProperties") is False else {},  # `with` cannot be given
             "problem": problem,
         }

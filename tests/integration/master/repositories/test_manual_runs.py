@@ -11,12 +11,15 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
+from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.settings import Repository
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
+from pistage.master.repositories import watch
+from pistage.master.repositories.mirror import MasterMirror
 from tests.support.git.checked import a_checked
 from tests.support.git.watched import FILE, Watched, a_watched
 from tests.support.master.audit import rows_of
@@ -86,6 +89,29 @@ async def test_what_cannot_be_started_is_refused_with_the_reason(tmp_path: Path)
         _, listed = await rita.call("GET", f"{ROUTE}/pipelines")
         (manual,) = [one for one in listed["items"] if one["is_manual"]]
         assert (manual["name"], list(manual["schema"]["properties"])) == ("shop/prices/Release", ["note", "count"])
+
+
+async def test_viewers_share_a_recent_look_and_see_no_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "_RECENT_S", 3600)
+    text = MANUAL + "authConfig: {username: me, password: hunter22}\n"
+    async with a_watched(tmp_path, text) as watched:
+        vera, first = await a_user(watched.api, "vera", default="viewer"), watched.tree.git("rev-parse", "HEAD")
+        second = watched.tree.commit()
+        await watched.look()
+        watched.tree.commit()
+        watched.forge.error = PistageError(Code.FORBIDDEN, "the token has expired")
+        with monkeypatch.context() as patch:
+            patch.setattr(MasterMirror, "fetch", None)
+            for query, commit in {"": second, "?branch=main": second, f"?commit={first}": first}.items():
+                _, listed = await vera.call("GET", f"{ROUTE}/pipelines{query}")
+                assert listed["git"]["commit"] == commit
+                assert "username: me" in json.dumps(listed) and "hunter22" not in json.dumps(listed)
+        assert (await start(watched.api))[0] == 403  # a start always asks the server
+        watched.forge.error = None
+        with monkeypatch.context() as patch:
+            patch.setattr(limits, "REPOSITORY_READERS_MAX", 0)
+            assert (await vera.call("GET", f"{ROUTE}/pipelines"))[0] == 503
+        assert (await start(watched.api))[0] == 201
 
 
 async def test_only_a_commit_that_was_the_head_has_the_rights_of_its_branch(tmp_path: Path) -> None:

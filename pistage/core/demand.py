@@ -12,6 +12,7 @@ from pistage.core import codec
 from pistage.core.limits import CLEANUP_S, GIB
 from pistage.core.model import AgentInfo, Capacity, Feature, Trait
 from pistage.core.plans.git import GitEvent
+from pistage.core.plans.late_values import has_newer_type
 from pistage.core.plans.left_files import names_schedule
 from pistage.core.plans.plan import RETRIED_DEFAULT, Constraint, Plan, Resources, Task
 from pistage.core.plans.secrets import kept_passwords
@@ -34,7 +35,7 @@ _FEATURES: Final = {
     Feature.INNER_SECRETS: "secrets inside lists and mappings",
     Feature.FACTS: "runs of commits",
     Feature.MANUAL: "manual runs of a repository",
-    Feature.DATES: "the variables of a logical date",
+    Feature.DATES: "logical dates, and the types date and version",
     Feature.HOLD: "holds of failed steps",
     Feature.CHECKOUT: "checkouts",
     Feature.LFS: "Git LFS",
@@ -196,6 +197,8 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.SERVICES
     if task.outputs:
         yield Feature.OUTPUTS
+    if any(has_newer_type(one.declared) for one in task.outputs):
+        yield Feature.DATES
     if task.names_env:
         yield Feature.VARIABLES
     has_own_ends = task.cleanup_s != CLEANUP_S or any(step.retried != RETRIED_DEFAULT for step in task.steps())

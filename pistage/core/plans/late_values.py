@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Annotated
@@ -75,8 +76,13 @@ class Matrix(Frozen):
     fail_fast: bool = False
 
 
+def has_newer_type(declared: str) -> bool:
+    """Whether a declaration has a type that version 0.3.0 cannot check."""
+    return re.search(r'"(?:type|items)": ?"(?:date|version)"', declared) is not None
+
+
 class Output(Frozen):
     """A value that steps leave for later tasks, in a file of that name; `declared` is JSON, as of an input."""
 
     name: str
-    declared: str = "{}"
+    declared: Annotated[str, Since(5, has_newer_type)] = "{}"

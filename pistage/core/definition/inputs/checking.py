@@ -9,7 +9,7 @@ from math import isfinite
 
 from pistage.core import limits
 from pistage.core.cron.days import date_in
-from pistage.core.definition.inputs.declaration import Domain, Inputs, InputType
+from pistage.core.definition.inputs.declaration import VERSION_PATTERN, Domain, Inputs, InputType
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Boolean, Number, Value
 from pistage.core.values.nodes import describe_text, shortened
@@ -127,11 +127,8 @@ def value_in(domain: Domain, value: object, label: str, at: At = ()) -> tuple[Va
             return _number_in(domain, value, label, at)
         case InputType.BOOLEAN:
             return _boolean_in(domain, value, label, at)
-        case InputType.DATE:
-            day = date_in(value) if isinstance(value, str) else None
-            return (
-                (day.isoformat(), []) if day else (None, [_wrong(domain, value, label, at, "write it as 2026-03-31")])
-            )
+        case InputType.DATE | InputType.VERSION:
+            return _formatted_in(domain, value, label, at)
         case InputType.LIST:
             return _list_in(domain, value, label, at)
 
@@ -170,6 +167,16 @@ def _text_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, 
         message = f"{label} must match {shortened(domain.pattern.text)}, which {describe_value(value)} does not"
         faults.append(InputFault(at, WRONG, message, "give a value that matches the pattern"))
     return text, faults
+
+
+def _formatted_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+    if domain.type is InputType.VERSION:
+        text = _written(value) or ""
+        found, examples = text if re.fullmatch(VERSION_PATTERN, text) else None, "1.4, v1.4.0 or 1.4.0-rc.1"
+    else:
+        day = date_in(value) if isinstance(value, str) else None
+        found, examples = day.isoformat() if day else None, "2026-03-31"
+    return found, [] if found else [_wrong(domain, value, label, at, f"write it as {examples}")]
 
 
 def _number_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
@@ -332,10 +339,8 @@ def expected(domain: Domain) -> str:  # noqa: PLR0911  # one return a form of do
             return f"{word} of at most {domain.most.text}" if domain.most is not None else word
         case InputType.BOOLEAN:
             return "true or false"
-        case InputType.DATE:
-            return "a date"
-        case InputType.LIST:
-            return "a list"
+        case InputType.DATE | InputType.VERSION | InputType.LIST:
+            return f"a {domain.type}"
         case _:
             return "a string"
 

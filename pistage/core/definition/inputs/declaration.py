@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
+from typing import Final
 
 from pistage.core.definition.inputs.pattern import InputPattern
 from pistage.core.definition.templates.values import Number, Value
 from pistage.core.values.nodes import SourcePosition
 from pistage.value import Frozen, field
+
+#: Any other suffix could name a host, a path or an image, so a version says no more than a number does.
+VERSION_PATTERN: Final = r"^v?[0-9]+(\.[0-9]+){0,3}(-(alpha|beta|rc|pre|dev)(\.?[0-9]+)?|(a|b|rc)[0-9]+)?$"
 
 
 class InputType(StrEnum):
@@ -21,6 +25,7 @@ class InputType(StrEnum):
     ENUM = "enum"
     LIST = "list"
     DATE = "date"
+    VERSION = "version"
 
 
 class Domain(Frozen):

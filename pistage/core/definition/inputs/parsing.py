@@ -58,6 +58,7 @@ KEYS_OF_TYPES: Mapping[InputType, frozenset[str]] = {
     InputType.INTEGER: _OF_NUMBERS,
     InputType.BOOLEAN: frozenset(),
     InputType.DATE: frozenset(),
+    InputType.VERSION: frozenset(),
     InputType.ENUM: frozenset({"options"}),
     InputType.LIST: frozenset({"items", "min_items", "max_items"}),
 }

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pistage.core import limits
-from pistage.core.definition.inputs.declaration import Domain, Input, Inputs, InputType
+from pistage.core.definition.inputs.declaration import VERSION_PATTERN, Domain, Input, Inputs, InputType
 from pistage.core.definition.templates.values import Number, Value
 
 _DIALECT = "https://json-schema.org/draft/2020-12/schema"
-_TYPES = {InputType.ENUM: "string", InputType.DATE: "string", InputType.LIST: "array"}
+_TYPES = {InputType.ENUM: "string", InputType.DATE: "string", InputType.VERSION: "string", InputType.LIST: "array"}
 
 
 def schema_of(name: str, description: str, inputs: Inputs | None) -> dict[str, object]:
@@ -41,6 +41,8 @@ def _values(domain: Domain) -> dict[str, object]:
     made: dict[str, object] = {"type": _TYPES.get(domain.type, domain.type.value)}
     if domain.type is InputType.DATE:
         made["format"] = "date"
+    if domain.type is InputType.VERSION:
+        made["pattern"] = VERSION_PATTERN
     if domain.options:
         made["enum"] = [_plain(option) for option in domain.options]
     if domain.pattern is not None:

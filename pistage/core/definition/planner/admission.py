@@ -13,6 +13,7 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.inputs import Input, InputFault, Inputs, chars_in, check_inputs
 from pistage.core.definition.inputs.checking import WRONG
 from pistage.core.definition.readers.late_evaluation import FUEL_PER_CHAR, as_input
+from pistage.core.definition.templates.foreign_values import texts_in
 from pistage.core.definition.templates.late_templates import LateString
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.schedule_values import schedule_parameter
@@ -62,10 +63,28 @@ def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool)
     """
     declared = {} if inputs is None else inputs.entries
     names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
-    given = (name for name, one in admitted.entries.items() if one.input_text)
-    has_given = any(name not in declared or admitted.entries[name].value != declared[name].default for name in given)
     entries = {name: replace(one, input_text=name) if name in names else one for name, one in admitted.entries.items()}
-    return replace(admitted, entries=entries, text_inputs=names, has_given_text=has_given)
+    return replace(admitted, entries=entries, text_inputs=names, has_given_text=bool(_given_texts(inputs, admitted)))
+
+
+def refuse_added_lines(inputs: Inputs | None, admitted: Scope, report: DocumentReport) -> None:
+    """For a run with `compat: github`, whose scripts write NAME=$TEXT to $GITHUB_ENV: a further line sets any variable.
+
+    The `echo` of some shells makes a line break of a backslash and what follows it.
+    """
+    for name, value in _given_texts(inputs, admitted).items():
+        if any("\n" in text or "\\" in text for text in texts_in(value)):
+            message = f"the input '{shortened(name)}' has a line break or a backslash, and could add to $GITHUB_ENV"
+            hint = "give one line without backslashes: the pipeline has compat: github"
+            report.error(SourcePosition(path=_GIVEN / name), "free-text", message, hint)
+
+
+def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
+    """The free texts that a starter has chosen. A default is the author's."""
+    defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
+    return {
+        name: one.value for name, one in admitted.entries.items() if one.input_text and one.value != defaults.get(name)
+    }
 
 
 def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:

@@ -373,6 +373,9 @@ class _Planner:
             report.warn(
                 root.keys["on"], "no-commit", message, f"keep the file in {DIRECTORY}/, and see pistage repo add"
             )
+        if commit is not None and not self.renderer.is_strict and _has_no_start(root, commit):
+            message = "nothing on a server starts this file: it has 'inputs', but no 'on' or 'schedule'"
+            report.warn(root.keys["inputs"], "no-start", message, "to start it by hand, add on: {manual: true}")
         check_scheduled(definition.inputs, root.get("schedule"), report, self.renderer)
         group = parts.concurrency
         schedules = schedules_field(report, root.get("schedule"), self.name or "", has_group=bool(group), group=group)
@@ -459,6 +462,15 @@ def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[st
 def _of_commit(plan: Plan, commit: Commit) -> Plan:
     """The plan with the facts. Its secrets are exposed: a file is no registered action, even with the text of one."""
     return replace(with_exposed_secrets(plan), name=run_name(commit.git, plan.name), git=commit.git)
+
+
+def _has_no_start(root: MapNode, commit: Commit) -> bool:
+    """Whether a pipeline has inputs, though it has no trigger and no other file names it."""
+    if root.get("inputs") is None or parts_of_on(root)[0] is not None or root.get("schedule") is not None:
+        return False
+    file = commit.git.file
+    name = file.rpartition("/")[2].encode()
+    return file in commit.pipelines and not any(name in text for path, text in commit.files.items() if path != file)
 
 
 def _start_of(parts: PlanParts) -> tuple[str | None, SourcePosition]:

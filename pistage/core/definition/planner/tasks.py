@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.planner.admission import admit_to_run, with_text_inputs
+from pistage.core.definition.planner.admission import admit_to_run, refuse_added_lines, with_text_inputs
 from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import needs_of
@@ -41,7 +41,7 @@ from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import Checkout, GitEvent
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix
 from pistage.core.plans.left_files import names_env
-from pistage.core.plans.plan import Concurrency, Retry, SequenceBlock, Task, When
+from pistage.core.plans.plan import Compat, Concurrency, Retry, SequenceBlock, Task, When
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 from pistage.value import replace
 
@@ -52,7 +52,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     Counter(library).check(definition)
     needs = needs_of(definition.groups, report)
     check_indentation(definition)
-    given = admit_to_run(definition.inputs, given, report, renderer)
+    given = admitted = admit_to_run(definition.inputs, given, report, renderer)
     if library.is_of_repository:
         is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
         given = with_text_inputs(definition.inputs, given, is_manual=is_manual)
@@ -77,6 +77,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         for name, needed in needs.items()
     )
     check_that_they_wait(definition, tasks)
+    if given.has_given_text and any(step.compat is Compat.GITHUB for task in tasks for step in task.steps()):
+        refuse_added_lines(definition.inputs, admitted, report)
     paths = {group.name: group.paths for group in definition.groups}
     paths[WHOLE_FILE] = None if definition.events is None else definition.events.paths
     return PlanParts(

@@ -20,7 +20,7 @@ _PLACE_FUEL_BYTES: Final = 256  # for finding the place of a text in its script
 
 def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParameter:
     """The parameter, all of whose value `giver` chose. One without a character that a shell knows needs no watching."""
-    text = " ".join(_texts_in(entry.value))
+    text = " ".join(texts_in(entry.value))
     if not SYNTAX_IN_FRONT.search(text):
         return entry
     return replace(entry, foreign=(*entry.foreign, ForeignText(name=name, giver=giver, text=text)))
@@ -67,9 +67,10 @@ def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[Foreign
             yield one, character
 
 
-def _texts_in(value: Value) -> Iterator[str]:
+def texts_in(value: Value) -> Iterator[str]:
+    """The strings in a value, at any depth."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, Mapping | Sequence):
         for item in (*value, *value.values()) if isinstance(value, Mapping) else value:
-            yield from _texts_in(item)
+            yield from texts_in(item)

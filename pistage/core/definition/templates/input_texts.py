@@ -25,7 +25,8 @@ _CHOOSES_CODE: Final = re.compile(
     r"|MAVEN|GRADLE|DOTNET|PHP|COMPOSER|LUA|R|CMAKE|DOCKER|HELM|ANSIBLE|SSH|SSL|OPENSSL|SUDO|XDG|PLUGIN|TF_CLI)_.*"
     r"|(?:PYTHON|PERL|RUBY|MAKE|LESS|PG).*|GO(?:ROOT|BIN|TOOLCHAIN|SUMDB|WORK|CACHEPROG)"
     r"|.*(?:PATH|OPTS?|OPTIONS|FLAGS|ARGS|PROXY|CONFIG|HOME|COMMAND|CMD|SHELL|SCRIPT|EDITOR|PAGER|ASKPASS|_RSH)"
-    r"|.*(?:ENDPOINT|_URL|_URI|_HOST|_ADDR|_BUNDLE|CONFIG_FILE|REGISTRY|IMAGE|ENDPOINT_URL_.*)"
+    r"|.*(?:ENDPOINT|_BUNDLE|CONFIG_FILE|CONFIG_DIR|REGISTRY|IMAGE|ENDPOINT_URL_.*|_PLUGINS|_SETTINGS_MODULE)"
+    r"|(?:.*_)?(?:URL|URI|DSN|HOST|SERVER|ADDR|ADDRESS|CREDENTIALS(?:_FILE)?)|AWS_PROFILE|CLOUDSDK_.*"
     r"|ENV|IFS|PS[0-4]|ZDOTDIR|CC|CXX|CPP|LD|AR|RUSTC|VISUAL|BROWSER|TMPDIR|PHPRC|PSQLRC|WGETRC|NETRC",
     re.IGNORECASE,
 )
@@ -49,7 +50,7 @@ def chooses_code(variable: str) -> bool:
 
 def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:
     """The message and the hint for a name of `input_texts_in` in a place that is not for text."""
-    closed = "give it 'options', or the type boolean, integer or number"
+    closed = "give it 'options', or a type such as version, date or integer; a 'pattern' is not enough"
     if name.startswith(f"{NEEDS}."):
         message = f"'.{shortened(name)}' may repeat free text given to this run, and could choose code {place}"
         return message, f"start the run without free text; or where the output is declared, {closed}"

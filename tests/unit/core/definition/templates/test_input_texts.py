@@ -1,11 +1,15 @@
 """The free text of whoever starts a repository's file chooses no code."""
 
+import json
 from typing import Any
 
 import pytest
 
 from pistage.core.definition import lint
+from pistage.core.demand import demands_of
+from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent
+from pistage.core.since import versions_in
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at
 from tests.support.core.definition.documents import library
@@ -30,6 +34,12 @@ CHOOSING = [
     "{run: x, deploys: 'to-{{ @ }}'}",
     "{run: x, workdir: '/{{ @ }}'}",
     "{run: x, services: {db: {image: 'db:{{ @ }}'}}}",
+    "{run: x, workdir: 'src/{{ @ }}'}",
+    "{run: x, env: {URL: '{{ @ }}'}}",
+    "{run: x, services: {db: {image: db, env: {NOTE: '{{ @ }}'}}}}",
+    "{run: x, services: {db: {image: db, command: [serve, '{{ @ }}']}}}",
+    "{run: x, matrix: {on: [{tag: '{{ @ }}'}]}}",
+    "{run: x, matrix: {os: [a], include: [{os: b, tag: '{{ @ }}'}]}}",
     "{run: x, matrix: {tag: ['{{ @ }}']}}",
     "{run: x, artifacts: {out: 'a/{{ @ }}'}}",
     "steps: [{image: plugin, settings: {script: 'echo {{ @ }}'}}]",
@@ -74,7 +84,7 @@ def test_free_text_is_refused_at_the_start_in_lint_and_in_the_run_of_a_push(task
 
 
 @pytest.mark.parametrize("task", CHOOSING)
-@pytest.mark.parametrize("declared", ["{options: ['1', '2']}", "{type: integer}"])
+@pytest.mark.parametrize("declared", ["{options: ['1', '2']}", "{type: integer}", "{type: version}"])
 def test_a_listed_value_or_a_number_may_stand_anywhere(task: str, declared: str) -> None:
     assert plan_at(**started(a_file(task, declared=declared), note="1")).tasks
 
@@ -111,3 +121,59 @@ def test_without_manual_only_what_a_starter_gives_is_free_text() -> None:
 def test_free_text_may_name_the_run_and_its_concurrency_group() -> None:
     text = a_file("run: x") + "title: 'For {{ .note }}'\nconcurrency: {group: 'of-{{ .note }}'}\n"
     assert "For a" in repr(plan_at(**started(text, note="a"), has_caption=True).caption)
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        "{run: x, shell: '{{ @ }}'}",
+        "{run: x, env: {KEY: {from_secret: '{{ @ }}'}}}",
+        "{run: x, env: ['{{ @ }}=1']}",
+        "{run: x, services: {db: {image: db, volumes: ['{{ @ }}:/data']}}}",
+    ],
+)
+def test_free_text_names_no_shell_secret_variable_or_volume(task: str) -> None:
+    assert errors_at(**started(a_file(task), note="bash"))
+
+
+@pytest.mark.parametrize("version", ["1", "1.10", "v1.4.0", "2.0.0-rc.1", "3.13.0b2", "2026.03.31"])
+def test_a_version_names_an_image_as_it_was_written(version: str) -> None:
+    text = a_file("{run: x, image: 'app:{{ @ }}'}", declared="{type: version, default: 1.10}")
+    assert plan_at(**started(text, note=version)).tasks[1].contexts[0].image == f"app:{version}"
+    assert plan_at(**started(text)).tasks[1].contexts[0].image == "app:1.10"
+
+
+@pytest.mark.parametrize(
+    "version", ["", "latest", "1.dev", "1.0-a.example.org", "1.0\n", "-1", "1/../2", "\u0661", ["1"]]
+)
+def test_a_version_has_no_words_of_the_starter(version: object) -> None:
+    (error,) = errors_at(**started(a_file("run: x", declared="{type: version}"), note=version))
+    assert "a version" in error.message
+
+
+@pytest.mark.parametrize("note", ["a\nBASH_ENV=b", "a\\nBASH_ENV=b"])
+def test_free_text_adds_no_line_to_the_variables_of_github(note: str) -> None:
+    task = "{compat: github, run: 'echo \"NOTE=$PISTAGE_PARAM_NOTE\" >>$GITHUB_ENV'}"
+    assert [one.code for one in errors_at(**started(a_file(task), note=note))] == ["free-text"]
+    assert errors_at(**started(a_file(task, declared="{type: list}", on="push"), note=["a", note]))
+    assert plan_at(**started(a_file(task), note="a=b; c")).tasks
+    assert plan_at(**started(a_file(task, declared=f"{{default: {json.dumps(note)}}}"), note=note)).tasks
+    assert plan_at(**started(a_file("run: x"), note=note)).tasks
+
+
+def test_lint_warns_of_inputs_that_nothing_can_give() -> None:
+    def codes(text: str, **files: str) -> list[str]:
+        commit = a_commit(text, {f"{name}.yaml": one for name, one in files.items()})
+        return [one.code for one in lint(text, actions=None, commit=commit).findings]
+
+    text = "image: a\ninputs: {note: {default: a}}\nrun: x\n"
+    assert codes(text) == ["no-start"]
+    assert codes(text + "on: manual") == codes(text + "schedule: '0 3 * * *'") == []
+    assert codes(text, other="on: push\ndep: ./ci.yaml") == []
+
+
+@pytest.mark.parametrize(("kind", "is_new"), [("version", True), ("date", True), ("integer", False)])
+def test_an_output_of_a_newer_type_needs_masters_and_agents_that_check_it(kind: str, is_new: bool) -> None:
+    plan = plan_at(a_commit(a_file("run: x", output=f"{{type: {kind}}}", on="push")))
+    assert (max(versions_in(plan.tasks[0].outputs)) == 5) is is_new
+    assert (Feature.DATES in demands_of(plan)[0]) is is_new

@@ -178,7 +178,7 @@ class Watch:
         try:
             has_moved = await self._look_until_fresh(cause, sender, is_read=bool(askers))
             reader = await self._looker.last_reader(self._repository) if askers else None
-            self._recent = reader and (time.monotonic() + _RECENT_S, reader)
+            self._recent = None if reader is None else (time.monotonic() + _RECENT_S, reader)
         except PistageError as problem:
             wait_s = problem.wait_s if isinstance(problem, RateLimitedError) else _RECENT_S
             self._recent = (time.monotonic() + wait_s, problem)

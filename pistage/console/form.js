@@ -67,7 +67,7 @@ function about(field) {
   else if (least !== undefined) said.push(`at least ${least}`)
   else if (most !== undefined) said.push(`at most ${most}`)
   if (field.type === 'array' && !field.items?.enum) said.push('one per line')
-  if (field.pattern) said.push(`matches ${field.pattern}`)
+  if (field.pattern) said.push(field.format === 'version' ? 'a version, such as 1.4.0' : `matches ${field.pattern}`)
   return said.filter(Boolean).map(apart).join(' · ')
 }
 

@@ -42,7 +42,7 @@ def _values(domain: Domain) -> dict[str, object]:
     if domain.type is InputType.DATE:
         made["format"] = "date"
     if domain.type is InputType.VERSION:
-        made["pattern"] = VERSION_PATTERN
+        made |= {"format": "version", "pattern": VERSION_PATTERN}
     if domain.options:
         made["enum"] = [_plain(option) for option in domain.options]
     if domain.pattern is not None:

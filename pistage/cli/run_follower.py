@@ -37,7 +37,7 @@ EXIT_CODES: Final = {"succeeded": 0, "failed": 1, "lost": 1, "cancelled": 3}
 
 
 class WaitingReason(NamedTuple):
-    """A queued task, and why it waits."""
+    """A task that waits for an agent or an environment, and why."""
 
     task: str
     reason: str
@@ -280,10 +280,12 @@ async def _poll_waiting(client: Client, run_id: str, tell: Tell, *, is_alone: bo
         except PistageError:
             continue  # the events say what becomes of the run; this only looks on
         waiting = [task for task in run["tasks"] if task["state"] == "queued" and task.get("waiting")]
-        for task in waiting:
-            if said.get(task["name"]) != task["waiting"]:
-                said[task["name"]] = task["waiting"]
-                tell(WaitingReason(task["name"], task["waiting"]))
+        for task in run["tasks"]:
+            is_held = task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ())  # a deployment
+            reason = task["reason"] if is_held else task["state"] == "queued" and task.get("waiting")
+            if reason and said.get(task["name"]) != reason:
+                said[task["name"]] = reason
+                tell(WaitingReason(task["name"], reason))
         is_stuck = any(not task.get("is_placeable", True) for task in waiting) and not any(
             task["state"] == "running" for task in run["tasks"]
         )

@@ -51,10 +51,11 @@ class BackupCalls:
 
         return await _unbroken(self._transport, fetch, "the backup")
 
-    async def confirm_restore(self) -> bool:
+    async def confirm_restore(self, *, new_environments: bool = False) -> bool:
         """Confirm a restore or a recovery; False if there is none to confirm."""
-        answer = await self._transport.fetch_json(Request(method="POST", path=f"{API}/cluster/confirm", body=b""))
-        return bool(answer["is_new"])
+        given = {"new_environments": "true"} if new_environments else {}
+        request = Request(method="POST", path=f"{API}/cluster/confirm", parameters=given, body=b"")
+        return bool((await self._transport.fetch_json(request))["is_new"])
 
 
 async def save_snapshot(transport: Transport, request: Request, path: Path) -> int:

@@ -47,6 +47,7 @@ ADDED[5] = {
     "plans.fingerprints",
     *("plan.scheduled", "plans.scheduled", "fires.scheduled", "fires.backfill"),
     "put_project.is_strict",
+    "confirm_restore.knows_environments",
     "revoke_cluster_token.agents_digest",
 }
 ADDED[4] = {

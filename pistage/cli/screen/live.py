@@ -87,7 +87,7 @@ class LiveScreen:
 
     def on_waiting(self, task: str, reason: str) -> None:
         """Show why a task waits, in its panel, until its next event."""
-        if (known := self._progress.task(task)) is not None and known.state == "queued":
+        if (known := self._progress.task(task)) is not None and known.state in {"pending", "queued"}:
             known.reason = waits(reason)
 
     def on_end(self, run: Run) -> None:

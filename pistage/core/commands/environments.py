@@ -35,6 +35,7 @@ class DeploymentVerdict(Frozen):
     refusal: str = ""  # it fails
     superseded: str = ""  # it is cancelled
     problem: str = ""  # it waits for another verdict
+    doubt: str = ""  # why its order can never be known: it needs the approval of an admin
     is_protected: bool = False  # it is of the default branch, or the rule allows it
 
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from pistage.core.since import Since
 from pistage.value import Tagged
 
 
@@ -47,6 +50,8 @@ class ConfirmRestore(Tagged, tag="confirm_restore", since=4):
     """Accept a state that was restored or recovered: what is old by its word may be deleted again."""
 
     at: int = 0
+    #: Accept too that an environment which the state lacks has had no deployment.
+    knows_environments: Annotated[bool, Since(5)] = False
 
 
 MasterCommand = FoundCluster | RegisterMaster | RaiseVersion | TurnBack | ConfirmRestore

@@ -26,7 +26,10 @@ SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
   task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
   deployment.environment, deployment.begun IS NOT NULL, deployment.is_rollback, approval.state,
-  IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0)
+  IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0),
+  deployment.state IS 'superseded', task.legs_max IS NOT NULL AND EXISTS (
+    SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position
+    AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL))
 FROM task LEFT JOIN deployment USING (run_id, position) LEFT JOIN approval USING (run_id, position)
 WHERE task.run_id = ? AND task.leg_of IS NULL ORDER BY task.position
 """
@@ -64,11 +67,14 @@ DELETE FROM commit_status WHERE run_id = :run_id AND (:forgets_failures OR NOT {
   OR (SELECT (state = 'succeeded' OR is_undeployed) AND debugged IS NULL FROM run WHERE id = :run_id))
 """
 _WITH_DEPLOYMENTS: Final = f"SELECT failed_before FROM run WHERE id = ? AND {HAS_DEPLOYMENTS}"
-_RUN_BEFORE: Final = """
+_RUNS_BEFORE: Final = """
 SELECT run.id FROM run AS new JOIN run INDEXED BY run_by_commit
 USING (project, git_commit, git_file, repository_id, git_ref, git_event)
 WHERE new.id = ?1 AND run.id != ?1 AND EXISTS (SELECT 1 FROM deployment WHERE deployment.project = new.project)
-ORDER BY run.id DESC LIMIT 1
+"""
+_NEVER_PASSED: Final = f"""
+UPDATE run SET failed_before = '["{gates.ANY_TASK}"]' WHERE id = ?1
+AND NOT EXISTS ({_RUNS_BEFORE} AND (run.state = 'succeeded' OR run.is_undeployed) AND run.debugged IS NULL)
 """
 _FOLLOWS_REMOVED: Final = f"""
 UPDATE run SET failed_before = '["{gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (
@@ -94,6 +100,11 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
     elif git.event is not GitEvent.SCHEDULE:  # GitHub takes only 1,000 statuses of one name for a commit
         tx.db.execute(_FOLLOWS_REMOVED, row)
         tx.db.execute(_CLAIM, row)
+
+
+def note_rollback(tx: Transaction, run_id: str) -> None:
+    """A rollback skips other environments with their tests, which proves nothing of a commit that has never passed."""
+    tx.db.execute(_NEVER_PASSED, (run_id,))
 
 
 def note_cancelled(tx: Transaction, run_id: str) -> None:
@@ -129,7 +140,7 @@ def try_again(tx: Transaction, repository_id: str) -> bool:
 
 
 def _inherit_failures(tx: Transaction, run_id: str) -> None:
-    before = tx.db.execute(_RUN_BEFORE, (run_id,)).fetchone()
+    before = tx.db.execute(f"{_RUNS_BEFORE} ORDER BY run.id DESC LIMIT 1", (run_id,)).fetchone()
     if before is not None and (found := _checked_tasks(tx, before[0])):
         tx.db.execute("UPDATE run SET failed_before = ? WHERE id = ?", (json.dumps(gates.failed_after(*found)), run_id))
 

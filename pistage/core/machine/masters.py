@@ -27,6 +27,8 @@ def carry_out(
             return raise_version(tx, command)
         case c.ConfirmRestore():
             tx.db.execute("DELETE FROM meta WHERE key = ?", (meta.RESTORE,))
+            if command.knows_environments:
+                tx.db.execute("DELETE FROM meta WHERE key = ?", (meta.WAS_RESTORED,))
             return {}
         case _:
             assert_never(command)

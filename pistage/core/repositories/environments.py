@@ -18,7 +18,7 @@ class DeploymentState(StrEnum):
 
     PLANNED = auto()  # its task waits for other tasks
     DUE = auto()  # it waits for the leader's verdict
-    CONFIRMING = auto()  # it waits for the approval that a restore demands
+    CONFIRMING = auto()  # it waits for an admin, since its order is not known
     ASKING = auto()  # it waits for the approval of its task
     QUEUED = auto()  # it waits for the lock
     RUNNING = auto()  # it holds the lock

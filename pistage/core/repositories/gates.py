@@ -14,7 +14,7 @@ from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
 from pistage.core.plans.dependents import dependents_of
 
-#: In `run.failed_before`: a run of the commit has not passed and was removed, so any task may have failed.
+#: In `run.failed_before`: any task may have failed, as in a run that was removed.
 ANY_TASK: Final = "*"
 _FAILED: Final = (State.FAILED, State.LOST)
 
@@ -34,6 +34,8 @@ class CheckedTask(NamedTuple):
     is_rollback: bool
     approval: str | None  # its state, once a person was asked
     is_gated: bool  # it is a deployment with `approve`
+    is_superseded: bool = False
+    has_bad_leg: bool = False  # a matrix that can no longer succeed
 
     @property
     def has_failed(self) -> bool:
@@ -56,7 +58,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     No task leaves that has `failed_before` for this commit: to wait for an approval again does not undo a failure.
     """
     behind, called_off = _behind_gates(tasks)
-    unrun = {task.name for task in tasks if task.name in behind and not State(task.state).is_terminal}
+    unrun = behind & {task.name for task in tasks if not (State(task.state).is_terminal or task.has_bad_leg)}
     unrun |= {task.name for task in tasks if task.name in called_off and task.is_cancelled_unrun}
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
@@ -66,7 +68,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
         return (State(bad[0].state), f"task {bad[0].name!r}: {bad[0].reason}") if len(counted) < len(tasks) else None
     is_rollback = any(task.is_rollback for task in tasks)  # which skips other environments
     for task in counted:
-        if task.state == State.SKIPPED and task.name in failed_before and (is_rollback or task.name in called_off):
+        if task.state == State.SKIPPED and _is_among(task, failed_before) and (is_rollback or task.name in called_off):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
     has_proof = any(
         task.state == State.SUCCEEDED or task.has_passed_before for task in tasks if task.name not in behind
@@ -88,10 +90,9 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
 def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
     """The gates with the tasks that need them, and those of these that are called off or need one that is.
 
-    Until a person is asked a deployment is no gate, since its environment's rule may still refuse it.
+    Until it asks or is superseded a deployment is no gate, since its environment's rule may still refuse it.
     """
-    unasked = {State.PENDING, State.SKIPPED}
-    gates = {task.name for task in tasks if task.is_gated and (task.approval or task.state not in unasked)}
+    gates = {task.name for task in tasks if task.is_gated and (task.approval or task.is_superseded)}
     needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}
     behind = gates | dependents_of(gates, needs)
     called_off = {task.name for task in tasks if task.name in behind and task.is_called_off}

@@ -10,7 +10,7 @@ from pistage.core import limits
 from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.repositories.ref_rules import ref_text
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase, OrderedDeployment
 from pistage.value import replace
 
@@ -22,7 +22,7 @@ class Ancestry(Protocol):
     """The history of one repository."""
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        """Whether `of` is `commit` or descends from it. PistageError if that cannot be known."""
+        """Whether `of` is `commit` or descends from it. PistageError if that is not known; `not_found` if for good."""
 
 
 async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
@@ -36,12 +36,13 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
             return replace(verdict, refusal=refusal)
         is_above_others = is_protected and not case.rule.repositories
         rivals = [one for one in case.begun if one.is_protected or not is_above_others]
-        if why := await _superseded_by(case.own, rivals, ancestry):
+        why, doubt = await _superseded_by(case.own, rivals, ancestry)
+        if why:
             return replace(verdict, superseded=f"superseded in {case.environment!r} by {why}")
     except PistageError as problem:
         text = f"waits until the history of its repository can be read, to compare commits: {problem}"
         return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
-    return replace(verdict, is_protected=is_protected)
+    return replace(verdict, is_protected=is_protected, doubt=doubt)
 
 
 async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None) -> bool:
@@ -67,23 +68,31 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
     )
 
 
-async def _superseded_by(own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None) -> str:
-    """Which of `rivals` is newer, and why; "" if none is. They are in reverse order of their beginnings.
+async def _superseded_by(
+    own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
+) -> tuple[str, str]:
+    """Which of `rivals` is newer and why, or else which can never be compared; each may be "".
 
-    The order is not transitive, so every one counts, back to the last rollback.
+    They are in reverse order of their beginnings. The order is not transitive, so all count, back to the last rollback.
     """
+    doubt = ""
     is_ahead = False  # of a rival. That one was no ancestor of earlier rivals, so this commit is none either
     for rival in rivals:
         is_later = rival.age > own.age
         if is_later and (own.is_rollback or rival.is_rollback):
-            return f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
+            return f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later", ""
         if own.is_rollback or (is_ahead and not is_later and not rival.is_rollback):
             continue
         git = ancestry if own.repository == rival.repository and own.commit != rival.commit else None
-        if git is not None and await git.is_ancestor(rival.commit, own.commit):
-            is_ahead = True
-        elif is_later or (git is not None and not is_ahead and await git.is_ancestor(own.commit, rival.commit)):
-            return f"{rival.title}, which is newer; only pistage environment rollback goes back"
+        try:
+            if git is not None and await git.is_ancestor(rival.commit, own.commit):
+                is_ahead = True
+            elif is_later or (git is not None and not is_ahead and await git.is_ancestor(own.commit, rival.commit)):
+                return f"{rival.title}, which is newer; only pistage environment rollback goes back", ""
+        except PistageError as problem:
+            if problem.code is not Code.NOT_FOUND:
+                raise
+            doubt = doubt or f"It cannot be compared with the deployment of {rival.title}: {problem.message}."
         if rival.is_rollback:
             break
-    return ""
+    return "", doubt

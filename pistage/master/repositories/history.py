@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from pistage.core.machine.repositories.rows import StoredRepository
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
 from pistage.master.repositories.looks import LookParts
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.wire.git import GitRemote
 
 T = TypeVar("T")
+_GONE: Final = re.compile("not our ref|unadvertised object")  # as Git says it in protocol 2, and before
 
 
 class CommitHistory:
-    """For one round of questions: a fetch that has failed is not repeated. Calls raise PistageError."""
+    """For one round of questions: a fetch that has failed is not repeated.
+
+    Calls raise PistageError: `not_found` if the server has answered that it lacks a commit.
+    """
 
     def __init__(self, parts: LookParts, repository: StoredRepository) -> None:
         self._parts, self._repository = parts, repository
@@ -43,6 +48,7 @@ class CommitHistory:
                 try:
                     await mirror.fetch(commit)
                 except PistageError as problem:
-                    self._failures[commit] = problem
-                    raise
+                    gone = PistageError(Code.NOT_FOUND, f"the Git server no longer has the commit {commit[:7]}")
+                    self._failures[commit] = gone if _GONE.search(problem.message) else problem
+                    raise self._failures[commit] from None
             return await read(mirror)

@@ -136,13 +136,16 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table")
     runs that were pinned after the backup.
     """,
 )
+@click.option("--new-environments", is_flag=True, help="Also let new environments be deployed to without an admin.")
 @stdio.result_option
 @connected()
-async def confirm(client: Client, fmt: str = "table") -> None:
+async def confirm(client: Client, fmt: str = "table", *, new_environments: bool = False) -> None:
     from pistage.client.backup import BackupCalls
 
-    is_confirmed = await BackupCalls(client).confirm_restore()
+    is_confirmed = await BackupCalls(client).confirm_restore(new_environments=new_environments)
     stdio.say("confirmed: retention deletes old data again" if is_confirmed else "there is no restore to confirm")
+    if new_environments:
+        stdio.say("the first deployment to a new environment needs no admin's approval")
     stdio.print_result({"is_confirmed": is_confirmed}, fmt=fmt)
 
 

@@ -17,8 +17,6 @@ from pistage.core.plans.plan import Plan
 from pistage.core.repositories.environments import DeploymentState
 from pistage.errors import Code, PistageError
 
-#: The key in `meta` of a state that was ever restored.
-WAS_RESTORED: Final = "was_restored"
 #: The states of a deployment whose task waits for nothing but its environment and approvals, for SQL.
 WAITING: Final = "('due', 'confirming', 'asking', 'queued')"
 #: The number of the last deployment that has begun in the environment of `deployment`; NULL if there is none.
@@ -66,7 +64,9 @@ WHERE run_id = ? AND position = ?
 _STATE: Final = "SELECT state FROM deployment WHERE run_id = ? AND position = ?"
 _MAKE_DUE: Final = "UPDATE deployment SET state = 'due', is_stale = 1 WHERE run_id = ? AND position = ?"
 _CONFIRM: Final = """
-UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2)
+UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_id = ?1 AND position = ?2),
+  confirmed_fence = IIF(state != 'confirming', confirmed_fence, (
+    SELECT fence FROM environment WHERE environment.project = deployment.project AND name = deployment.environment))
 WHERE run_id = ?1 AND position = ?2
 """
 _END: Final = f"""
@@ -92,7 +92,8 @@ _AFTER_RESTORE: Final = (
     "UPDATE environment SET is_known = 0",
     f"""DELETE FROM approval WHERE (run_id, position) IN (
           SELECT run_id, position FROM deployment WHERE state IN {WAITING})""",
-    f"UPDATE deployment SET state = 'due', is_stale = 1, approved_by = NULL WHERE state IN {WAITING}",
+    f"""UPDATE deployment SET state = 'due', is_stale = 1, approved_by = NULL, confirmed_fence = NULL
+        WHERE state IN {WAITING}""",
 )
 
 
@@ -149,7 +150,7 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
 def note_approval(tx: Transaction, key: TaskKey) -> bool:
     """Whether a task that was just approved is a deployment: then the leader decides how it goes on.
 
-    The approval that a restore demands makes room for the task's own, and gets the task no secret.
+    An admin's approval of a doubtful order makes room for the task's own, and gets the task no secret.
     """
     if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
         return False
@@ -196,7 +197,7 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
 
 def distrust_history(tx: Transaction) -> list[str]:
     """After a restore no environment is known, and what waits asks again. Returns the runs that hold locks."""
-    meta.put(tx.db, {WAS_RESTORED: "1"})
+    meta.put(tx.db, {meta.WAS_RESTORED: "1"})
     for statement in _AFTER_RESTORE:
         tx.db.execute(statement)
     rows = tx.db.execute("SELECT DISTINCT run_id FROM deployment WHERE state = 'running' ORDER BY run_id")

@@ -45,6 +45,7 @@ CREATE TABLE deployment (
   commit_id TEXT,
   started_by TEXT NOT NULL,
   approved_by TEXT,
+  confirmed_fence INTEGER,
   created_at INTEGER NOT NULL,
   begun_at INTEGER,
   finished_at INTEGER,

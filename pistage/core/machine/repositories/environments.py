@@ -21,7 +21,7 @@ from pistage.value import replace
 _HERE: Final = "project = ?1 AND environment = ?2"
 _NAMED: Final = "project = ?1 AND name = ?2"
 _SELECT: Final = """
-SELECT run_id, position, task, deployment.project, environment, deployment.state, age, approved_by,
+SELECT run_id, position, task, deployment.project, environment, deployment.state, age, confirmed_fence,
   pipeline || '#' || deployment.number || COALESCE(' (commit ' || substr(commit_id, 1, 7) || ')', ''), run.state
 FROM deployment LEFT JOIN run ON run.id = run_id
 """
@@ -48,7 +48,10 @@ _IN_USE: Final = f"""
 SELECT pipeline || '#' || number FROM deployment WHERE {_HERE} AND (state IN {WAITING} OR state = 'running')
 ORDER BY id LIMIT 1
 """
-_TASKS: Final = "SELECT name, position, state, needs FROM task WHERE run_id = ? AND leg_of IS NULL ORDER BY position"
+_TASKS: Final = """
+SELECT name, position, state = 'pending' AND run_when = 'failure', needs FROM task
+WHERE run_id = ? AND leg_of IS NULL ORDER BY position
+"""
 
 
 class _Deployment(NamedTuple):
@@ -61,7 +64,7 @@ class _Deployment(NamedTuple):
     environment: str
     state: str
     age: int
-    approved_by: str | None
+    confirmed_fence: int | None
     title: str
     run_state: str | None
 
@@ -106,7 +109,7 @@ def _create(tx: Transaction, place: tuple[str, str]) -> str:
         (count,) = tx.db.execute("SELECT COUNT(*) FROM environment WHERE project = ?", place[:1]).fetchone()
         if count >= limits.ENVIRONMENTS_MAX:
             return f"the project has {count:,} environments, which is the limit: remove some by pistage environment rm"
-        tx.db.execute(_CREATE, (*place, meta.get(tx.db, deployments.WAS_RESTORED) is None))
+        tx.db.execute(_CREATE, (*place, meta.get(tx.db, meta.WAS_RESTORED) is None))
     return ""
 
 
@@ -131,7 +134,7 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     if verdict.fence != (fence[0] if fence else 0):
         return
     if refusal := verdict.refusal or _create(tx, own.place):
-        _stop(tx, own.key, DeploymentState.REFUSED, refusal)
+        _refuse(tx, own.key, refusal)
     elif verdict.superseded:
         _stop(tx, own.key, DeploymentState.SUPERSEDED, verdict.superseded)
     elif verdict.problem:
@@ -148,11 +151,14 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
     key, row = own.key, tx.db.execute(_LAST, own.place).fetchone()
     last = None if row is None else _Deployment(*row)
     (is_known,) = tx.db.execute(f"SELECT is_known FROM environment WHERE {_NAMED}", own.place).fetchone()
-    if not is_known and own.approved_by is None:
+    if (verdict.doubt or not is_known) and own.confirmed_fence != verdict.fence:
         if own.state != DeploymentState.CONFIRMING:
-            approval_requests.ask_admin(tx, key, _restore_text(own, last))
+            doubt = verdict.doubt if is_known else _restore_text(own, last)
+            approval_requests.ask_admin(
+                tx, key, f"{doubt} Approve only if {own.title} is not older than what is there."
+            )
         return DeploymentState.CONFIRMING
-    if own.state == DeploymentState.CONFIRMING:  # another deployment was the first
+    if own.state == DeploymentState.CONFIRMING:  # another deployment has ended the doubt
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
     is_matrix = legs.is_matrix(tx, key)
     if approval_requests.hold_back(tx, key, legs.next_of(tx, *key.id)[0] if is_matrix else key):
@@ -181,26 +187,27 @@ def _lock_text(holder: _Deployment) -> str:
 
 
 def _restore_text(own: _Deployment, last: _Deployment | None) -> str:
-    known = "The backup has no deployment there" if last is None else f"The last known deployment is {last.title}"
-    return (
-        f"The cluster was restored, so later deployments to {own.environment!r} are unknown. {known}."
-        f" Approve only if {own.title} is not older than what is deployed."
-    )
+    new = "The backup has no deployment there (pistage cluster confirm --new-environments ends this question)"
+    known = new if last is None else f"The last known deployment is {last.title}"
+    return f"The cluster was restored, so later deployments to {own.environment!r} are unknown. {known}."
+
+
+def _refuse(tx: Transaction, key: TaskKey, reason: str) -> None:
+    """Fail a task, whatever its `may_fail`. It has changed nothing, so no task with `when: failure` may repair that."""
+    tx.db.execute("UPDATE task SET may_fail = NULL WHERE run_id = ? AND position = ?", key.id)
+    _stop(tx, key, DeploymentState.REFUSED, reason)
+    rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
+    after = dependents_of([key.name], {name: json.loads(needs) for name, _, _, needs in rows})
+    for name, position, is_repair, _ in rows:
+        if is_repair and name in after:
+            why = f"comes after {key.name!r}, whose deployment was refused"
+            states.end_task(tx, TaskKey(key.run_id, position, name), State.PENDING, State.SKIPPED, why)
 
 
 def _stop(tx: Transaction, key: TaskKey, how: DeploymentState, reason: str) -> None:
-    """End a task that may not deploy, and skip all tasks after it, whatever their `when`. Call `settle` afterwards."""
+    """End a task that may not deploy. Call `settle` afterwards."""
     reason = reason[: limits.REASON_CHARS_MAX]
     deployments.note_end(tx, key, how, reason)
-    if how is DeploymentState.REFUSED:
-        tx.db.execute("UPDATE task SET may_fail = NULL WHERE run_id = ? AND position = ?", key.id)
     cancellation.stop_legs(tx, key, reason)
-    rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
-    after = dependents_of([key.name], {name: json.loads(needs) for name, _, _, needs in rows})
-    for name, position, state, _ in rows:
-        if name == key.name:
-            end = State.FAILED if how is DeploymentState.REFUSED else State.CANCELLED
-            states.end_task(tx, key, State(state), end, reason)
-        elif name in after and state == State.PENDING:
-            why = f"comes after {key.name!r}, whose deployment was {how}"
-            states.end_task(tx, TaskKey(key.run_id, position, name), State.PENDING, State.SKIPPED, why)
+    (old,) = tx.db.execute("SELECT state FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
+    states.end_task(tx, key, State(old), State.FAILED if how is DeploymentState.REFUSED else State.CANCELLED, reason)

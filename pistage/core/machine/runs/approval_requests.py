@@ -106,7 +106,8 @@ def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
 
 
 def ask_admin(tx: Transaction, key: TaskKey, message: str) -> None:
-    """Ask for an approval that the cluster demands, and not the plan. Any admin may give it; it covers no secret."""
+    """Ask, in place of the plan's approval, for one that the cluster demands of any admin. It covers no secret."""
+    tx.db.execute(_FORGET, key.id).fetchall()
     _ask(tx, key, None, Approval(by=("role:admin",), allows_self=True), message)
 
 

@@ -139,6 +139,7 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: lis
     """A rollback changes no other environment. Only the deployments that it needs count as done."""
     if rollback is None:
         return
+    commit_statuses.note_rollback(tx, rollback.run_id)
     rows = tx.db.execute(_UNENDED, (rollback.run_id,)).fetchall()
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (rollback.run_id,))}
     for other in others:

@@ -31,6 +31,7 @@ from pistage.master.web.permissions import Permission
 from pistage.value import Mutable
 from pistage.wire.restores import RESTORE_PATH
 
+_CONFIRM: Final = "/api/v1/cluster/confirm"
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 
 
@@ -102,12 +103,13 @@ class BackupHandlers(Mutable, kw_only=False):
         mark = await unconfirmed_restore(self.replica.reader)
         return web.Response(status=204) if mark is None else http.answer(restore_view(mark))
 
-    @Route("POST", "/api/v1/cluster/confirm", Permission.OPERATOR, By.LEADER, answers={200: ConfirmedRestore})
-    @summary("Confirm a restore or a recovery: from then on, what is old or unknown is deleted again.")
+    @Route("POST", _CONFIRM, Permission.OPERATOR, By.LEADER, query="new_environments", answers={200: ConfirmedRestore})
+    @summary("""Confirm a restore or a recovery: from then on, what is old or unknown is deleted again.
+    With ?new_environments=true, the first deployment to a new environment needs no admin any more.""")
     async def confirm(self, request: web.Request) -> web.Response:
         is_new = await unconfirmed_restore(self.replica.reader) is not None
-        if is_new:
-            await self.replica.propose(ConfirmRestore())
+        if (knows_environments := http.is_set(request, "new_environments")) or is_new:
+            await self.replica.propose(ConfirmRestore(knows_environments=knows_environments))
             self.retention.wake()
             self.cleanup.wake()
             self.archiver.wake()

@@ -162,7 +162,7 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
                 cancelled_run = cancelled_run or by | {"of": "run"}  # a second one only ends the cleanup
     return _RunFacts(
         tasks=tasks,
-        states={task["name"]: _state_of(task, approvals.get(task["position"])) for task in tasks},
+        states={task["name"]: _state_of(task) for task in tasks},
         attempts=attempts,
         approvals=approvals,
         holds=await hold_queries.holds_by_attempt(snapshot, head["id"]),
@@ -172,9 +172,9 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
     )
 
 
-def _state_of(row: Row, approval: Approval | None) -> State:
-    """The state that is shown: a matrix runs while it has open legs."""
-    is_split = row["legs_open"] and row["state"] == State.PENDING and not runs.is_waiting(approval)
+def _state_of(row: Row) -> State:
+    """The state that is shown: a matrix runs while it has open legs, and no reason to hold them back."""
+    is_split = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]
     return State.RUNNING if is_split else State(row["state"])
 
 

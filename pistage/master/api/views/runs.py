@@ -123,7 +123,6 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     approvals = await approvals_of(snapshot, run_id) if any(row["is_late"] for row in rows) else {}
     for task, row_of_task in zip(tasks, rows, strict=True):
         task["approval"] = approvals.get(row_of_task["position"])
-        task["state"] = State.PENDING if is_waiting(task["approval"]) else task["state"]  # also a matrix with its legs
         task["background_steps"] = in_background.get(row_of_task["position"], [])
         task["tests"] = tests.get(task["name"])
     with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), row["project"])

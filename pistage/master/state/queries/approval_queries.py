@@ -29,7 +29,7 @@ _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
 JOIN task ON task.run_id = approval.run_id AND task.position = approval.position
 """
-# The approval that a restore demands of a deployment is not that of its plan, and has no inputs.
+# An admin's approval of the order of a deployment is not that of its plan, and has no inputs.
 _IS_CONFIRMING: Final = "deployment.state IS 'confirming'"
 _DEPLOYMENT: Final = "LEFT JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = task.position"
 _PLANNED: Final = f"""

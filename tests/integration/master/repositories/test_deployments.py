@@ -1,5 +1,6 @@
 """Deployments against a real Git server: one at a time, never backwards, and back only by a rollback."""
 
+import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,6 +14,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from pistage import wire
+from pistage.background import running
+from pistage.cli import run_follower
 from pistage.client import Client
 from pistage.core.model import Feature
 from pistage.core.repositories.pushes import ForgeAccount, Push
@@ -143,6 +146,44 @@ async def test_a_deployment_waits_and_says_why_while_the_history_cannot_be_read(
         assert why["tasks"][0]["state"] == "pending"
         shop.watched.forge.remote = remote
         await shop.finish(2)
+
+
+async def test_an_admin_decides_the_order_if_the_server_has_lost_the_deployed_commit(tmp_path: Path) -> None:
+    async with a_shop(tmp_path) as shop:
+        tree, lost = shop.watched.tree, await shop.push()
+        await shop.deploy(1)
+        tree.git("reset", "--hard", "HEAD~")
+        await shop.push()
+        await shop.reaches(2, "asking")
+        tree.git("update-ref", "-d", "ORIG_HEAD")
+        tree.git("reflog", "expire", "--expire=now", "--all")
+        tree.git("gc", "--prune=now")
+        shutil.rmtree(tmp_path / "master/mirrors")
+        await shop.approve(2)
+        await shop.reaches(2, "confirming")
+        [asked] = (await shop.client.fetch_approvals())["items"]
+        assert f"the Git server no longer has the commit {lost[:7]}. Approve only if" in asked["message"]
+        await shop.client.approve_task("shop/prices/ci#2", "ship")
+        await shop.deploy(2)
+        await shop.push()
+        await shop.deploy(3)
+
+
+async def test_a_matrix_that_waits_for_the_lock_is_pending_and_its_follower_says_why(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_follower, "_LOOK_EVERY_S", 0.01)
+    async with a_shop(tmp_path, HEAD + "  ship: {deploys: production, matrix: {n: [1, 2]}, run: ./deploy}\n") as shop:
+        await shop.push()
+        await shop.reaches(1, "running")
+        await shop.push()
+        reason, run = await shop.reaches(2, "queued"), "shop/prices/ci#2"
+        for shown in (await shop.client.fetch_run(run), await shop.client.fetch_why(run)):
+            assert [task["state"] for task in shown["tasks"]] == ["pending"] * 3
+        told: list[object] = []
+        async with running(run_follower._poll_waiting(shop.client, run, told.append, is_alone=False)):
+            assert await until(lambda: asyncio.sleep(0, told), 60) == [("ship", reason)]
+        assert "to which shop/prices/ci#1" in reason
 
 
 async def test_a_branch_is_refused_where_main_has_deployed_until_a_rule_allows_it(tmp_path: Path) -> None:

@@ -192,6 +192,44 @@ async def test_a_deployment_that_the_rule_refuses_never_lets_the_check_be_green(
         assert not was_green(ci)
 
 
+async def test_to_cancel_a_deployment_before_the_rule_has_seen_it_makes_no_check_green(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        rule = {"repositories": ["shop/prices"], "branches": ["release"]}
+        assert (await ci.watched.api.call("PUT", "/api/v1/environments/production", json=rule))[0] < 300
+        ci.watched.tree.commit({"a": "1"})
+        await ci.watched.look()
+        await ci.on_run("POST", 1, "/cancel?task=ship")
+        assert await ci.work() == ["test"]
+        assert (await ci.status()).startswith("cancelled #1")
+        assert not was_green(ci)
+
+
+async def test_a_failed_matrix_job_after_a_deployment_ends_the_green_at_once(tmp_path: Path) -> None:
+    text = SHIP.replace("run: smoke", "run: smoke, retry: 0, fail_fast: false, matrix: {n: [1, 2]}, max_parallel: 1")
+    async with a_checked(tmp_path, text) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, GREEN.format(1))
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        await run_next(ci, "ship")
+        await run_next(ci, "smoke:1", exit_code=1)
+        await becomes(ci, "running #1")
+
+
+async def test_a_rollback_that_skips_tests_which_never_ran_does_not_turn_their_commit_green(tmp_path: Path) -> None:
+    text = SHIP.replace("approve: true, ", "").replace("needs: ship", "needs: other")
+    async with a_checked(tmp_path, text + "  other: {needs: ship, deploys: other, run: other}\n") as ci:
+        ci.watched.tree.commit({"a": "1"})
+        await ci.watched.look()
+        await ci.on_run("POST", 1, "/cancel?task=other")
+        assert await ci.work() == ["ship", "test"]
+        await ci.push({"a": "2"})
+        for number, commit, state in ((1, "HEAD~", "failure #3"), (2, "HEAD", "success #4")):
+            to = {"to": (await ci.on_run("GET", number))["id"]}
+            assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback", json=to))[0] == 201
+            assert await ci.work() == ["ship"]
+            assert (await ci.status(commit)).startswith(state)
+
+
 async def test_a_deployment_without_approval_is_part_of_the_check(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("approve: true, ", "")) as ci:
         await ci.push({"a": "1"}, fails=["smoke"])

@@ -23,6 +23,8 @@ from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.machine.deployments import DeployingCluster
 from tests.support.core.plans import a_plan, a_task, retrying
 
+AFTER_NO_DEPLOYMENT = {"success": "skipped", "failure": "skipped", "always": "queued"}
+
 
 @pytest.fixture
 def shop() -> Iterator[DeployingCluster]:
@@ -85,7 +87,7 @@ async def test_the_lock_lasts_through_automatic_retries_and_a_cancel_and_is_hand
     assert (shop.states("r2")["ship"], "#2 is deploying" in reason(shop, "r3")) == ("queued", True)
 
 
-async def test_nothing_goes_on_after_a_superseded_deployment_even_if_the_newer_one_failed(
+async def test_only_cleanup_goes_on_after_a_superseded_deployment_even_if_the_newer_one_failed(
     shop: DeployingCluster,
 ) -> None:
     after = [replace(a_task(when, needs=("ship",)), when=when) for when in When]
@@ -93,14 +95,18 @@ async def test_nothing_goes_on_after_a_superseded_deployment_even_if_the_newer_o
     await start(shop, "r2")
     await finish(shop, "r2", result=FAILED)
     await finish(shop, "r1", "test")
-    assert list(shop.states().values()) == ["succeeded", "cancelled", "skipped", "skipped", "skipped"]
+    assert shop.states() == {"test": "succeeded", "ship": "cancelled"} | AFTER_NO_DEPLOYMENT
+    await finish(shop, "r1", "always")
     assert shop.run()[0] == "cancelled"
     assert shop.run()[1].startswith("task 'ship': superseded in 'production' by")
 
 
 async def test_an_untrusted_run_fails_even_with_may_fail_and_creates_no_environment(shop: DeployingCluster) -> None:
-    await start(shop, "r1", ship(may_fail=True), a_task("tell", needs=("ship",)), is_untrusted=True)
-    assert (shop.run()[0], shop.states()) == ("failed", {"ship": "failed", "tell": "skipped"})
+    after = [replace(a_task(when, needs=("ship",)), when=when) for when in When]
+    await start(shop, "r1", ship(may_fail=True), *after, is_untrusted=True)
+    assert shop.states() == {"ship": "failed"} | AFTER_NO_DEPLOYMENT
+    await finish(shop, "r1", "always")
+    assert shop.run()[0] == "failed"
     assert shop.db.execute("SELECT COUNT(*) FROM environment").fetchone() == (0,)
 
 
@@ -211,6 +217,10 @@ async def test_after_a_restore_an_admin_approves_the_first_deployment_of_each_en
     await finish(shop, "r2")
     await start(shop, "r4")
     assert (shop.states("r4")["ship"], shop.states("r3")["ship"]) == ("queued", "pending")
+    for run_id, knows, state in (("r5", False, "pending"), ("r6", True, "queued")):
+        await shop.propose(c.ConfirmRestore(knows_environments=knows))
+        await start(shop, run_id, ship(to=f"review/{run_id}"), ship("named", to="new"))
+        assert shop.states(run_id) == {"ship": state, "named": "pending"}
 
 
 async def test_retention_spares_the_last_successes_and_the_history_is_bounded(shop: DeployingCluster) -> None:

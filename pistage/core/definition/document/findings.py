@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Literal
 
 from pistage.core import limits
 from pistage.core.repositories.commits import DIRECTORY
 from pistage.core.values.nodes import ScalarNode, SourcePosition
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen, asdict
+from pistage.value import Frozen, asdict, replace
 
 PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # in a file of another tool nearly every line has one
 
@@ -165,6 +166,14 @@ class DocumentReport:
             self._add("warning", at, code, f"{message}{effect}", hint)
         else:
             self._add("error", at, code, message, hint)
+
+    @contextmanager
+    def of_former_note(self) -> Iterator[DocumentReport]:
+        """For the value of a key that a release ignored: its mistakes are warnings, since it may be a note."""
+        own = LintReport()
+        yield own.for_document(self.action)
+        for one in own.findings:
+            self.lint_report.add(replace(one, severity="warning", message=f"{one.message}; it is ignored"))
 
     def _add(
         self, severity: Literal["error", "warning"], at: SourcePosition, code: str, message: str, hint: str | None

@@ -83,13 +83,21 @@ def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> Unkno
     if level.has_work and (note := _NOTES.get(_plain(key))) is not None:
         return UnknownKey("unknown-key", f"{unrecognized} and is ignored", note, "warning")
     if (near := closest_match(key, sorted(level.keys))) is not None:
-        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?")
+        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'?", _severity(near, level))
     if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
-        return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs to {homes[near].only}")
+        hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
+        return UnknownKey("unknown-key", unrecognized, hint, _severity(near, level))
     if level.has_work and (near := closest_match(key, _LONG)) is not None:
         return _key_of_another_tool(key, _ADVICE[_plain(near)], level, homes)
     known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys begin with 'x-'"
     return UnknownKey("unknown-key", f"{unrecognized} and is ignored", known, "warning")
+
+
+def _severity(near: str, level: Level) -> Literal["slip", "warning"]:
+    """A word that resembles a key of version 0.4 was a note before it."""
+    return (
+        "warning" if level.has_work and near in {"todo", "compat", "title", "deploys", "shell", "shm_size"} else "slip"
+    )
 
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:

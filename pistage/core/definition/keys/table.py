@@ -86,7 +86,7 @@ _OF_STRUCTURE: Final = (
     KeySpec("description", "A description for readers.", {}, PISTAGES | Where.JSON_PIPELINE),
     KeySpec(
         "todo",
-        "What is left to do here. A file with this key does not run.",
+        "What is left to do. In place of a command or of `steps`, it keeps the file from running.",
         texts(),
         PISTAGES,
         more="[`pistage import`](../guides/migration.md) writes it for what it cannot convert.",

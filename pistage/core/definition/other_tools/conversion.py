@@ -239,10 +239,8 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
     except ConversionTooLargeError:
         conversion.remarks, conversion.work = [], 0
         conversion.todo(draft, root, "the file is too large to be converted: split it up")
-    if not draft.get("tasks"):
-        if "todo" not in draft:
-            conversion.todo(draft, root, "no job is left that can run on Linux: delete this file, or write its tasks")
-        draft["tasks"] = {"main": {"todo": draft.pop("todo")}}
+    if not draft.get("tasks") and "todo" not in draft:
+        conversion.todo(draft, root, "no job is left that can run on Linux: delete this file, or write its tasks")
     return draft
 
 

@@ -22,19 +22,27 @@ _OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors
 
 def yaml_of(draft: Draft, comments: list[str]) -> str:
     """The text of a pipeline file that begins with these comments."""
-    tasks = {
-        name: _ordered(task | ({"steps": [_ordered(step) for step in task["steps"]]} if task.get("steps") else {}))
-        for name, task in draft.get("tasks", {}).items()
-    }
-    lines = (*map(_comment, comments), *_block(_ordered(draft | ({"tasks": tasks} if tasks else {}))))
+    tasks = dict(draft.get("tasks", {}))
+    if "todo" in draft:  # it stops the file only in place of work, so it is a task of its own
+        tasks |= {"main": {"steps": [{"run": draft["run"]}]}} if "run" in draft else {}
+        name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
+        tasks, draft = {name: {"todo": draft["todo"]}} | tasks, draft | {"todo": None, "run": ""}
+    tasks = {name: _ordered(_with_steps(task)) for name, task in tasks.items()}
+    lines = (*map(_comment, comments), *_block(_ordered(draft | {"tasks": tasks})))
     return "".join(f"{line}\n" for line in lines)
+
+
+def _with_steps(task: Draft) -> Draft:
+    """The `todo` of a task is its first step."""
+    todos = [{"todo": task["todo"], ORIGINAL: task.get(ORIGINAL)}] if "todo" in task else []
+    return task | {"todo": None, ORIGINAL: None, "steps": [_ordered(one) for one in (*todos, *task.get("steps", ()))]}
 
 
 def _ordered(draft: Draft) -> Draft:
     if "run" in draft:  # empty lines around a script mean nothing, and would need quotes
         script = draft["run"].strip("\n")
         draft = draft | {"run": f"{script}\n" if "\n" in script else script}
-    keys = sorted((key for key, value in draft.items() if value not in ({}, [], None)), key=_ORDER.index)
+    keys = sorted((key for key, value in draft.items() if value not in ({}, [], None, "")), key=_ORDER.index)
     return {key: draft[key][0] if key == "todo" and len(draft[key]) == 1 else draft[key] for key in keys}
 
 
@@ -52,9 +60,7 @@ def _block(value: Any) -> Iterator[str]:
     for key, item in value.items():
         name = "on" if key == "on" else _scalar(key, is_inside=True)
         if key == ORIGINAL:
-            yield from (
-                map(_comment, _block(item) if isinstance(item, dict) else [_flow(item)]) if "todo" in value else ()
-            )
+            yield from map(_comment, _block(item) if isinstance(item, dict) else [_flow(item)])
         elif isinstance(item, str) and _fits_block(item):
             yield from (f"{name}: |{'' if item[-1] == chr(10) else '-'}", *_indented(item.splitlines()))
         elif _is_long(item) or (key in {"tasks", "steps"} and item and isinstance(item, Mapping | list)):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pistage.core.definition.document.fields import word_field
-from pistage.core.definition.document.findings import DocumentReport, LintReport
+from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.templates.rendering import Renderer, Special
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope
 from pistage.core.definition.templates.secret_values import FROM_SECRET
@@ -16,19 +16,13 @@ from pistage.core.plans.plan import Task
 from pistage.core.plans.secrets import SECRET_GIVEN
 from pistage.core.values.nodes import Node, ScalarNode
 from pistage.core.values.structures import INSIDE
-from pistage.value import replace
 
 
 def caption_field(report: DocumentReport, title: Node | None, scope: Scope, renderer: Renderer) -> Caption | None:
-    """The caption of a run whose root has this scope. The renderer refuses a title that is made of a secret.
-
-    A wrong title is only a warning, because releases up to 0.3.0 took any `title` as a note.
-    """
-    apart = LintReport().for_document(report.action)
-    rendered = renderer.scalar(title, scope, apart, Special.TEXT) if isinstance(title, ScalarNode) else title
-    text = word_field(apart, rendered, "title") or ""
-    for one in apart.lint_report.errors:
-        report.lint_report.add(replace(one, severity="warning", message=f"{one.message}; runs get no title"))
+    """The caption of a run whose root has this scope. The renderer refuses a title that is made of a secret."""
+    with report.of_former_note() as lenient:
+        rendered = renderer.scalar(title, scope, lenient, Special.TEXT) if isinstance(title, ScalarNode) else title
+        text = word_field(lenient, rendered, "title") or ""
     hidden = scope.secret_names_in(scope.entries)
     given = {
         name: _text(entry.value)

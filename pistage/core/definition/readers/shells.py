@@ -29,7 +29,8 @@ class ShellAsked(Frozen):
 
 def shell_asked_in(node: MapNode, report: DocumentReport) -> ShellAsked:
     """The keys of a definition, a task or a step."""
-    compat = choice_field(report, node.get("compat"), "compat", Compat)
+    with report.of_former_note() as lenient:
+        compat = choice_field(lenient, node.get("compat"), "compat", Compat)
     return ShellAsked(shell=_shell_field(report, node.get("shell")), compat=compat)
 
 

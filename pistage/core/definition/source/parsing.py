@@ -115,7 +115,7 @@ def parse_pistages(
     of_events, of_step = parts_of_on(root)
     events = events_field(report, of_events)
     check_events(report, of_events, events)
-    _check_todo(root, report)
+    _is_left_to_do(root, report, has_work=True)
     groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, of_step, report)
     shell = shell_asked_in(root, report)
     groups = tuple(replace(group, steps=_with_shell(group.steps, shell, report)) for group in groups)
@@ -137,13 +137,14 @@ def parse_pistages(
     )
 
 
-def _check_todo(node: MapNode, report: DocumentReport) -> bool:
-    """Report what is left to do at a place; whether there is anything."""
+def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> bool:
+    """Report a `todo`. In place of work it is an error, for every release. Beside work it is a note."""
     todo = node.entries.get("todo")
+    tell = report.warn if has_work else report.error
     for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
         said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
-        report.slip(one, "todo", f"todo: {said or 'something is left to do here'}", "do it, then remove this 'todo'")
-    return todo is not None
+        tell(one, "todo", f"todo: {said or 'something is left to do here'}", "do it, then remove this 'todo'")
+    return todo is not None and not has_work
 
 
 def _with_shell(steps: tuple[StepSource, ...], far: ShellAsked, report: DocumentReport) -> tuple[StepSource, ...]:
@@ -216,14 +217,13 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> GroupSource | No
 
 def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> GroupSource | None:
     """A group with keys of its own, and with `steps` or the command of its only step."""
-    has_todo = _check_todo(node, report)
+    if _is_left_to_do(node, report, has_work=any(node.get(key) is not None for key in ("steps", *COMMANDS))):
+        return _group_with(name, (), node, report, node)
     if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
         check_keys(report, node, SHORT_GROUP)
         step = _step(node.without(*(GROUP.keys - {"image"})), report)
         return None if step is None else _group_with(name, (step,), node, report, node)
     check_keys(report, node, GROUP)
-    if node.get("steps") is None and has_todo and not report.forgives_slips:
-        return _group_with(name, (), node, report, node)
     if node.get("steps") is None:
         hint = "write 'run: …' with a command, or 'steps:' with a list"
         report.error(at, "no-steps", f"the task '{name}' has no 'steps'", hint)
@@ -284,10 +284,11 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
         )
         return None
     check_keys(report, node, STEP)
-    if _check_todo(node, report) and not report.forgives_slips and not node.entries.keys() & set(COMMANDS):
+    if _is_left_to_do(node, report, has_work=any(node.get(key) is not None for key in COMMANDS)):
         return None
     if node.get("run") is None and (key := next((one for one in ("shell", "compat") if node.get(one)), None)):
-        report.slip(node.keys[key], "no-effect", f"'{key}' is for 'run', which this step lacks", "remove it")
+        tell = report.slip if key == "shell" else report.warn
+        tell(node.keys[key], "no-effect", f"'{key}' is for 'run', which this step lacks", "remove it")
     return _step(node, report)
 
 

@@ -59,12 +59,10 @@ def test_a_relative_workdir_is_below_the_workspace(written: str, path: str) -> N
 @pytest.mark.parametrize(
     "text",
     [
-        "todo: port it\nrun: x",
-        "todo: [port it]\ntasks: {a: {run: x}}",
         "tasks: {a: {todo: port it}, b: {needs: a, run: x}}",
-        "tasks: {a: {todo: port it, run: x, when: false}}",
+        "tasks: {a: {steps: [{todo: [port it]}], when: false}}",
         "tasks: {a: [{run: x}, {todo: port it}]}",
-        "tasks: {a: [{run: x, todo: port it, may_fail: true}]}",
+        "tasks: {a: [{todo: port it, may_fail: true}]}",
     ],
 )
 def test_a_todo_is_the_one_error_of_lint_a_run_and_a_push(text: str) -> None:
@@ -74,8 +72,16 @@ def test_a_todo_is_the_one_error_of_lint_a_run_and_a_push(text: str) -> None:
     assert [one.code for one in errors_at(a_commit(text))] == ["todo"]
 
 
+@pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "compact", "title", "titles", "deploy", "shells"])
+@pytest.mark.parametrize("note", ["a note", "[a]", "'{{ x'"])
+def test_a_note_that_a_release_ignored_changes_nothing(key: str, note: str) -> None:
+    for text in ("run: x\nKEY", "KEY\nuses: {a: [{run: x}]}", "uses: {a: {KEY, steps: [{command: x, KEY}]}}"):
+        noted, plain = (f"name: a\n{text.replace('KEY', f'{one}: {note}')}" for one in (key, "x-note"))
+        assert plan_of(noted).tasks == plan_of(plain).tasks
+
+
 def test_a_todo_in_a_called_file_fails_the_push() -> None:
-    commit = a_commit("on: push\ndep: ./b.yaml", {"b.yaml": "run: x\ntodo:"})
+    commit = a_commit("on: push\ndep: ./b.yaml", {"b.yaml": "tasks: {a: [{todo: }]}"})
     assert [one.code for one in errors_at(commit)] == ["todo"]
 
 

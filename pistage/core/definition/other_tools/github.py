@@ -21,7 +21,7 @@ from pistage.core.definition.other_tools.conversion import (
     both,
     report_conversion,
 )
-from pistage.core.definition.other_tools.github_contexts import WorkflowContexts
+from pistage.core.definition.other_tools.github_contexts import REF, WorkflowContexts
 from pistage.core.definition.other_tools.github_expressions import (
     ExpressionScope,
     KnownTerm,
@@ -132,7 +132,7 @@ def _set_events(node: Node, root: MapNode, scope: ExpressionScope, contexts: Wor
 
 def _patterns(filters: MapNode, key: str) -> list[str]:
     patterns = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
-    if odd := [one for one in patterns if re.search(r"[?+]|^!.*/\*$" if key == "paths" else "[?+]", one)]:
+    if odd := [one for one in patterns if re.search(r"[?+]|^!(?:.*/)?\.?\*$" if key == "paths" else "[?+]", one)]:
         raise NotConvertedError(f"the pattern '{shortened(odd[0])}' would match other names here: write it anew")
     return patterns
 
@@ -177,18 +177,16 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
     said = as_mapping(node, "group", "cancel-in-progress") if isinstance(node, MapNode) else None
     source = as_text(said.get("group") if said else node)
     cancels = scope.term(as_text(said.get("cancel-in-progress")) if said else "")
-    if (
-        re.search(r"github\.(?:ref|head_ref|run_id|sha|event\.(?:pull_request\.)?number)", source)
-        and "inputs." not in source
-    ):
-        # Each ref had a group of its own. The many ways to spell that have one meaning here.
-        before = "".join(re.findall(r"^[\w-]*\w", source)) or scope.step.get("name", "ci")
-        group = f"{before.replace('{', '')}-{{{{ .git.ref }}}}"
-        if "run_id" in source or "sha" in source:
-            group += "{{ '' if .git.event == 'pull_request' else .git.commit }}"
-    else:
-        group = scope.template(source)
+    # These only tell runs and pull requests apart.
+    plain = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
+    if plain != source:
+        scope.conversion.change(node, "'concurrency': the group has the commit or the pull request's number instead")
+    group = scope.template(plain).replace(REF, ".git.ref")
     overflow = "cancel-old" if isinstance(cancels, KnownTerm) and cancels.texts[0] == "true" else "queue"
+    if overflow == "queue" or ".git." not in group:
+        scope.conversion.change(
+            node, "'concurrency': runs that are not cancelled by one of their ref wait, and all run"
+        )
     if not isinstance(cancels, KnownTerm):
         overflow = f"{{{{ 'cancel-old' if {scope.planned(cancels).truth} else 'queue' }}}}"
     scope.step["concurrency"] = {"group": group, "overflow": overflow}

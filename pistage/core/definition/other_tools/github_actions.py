@@ -55,6 +55,7 @@ class UploadedArtifact(Mutable):
     name: str
     written: str  # its name in the workflow, with `*` for what differs between matrix jobs
     at: SourcePosition
+    options: Draft
     problem: str = ""
 
 
@@ -73,7 +74,6 @@ class JobDraft(Mutable):
     images: dict[int, str] = field(default_factory=dict)
     cache: Draft | None = None  # for the next script
     scripts: list[str] = field(default_factory=list)  # so far
-    has_own_script: bool = False
     has_checkout: bool = False
 
 
@@ -131,7 +131,7 @@ def _checkout(step: ActionStep) -> None:
         raise NotConvertedError(
             "a task begins with its own commit in /workspace: for another, write dep: Clone Repository"
         )
-    if step.job.has_own_script:
+    if step.job.contexts.has_own_script:
         step.say("the files are there before the first step")
     depth = "0" if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given else step.text("fetch-depth")
     asked: Draft = (
@@ -194,16 +194,16 @@ def _ruby(step: ActionStep) -> str:
 
 def _rust(step: ActionStep) -> str:
     toolchain = step.source("toolchain") or step.version
-    if not all(
-        re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in step.scope.texts(toolchain).values()
-    ):
+    names = step.scope.texts(toolchain).values()
+    if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
         raise NotConvertedError("this toolchain is not converted: install it with rustup in the image rust:1")
     _take_image(step, "rust", dict.fromkeys(step.scope.jobs, "1"))
     options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
     more = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
-    return (
-        f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\nrustup default {toolchain}\n"
-    )
+    install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
+    usual = "rustup component add --toolchain stable clippy rustfmt\n"  # runners have these already
+    usual = f'[ "{toolchain}" != stable ] || {usual}' if len(set(names)) > 1 else usual
+    return f"{install}{usual if 'stable' in names else ''}rustup default {toolchain}\n"
 
 
 def _uv(step: ActionStep) -> str:
@@ -269,7 +269,7 @@ def _cache(step: ActionStep) -> None:
 
 
 def _upload(step: ActionStep) -> None:
-    step.ignore("compression-level overwrite include-hidden-files")
+    step.ignore("compression-level overwrite")
     written = re.sub(r"\$\{\{.*?\}\}", "*", source := step.source("name") or "artifact")
     is_alone = len(step.job.scope.jobs) == 1
     if is_alone and "*" in written and "github." not in source:
@@ -285,9 +285,13 @@ def _upload(step: ActionStep) -> None:
         raise NotConvertedError("an artifact has no condition: upload it from a task of its own")
     if not is_sure:
         step.say(f"'{name}' is uploaded whenever its files exist, whatever the condition")
+    hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # they often hold credentials
+    if hidden and any(re.search(r"^(?!!)(?:.*/)?\.\w", one) for one in paths):
+        hidden = []
+        step.say(f"'{name}' names a hidden file or folder, so it has all hidden files of its paths")
     options = {
         "paths": [one for one in paths if not one.startswith("!")],
-        "exclude": [one[1:] for one in paths if one.startswith("!")],
+        "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
         "when": step.state.removesuffix("success"),
         "keep": days not in {"", "0"} and f"{days}d",
         "missing": not is_required and "ignore",
@@ -295,7 +299,7 @@ def _upload(step: ActionStep) -> None:
     kept[name] = {key: value for key, value in options.items() if value}
     problem = "" if is_alone and is_sure else "it comes from a matrix or has a condition"
     step.job.uploads.append(
-        UploadedArtifact(job=step.job.name, name=name, written=written, at=step.at, problem=problem)
+        UploadedArtifact(job=step.job.name, name=name, written=written, at=step.at, options=kept[name], problem=problem)
     )
 
 
@@ -312,13 +316,15 @@ def _download(step: ActionStep) -> None:
         raise NotConvertedError(f"{why}: write 'files'")
     # From version 5 on, the only artifact that is found has no directory of its own.
     is_merged = is_merged or (len(found) == 1 and not re.match(r"v[1-4]\b", step.version))
-    if step.job.has_own_script:
+    if step.job.contexts.has_own_script:
         step.say("the files arrive before the first step")
     for one in found:
         directory = posixpath.normpath(posixpath.join(path, "" if is_merged else one.written))
         if directory in (files := step.job.task.setdefault("files", {})):
             raise NotConvertedError("a directory takes one artifact: give each its own in 'files'")
         files[directory] = f"{one.job}.{one.name}"
+        if name:  # GitHub fails the download if nothing was uploaded
+            one.options.pop("missing", None)
         step.job.task["needs"] = list(dict.fromkeys([*step.job.task["needs"], one.job]))
 
 

@@ -11,6 +11,7 @@ from pistage.core.definition.other_tools.github_expressions import (
     ExpressionScope,
     KnownTerm,
     PlannedTerm,
+    RunningTerm,
     Term,
     VariesError,
     planned_text,
@@ -22,6 +23,8 @@ from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field, replace
 
 _IS_PULL: Final = ".git.event == 'pull_request'"
+REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
+_REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
 _EVENTS: Final = {
     name: among(".git.event", [event for event in EVENTS if EVENTS[event][0] == name]) for name, _ in EVENTS.values()
 }
@@ -35,9 +38,9 @@ def _of_pull(expression: str, variable: str = "") -> PlannedTerm:
 #: The names below `github`.
 _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event_name", PlannedTerm(_EVENT_NAME, "true", True, _EVENTS, variable="GITHUB_EVENT_NAME")),
-    ("ref", planned_text(".git.ref", "GITHUB_REF")),
+    ("ref", planned_text(REF, "GITHUB_REF")),
     ("event.ref", planned_text(f"'' if {_IS_PULL} else .git.ref")),
-    ("ref_name", planned_text(".git.branch ~ .git.tag", "GITHUB_REF_NAME")),
+    ("ref_name", planned_text(_REF_NAME, "GITHUB_REF_NAME")),
     ("ref_type", planned_text("'tag' if .git.tag != '' else 'branch'", "GITHUB_REF_TYPE")),
     ("sha", planned_text(".git.commit", "GITHUB_SHA")),
     ("repository event.repository.full_name", planned_text(".git.repository", "GITHUB_REPOSITORY")),
@@ -79,10 +82,12 @@ class WorkflowContexts(Mutable):
     values: Mapping[str, Term] = field(default_factory=dict)  # inputs and outputs of other jobs, by their whole names
     workflow: str = ""
     legs: Sequence[Mapping[str, Any]] = ({},)
-    env: Mapping[str, str] = field(default_factory=dict)  # as it is written
+    env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as they are written
     of_job: WorkflowContexts | None = None  # in a step, whose `env` has only its own variables
     steps: dict[str, bool] = field(default_factory=dict)  # earlier ones by their ids: whether it is a script
     env_scripts: str = ""  # the earlier scripts that write to $GITHUB_ENV
+    has_own_script: bool = False  # so far; through the programs that it starts it can change any variable
+    assumed: dict[str, None] | None = None  # if set, variables keep their declared values, and are noted here
     ports: dict[str, str] = field(default_factory=dict)
 
     def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
@@ -124,11 +129,18 @@ class WorkflowContexts(Mutable):
             ):
                 return running_variable(written[0]) if written[0].isidentifier() else None
             case ("env", name) if name in self.env:
-                term = replace(scope, look_up=(self.of_job or replace(self, env={})).look_up).term(self.env[name])
-                return (
-                    scope.joined([term]) if isinstance(term, KnownTerm) or not getattr(term, "is_text", True) else term
-                )
+                return self._declared(scope, *self.env[name])
         return None
+
+    def _declared(self, scope: ExpressionScope, variable: str, text: str) -> Term:
+        term = replace(scope, look_up=(self.of_job or replace(self, env={})).look_up).term(text)
+        if isinstance(term, RunningTerm):
+            return term if term.secret else running_variable(variable)
+        if self.of_job is None and self.has_own_script and variable.isidentifier():
+            if self.assumed is None:
+                return running_variable(variable)
+            self.assumed[variable] = None
+        return scope.joined([term]) if isinstance(term, KnownTerm) or not term.is_text else term
 
 
 def _why_not(name: str) -> str:
@@ -158,17 +170,16 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
             made.append(part)
             continue
         quoting, found = next(places)
-        made.append(
-            _in_script(scope.evaluate(part), scope, quoting, masked[: found.start()][-1:], masked[found.end() :][:1])
-        )
+        before, after = masked[max(0, found.start() - 200) : found.start()], masked[found.end() : found.end() + 1]
+        made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
     return "".join(made)
 
 
 def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
-    is_open = quoting != "closed" and not (before and before in "$\\{") and after != "="
+    is_open = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after != "="
     if isinstance(term, KnownTerm):
         texts = term.texts
-        plain = _OPTIONS if before.isspace() else _WORD
+        plain = _OPTIONS if before[-1:].isspace() else _WORD
         is_plain = quoting == "'" or all(_WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
         if len(set(texts.values())) == 1 and not (term.variable and is_open):
             return texts[scope.jobs[0]]
@@ -176,6 +187,8 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
             raise VariesError(texts)
     elif not is_open:
         raise NotConvertedError("an expression stands where the shell reads no variable: pass its value through 'env'")
+    elif quoting in {"", "("} and not after.strip() and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
+        raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)
 
 

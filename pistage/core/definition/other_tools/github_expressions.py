@@ -99,7 +99,7 @@ class ExpressionScope(Frozen):
     rows: MatrixRows = field(default_factory=lambda: MatrixRows([{}]))
     jobs: Sequence[int] = (0,)
     step: Draft = field(default_factory=dict)
-    has_failed: bool = False
+    outcome: str = "success"  # or `failure`, or `cancelled`
 
     def constant(self, value: Any) -> KnownTerm:
         return KnownTerm(dict.fromkeys(self.jobs, value))
@@ -152,7 +152,7 @@ class ExpressionScope(Frozen):
         if name == "value":
             return self.constant(operands[0])
         if name in {"always()", "cancelled()", "success()", "failure()"} and not operands:
-            return self.constant(name in {"always()", "failure()" if self.has_failed else "success()"})
+            return self.constant(name in {"always()", f"{self.outcome}()"})
         if name == "format()" and operands and operands[0][0] == "value":
             return self._formatted(text_of(operands[0][1]), [self.evaluate(one) for one in operands[1:]])
         if name not in OPERATIONS or len(operands) != (1 if name in {"!", "fromjson()"} else 2):
@@ -214,8 +214,10 @@ class ExpressionScope(Frozen):
             holds = [when for value, when in few.cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
             return planned_condition(either(holds))
         self._check_strings(name, terms)
-        lower = (self._lower(one) for one in terms)
-        return planned_condition(_TESTS[name][0].format(*lower))
+        one, two = map(self._lower, terms)
+        if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
+            one = ".git.ref | lower"  # shorter, and the same but for the end of a pull request's
+        return planned_condition(_TESTS[name][0].format(one, two))
 
     def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
         """GitHub compares anything but two strings as numbers."""

@@ -131,7 +131,7 @@ class WorkflowJobs(Mutable):
         if not re.search(r"(?i)(?:always|cancelled|failure)\(", source):  # so it runs only if they all succeed
             results = {f"needs.{need}.result".lower(): planned_text("'success'") for need in needs}
             contexts.values = {**contexts.values, **results}
-        state, term = condition_in(source, scope)
+        state, term = condition_in(node.get("if"), scope)
         own = scope.planned(term).truth
         self._conditions[name] = (state, own)
         if state != "success" and own != "true":
@@ -141,10 +141,6 @@ class WorkflowJobs(Mutable):
         )
         if any(one == "failure" for one, _ in inherited):
             raise NotConvertedError("it needs a job that runs only after a failure: make it a step of that task")
-        if "!cancelled()" in source:
-            self.conversion.change(
-                node.keys["if"], "'!cancelled()' became 'always', which also runs after a cancellation"
-            )
         when = both([*(condition for _, condition in inherited), own])
         self.conversion.spend(len(when) // 10)
         scope.step["when"] = state if state != "success" else {"true": None, "false": False}.get(when, when)
@@ -168,7 +164,7 @@ class WorkflowJobs(Mutable):
 def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
     """Convert the `env` of a workflow or a job."""
     env = {name: as_text(value) for name, value in as_mapping(node).entries.items()}
-    outer, contexts.env = dict(contexts.env), {**contexts.env, **{name.lower(): text for name, text in env.items()}}
+    outer, contexts.env = dict(contexts.env), {**contexts.env, **{one[0].lower(): one for one in env.items()}}
     for name, text in env.items():
         with scope.conversion.attempt(scope.step, node, f"env.{name}"):
             if replace(scope, look_up=replace(contexts, env=outer).look_up).set_variable(name, text):
@@ -234,7 +230,7 @@ def _allow_failures(job: JobDraft, node: Node) -> None:
 def _set_environment(job: JobDraft, node: Node) -> None:
     name = as_mapping(node, "name", "url").get("name") if isinstance(node, MapNode) else node
     job.task["deploys"] = job.scope.template(as_text(name))
-    said = "its reviewers and branches are settings at GitHub: add 'approve' and see pistage environment set"
+    said = "its reviewers, branches and own secrets are settings at GitHub: see 'approve', 'secrets' and environments"
     job.conversion.change(
         node, f"the environment '{shortened(as_text(name))}' has no address and no protection; {said}"
     )

@@ -47,6 +47,7 @@ from pistage.value import replace
 
 _KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
 _COPIES_MAX: Final = 20
+_PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # as a variable it means what its text would
 _OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
 
 
@@ -68,7 +69,7 @@ def _add_step(job: JobDraft, node: Node) -> None:
             job.conversion.drop(node, f"{action}: {DROPPED[action]}")
             return
         as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
-        job.task["steps"] += _copies(job, step, job.scope.jobs, _COPIES_MAX)
+        job.task["steps"] += _steps_for(job, step)
         if (name := as_text(step.get("id")).lower()) and action in {"", "actions/cache"}:
             job.contexts.steps[name] = not action
         if "GITHUB_ENV" in (script := as_text(step.get("run"))):
@@ -77,21 +78,49 @@ def _add_step(job: JobDraft, node: Node) -> None:
         job.task["steps"].append(todo)
 
 
-def condition_in(source: str, scope: ExpressionScope) -> tuple[str, Term]:
+def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
+    """A script reads `env.NAME` from its variable. Where the declared value is needed, a step checks that it holds."""
+    pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
+    if node.get("run") and all(_PLAIN.fullmatch(job.contexts.env.get(name, ("", ""))[1]) for name in pasted):
+        with suppress(NotConvertedError):
+            return _copies(job, node, job.scope.jobs, _COPIES_MAX)
+    job.contexts.assumed = assumed = dict[str, None]()
+    try:
+        steps = _copies(job, node, job.scope.jobs, _COPIES_MAX)
+        return [*(_check_of(job, name) for name in list(assumed)), *steps]
+    finally:
+        job.contexts.assumed = None
+
+
+def _check_of(job: JobDraft, name: str) -> Draft:
+    scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
+    said = f"a script changed {name} through $GITHUB_ENV: edit what this task has in place of env.{name}"
+    declared = scope.word(scope.evaluate(("name", "env", name.lower())))
+    return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{said}\' >&2; exit 1; }}')}
+
+
+def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     """An `if` as `success`, `failure` or `always`, and what else has to hold."""
-    parts = parts_of(source.strip()) if "${{" in source else [tree_of(source.strip() or "true")]
+    source = as_text(node)
+    parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
     if len(parts) != 1 or isinstance(tree := parts[0], str):
         raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: write 'when' anew")
     term = scope.evaluate(tree)
-    if not _OF_STATES.search(re.sub("'[^']*'", "", source)):
+    if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
         return "success", term
-    after_failure = replace(scope, has_failed=True).evaluate(tree)
-    truths = [one.test if isinstance(one, RunningTerm) else scope.planned(one).truth for one in (term, after_failure)]
-    if truths[1] == "false" or truths[0] == truths[1]:
-        return "success" if truths[1] == "false" else "always", term
-    if truths[0] != "false":
+    terms = [term, *(replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))]
+    passed, failed, cancelled = (
+        one.test if isinstance(one, RunningTerm) else scope.planned(one).truth for one in terms
+    )
+    state = "success" if failed == "false" else "always" if passed == failed else "failure"
+    if state == "failure" and passed != "false":
         raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
-    return "failure", after_failure
+    if state == "success" and cancelled != "false":
+        raise NotConvertedError("only when: always runs after a cancellation, and it runs in every case")
+    if cancelled != (passed if state == "always" else "false"):
+        does = "also runs" if state == "always" else "does not run"
+        scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
+    return state, terms[state == "failure"]
 
 
 def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
@@ -111,11 +140,9 @@ def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> lis
 
 def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
     env = {name: as_text(value) for name, value in as_mapping(node.get("env")).entries.items()}
-    contexts = replace(
-        job.contexts, at=node, env={name.lower(): text for name, text in env.items()}, of_job=job.contexts
-    )
+    contexts = replace(job.contexts, at=node, env={one[0].lower(): one for one in env.items()}, of_job=job.contexts)
     scope = replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
-    state, term = condition_in(as_text(node.get("if")), scope)
+    state, term = condition_in(node.get("if"), scope)
     if isinstance(term, KnownTerm):
         scope = replace(scope, jobs=scope.jobs_with(term))
         term = planned_condition("true" if scope.jobs else "false")
@@ -135,19 +162,28 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
     step = scope.step
     when = both([scope.rows.condition(scope.jobs, job.scope.jobs), truth or "true"])
     guards = [] if state == "success" or when == "true" else [f'[ "{scope.word(planned_condition(when))}" = true ]']
-    if exported := [line for name, text in env.items() if (line := scope.set_variable(name, text))]:
-        lines.insert(0, f"export {' '.join(exported)}")
+    exports = _exports(env, replace(scope, look_up=job.contexts.look_up))
     if isinstance(term, RunningTerm):
         if not (step.get("shell") or job.task.get("shell") or "bash").startswith("bash"):
             raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
         guards.append(f"(shopt -s nocasematch; {scope.test(term)})")
-    step["run"] = escaped("".join(f"{line}\n" for line in (*(f"{one} || exit 0" for one in guards), *lines)) + script)
+    lines = [*exports, *(f"{one} || exit 0" for one in guards), *lines]
+    step["run"] = escaped("".join(f"{line}\n" for line in lines) + script)
     step["when"] = state if state != "success" else None if when == "true" else when
     step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
     step["may_fail"] = scope.text(as_text(node.get("continue-on-error"))) == "true" or None
     step["name"] = _name_of(node, scope)
     _note_script(job, step, script, is_own=node.get("uses") is None)
     return [step]
+
+
+def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
+    """Set the `env` of a step. Its expressions see the variables of the job, and none of its own."""
+    lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
+    exported = " ".join(filter(None, lines.values()))
+    if hidden := [name for name in re.findall(r"\$\{(\w+):?-", exported) if lines.get(name) == ""]:
+        raise NotConvertedError(f"'env' both reads and replaces {shortened(hidden[0])}: let the script do that")
+    return [f"export {exported}"] if exported else []
 
 
 def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
@@ -192,6 +228,10 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
     script = converted_script(source, scope)
     _check(script, {*env, *job.contexts.env})
+    # A value that is handed on replaces that of its writer's `env`, and no other.
+    writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
+    if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
+        raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename that of the step")
     if name := as_text(node.get("id")):
         scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
     directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
@@ -224,7 +264,7 @@ def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> No
     job.scripts.append(script)
     if not is_own:
         return
-    job.has_own_script = True
+    job.contexts.has_own_script = True
     if job.cache is not None and step.get("workdir"):  # its paths are relative to that
         for key in job.cache.keys() & {"paths", "files"}:
             job.cache[key] = [one if one[0] in "~/{" else f"/workspace/{one}" for one in job.cache[key]]

@@ -168,11 +168,10 @@ def _convert(job: _Job, stages: list[str], *, has_merges: bool) -> None:
     } | ({"resource_group": "'deploys' lets one task run at a time"} if node.get("environment") else {})
     conversion.apply(node, rules, task, _HINTS)
     with conversion.attempt(task, node.keys.get("rules", node), "rules" if node.get("rules") else "only"):
-        said = node.get("rules")
-        _set_rule(
-            job,
-            rule_of(said, job.variables) if said else refs_rule_of(node, job.variables, has_workflow=not has_merges),
-        )
+        if said := node.get("rules"):
+            _set_rule(job, rule_of(said, job.variables, usual=as_text(node.get("when")) or "on_success"))
+        else:
+            _set_rule(job, refs_rule_of(node, job.variables, has_workflow=not has_merges))
     if "todo" not in task and not (task.get("steps") and task.get("image")):
         raise NotConvertedError("it has no script" if task.get("image") else "its runner chose the image: set 'image'")
 

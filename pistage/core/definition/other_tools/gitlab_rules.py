@@ -175,14 +175,14 @@ class JobRule(Frozen):
     paths: tuple[str, ...] = ()
 
 
-def rule_of(node: Node, variables: JobVariables, *, usual: str = "on_success") -> JobRule:
+def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
     """The first rule that holds decides, so each depends on the denials before it. `usual` is the default `when`."""
     denials: list[str] = []
     ways: list[JobRule] = []
     for item in as_items(node)[:100]:
         rule = as_mapping(item, "if", "when", "allow_failure", "changes")
         condition = variables.condition(as_text(rule.get("if"))) if rule.get("if") else "true"
-        when, paths = as_text(rule.get("when")), _changes(rule.get("changes"))
+        when, paths = as_text(rule.get("when")) or usual, _changes(rule.get("changes"))
         if when == "never" and not paths:
             denials.append(negated(condition))
         elif (reached := both([*denials, condition])) != "false":
@@ -192,7 +192,7 @@ def rule_of(node: Node, variables: JobVariables, *, usual: str = "on_success") -
         variables.conversion.spend(sum(map(len, denials)) // 100)
         if condition == "true" and not paths:
             break
-    kinds = {(one.when.replace(usual, ""), one.allow_failure, one.paths) for one in ways}
+    kinds = {(one.when, one.allow_failure, one.paths) for one in ways}
     if len(kinds) > 1 or any(one.when == "never" for one in ways) or len(as_items(node)) > 100:
         raise NotConvertedError("its rules differ in 'when', 'allow_failure' or 'changes': write a task for each")
     first = ways[0] if ways else JobRule()

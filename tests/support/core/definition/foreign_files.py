@@ -4,7 +4,7 @@ GITHUB = """
 name: Build
 on: {push: {branches: [main]}, pull_request: {paths-ignore: ['**.md']}, workflow_dispatch: {inputs: {w: {default: x}}}}
 concurrency: {group: '${{ github.workflow }}-${{ github.ref }}', cancel-in-progress: true}
-env: {WHERE: top}
+env: {WHERE: top, MODE: quick, GREET: 'echo saw "a  b"'}
 jobs:
   build:
     runs-on: ubuntu-latest
@@ -20,6 +20,12 @@ jobs:
           echo WHERE=handed >>"$GITHUB_ENV"
           mkdir bin out; printf '#!/bin/sh\\necho "saw tool {{.ID}}"' >bin/tool; chmod +x bin/tool
           echo "$GITHUB_WORKSPACE/bin" >>"$GITHUB_PATH"
+          touch out/.env
+      - run: sh prepare.sh
+      - if: env.MODE == 'full'
+        env: {MODE_TOO: '${{ env.MODE }}'}
+        run: echo saw ${{ env.MODE }} "$MODE_TOO"
+      - run: ${{ env.GREET }}
       - if: steps.meta.outputs.tag == 'v1' && env.WHERE != 'top'
         working-directory: out
         run: tool; echo 'saw ${{ steps.meta.outputs.tag }}' "$WHERE" ${{ github.ref_name }} | tee file
@@ -39,7 +45,7 @@ jobs:
     steps:
       - {uses: actions/download-artifact@v4, with: {name: out, path: in}}
       - run: |
-          test ! -e tracked.txt
+          test ! -e tracked.txt -a ! -e in/.env
           echo "saw ${{ needs.build.outputs.the-tag }} in $(cut -c5- in/file)"
           ${{ matrix.command }}
       - {if: "failure() && matrix.command != 'true'", run: echo saw the failure}

@@ -25,6 +25,7 @@ def call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureF
     (tmp_path / "tree/.github/workflows").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "tree")
     Path("tracked.txt").write_text("tracked\n")
+    Path("prepare.sh").write_text('echo MODE=full >>"$GITHUB_ENV"')
     who = "git -c user.name=a -c user.email=a@example.org"
     subprocess.run(f"git init -qb main && git add . && {who} commit -qm a", shell=True, check=True)
     return lambda *words: (execute(words), "".join(capfd.readouterr()))
@@ -40,7 +41,7 @@ def test_a_workflow_runs_as_it_would_at_github(call: Call) -> None:
     assert code == 0 and "dropped: 'test' with runs-on windows-latest" in printed, printed
     code, printed = call("run", *HOST)
     expected = ["V1 handed main", "V1 in V1 handed main", "V1 in V1 handed main", "the failure", "tool {{.ID}}"]
-    assert (code, seen_in(printed)) == (1, expected), printed
+    assert (code, seen_in(printed)) == (1, sorted([*expected, "full full", "a  b"])), printed
 
 
 def test_a_pipeline_runs_as_it_would_at_gitlab(call: Call) -> None:

@@ -160,6 +160,12 @@ def test_secrets_and_texts_of_a_commit_stay_out_of_scripts() -> None:
         (workflow("{run: x, if: '${{ false }} && true'}"), "always true"),
         (workflow("{run: x, if: steps.a.outcome == 'failure'}"), "steps.a.outcome"),
         (workflow("{run: x, if: failure() || github.head_ref}"), "differs after a failure"),
+        (workflow('{run: x, if: "${{ false }}\\n"}'), "always true"),
+        (workflow("{run: x, if: cancelled()}"), "after a cancellation"),
+        (workflow(job="if: cancelled(),"), "after a cancellation"),
+        (workflow("{run: 'a && ${{ github.head_ref }}'}"), "run as a command"),
+        (workflow("{run: echo A=c >>$GITHUB_ENV, env: {A: b}}", "env: {A: a},"), "all set A"),
+        (workflow(top="on: {push: {paths-ignore: ['.*']}}"), "would match other names"),
         (workflow(job="novel: 1,"), "'novel'"),
         (workflow(job="runs-on: [self-hosted, gpu],"), "no standard runner"),
         (workflow(job="if: always() && github.head_ref,"), "either when: always or a condition"),
@@ -174,6 +180,37 @@ def test_secrets_and_texts_of_a_commit_stay_out_of_scripts() -> None:
 )
 def test_what_has_no_equivalent_is_a_todo(text: str, todo: str) -> None:
     assert todo in said(text)
+
+
+@pytest.mark.parametrize(
+    ("condition", "remark"), [("'!cancelled()'", "also runs"), ("failure() || cancelled()", "does not run")]
+)
+def test_a_difference_after_a_cancellation_is_reported(condition: str, remark: str) -> None:
+    assert remark in said(workflow(f"{{run: x}}, {{run: y, if: {condition}}}"), "changed")
+
+
+def test_the_ref_of_a_pull_request_is_that_of_its_merge() -> None:
+    text = workflow("{run: x, env: {A: '${{ github.ref }} ${{ github.ref_name }}'}}")
+    facts = of_pull_request()
+    number = facts["pull_request"].number
+    assert what_runs(text, **facts)["a"][0].env == {"A": f"refs/pull/{number}/merge {number}/merge"}
+
+
+def test_refs_that_shared_a_concurrency_group_still_do() -> None:
+    text = workflow(top="on: push\nconcurrency: ${{ github.ref == 'refs/heads/main' && 'live' || 'staging' }}")
+    plans = [plan_at(a_commit(converted(text).text, branch=branch)) for branch in ("main", "a", "b")]
+    assert plans[0].concurrency != plans[1].concurrency == plans[2].concurrency
+
+
+def test_a_declared_value_that_a_script_could_change_is_checked() -> None:
+    steps = "{run: ./prepare}, {uses: actions/setup-node@v4, with: {node-version: '${{ env.V }}'}}"
+    _, check = what_runs(workflow(steps, "env: {V: 20},"))["a"]
+    assert check.context == "node:20" and (check.script or "").startswith('[ "${V-}" = "20" ] ||')
+
+
+def test_the_env_of_a_step_sees_that_of_its_job() -> None:
+    text = workflow("{run: x, env: {A: '${{ env.A }}-step', B: '${{ env.A }}'}}", "env: {A: job},")
+    assert what_runs(text)["a"][0].env == {"A": "job-step", "B": "job"}
 
 
 def test_a_cache_that_could_be_outdated_is_dropped() -> None:

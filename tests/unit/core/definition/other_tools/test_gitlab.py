@@ -84,6 +84,7 @@ def test_a_matrix_sets_variables() -> None:
         ("script: x, rules: [{exists: [a]}]", "'exists'"),
         ("script: x, rules: [{if: $DEPLOY}]", "$DEPLOY has no value"),
         ("script: x, rules: [{if: $CI_COMMIT_TAG, when: manual}, {when: on_success}]", "rules differ"),
+        ("script: x, when: manual, rules: [{if: $CI_COMMIT_TAG, when: on_success}, {if: $CI_COMMIT_SHA}]", "differ"),
         ("script: x, only: ['/^v[0-9]+/']", "no regular expressions"),
         ("script: x, allow_failure: {exit_codes: 3}", "exit codes"),
         ("script: x, artifacts: {reports: {dotenv: a}}", "'outputs'"),

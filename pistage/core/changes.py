@@ -37,6 +37,7 @@ class WaitingTask(Frozen):
     group_limit: int = 0
     tried_on: frozenset[str] = frozenset()
     is_untrusted: bool = False
+    is_backfill: bool = False
     project: str = DEFAULT_PROJECT
 
     @property

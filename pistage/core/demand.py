@@ -82,11 +82,9 @@ def demands_of(plan: Plan) -> list[str]:
         if task.gang is not None:
             gangs.setdefault(task.gang, []).append(task)
     of_run = _features_of_run(is_of_commit=plan.git is not None, event=plan.git.event if plan.git else None)
-    is_dated = plan.scheduled is not None
-    return [
-        to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], of_run, is_dated))
-        for task in plan.tasks
-    ]
+    if plan.is_backfill or (plan.scheduled is not None and names_schedule(plan)):
+        of_run.add(Feature.DATES)
+    return [to_json(_demand(task, [task] if task.gang is None else gangs[task.gang], of_run)) for task in plan.tasks]
 
 
 def demand_with(
@@ -96,11 +94,12 @@ def demand_with(
     *,
     is_of_commit: bool = False,
     event: str | None = None,
-    is_dated: bool = False,
+    needs_dates: bool = False,
 ) -> Demand:
     """The demand of a task with more constraints on its agent than its plan has. `gang` are the others of its gang."""
     task = replace(task, constraints=(*task.constraints, *constraints))
-    return _demand(task, [task, *gang], _features_of_run(is_of_commit=is_of_commit, event=event), is_dated)
+    of_run = _features_of_run(is_of_commit=is_of_commit, event=event)
+    return _demand(task, [task, *gang], of_run | {Feature.DATES} if needs_dates else of_run)
 
 
 def to_json(demand: Demand) -> str:
@@ -167,10 +166,9 @@ def _features_of_run(*, is_of_commit: bool, event: str | None) -> set[Feature]:
     return ({Feature.FACTS} if is_of_commit else set()) | ({Feature.MANUAL} if event == GitEvent.MANUAL else set())
 
 
-def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature], is_dated: bool) -> Demand:
+def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:
     members = list(gang)
     features = {feature for one in members for feature in _features_of(one)}
-    features |= {Feature.DATES for one in members if is_dated and names_schedule(one.steps())}
     programs = [step.program for one in members for step in one.steps() if step.program is not None]
     return Demand(
         resources=task.resources,

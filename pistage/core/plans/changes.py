@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 
 from pistage.core.notices import redacted_url
+from pistage.core.plans.left_files import names_schedule
 from pistage.core.plans.plan import Block, Context, Mount, Plan, RegistryAuth, Resources, Step, StepSecret, Task, Volume
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN
 from pistage.errors import Code, PistageError
 from pistage.value import replace
@@ -66,6 +69,23 @@ def as_approved(task: Task, variables: Mapping[str, str]) -> Task:
     """The task as its agent gets it: without the approval, whose `variables` every step has."""
     body = with_steps(task.body, lambda step: replace(step, env={**step.env, **variables}))
     return replace(task, approval=None, body=body)
+
+
+def with_date_exported(task: Task, time: ScheduledTime) -> Task:
+    """The task with scripts that set the variables of the date, in their first line so that line numbers stay right.
+
+    Agents of earlier releases do not know these variables, and drop names with PISTAGE_ from `env`.
+    """
+    start = f"export {shlex.join(f'{name}={value}' for name, value in time.variables.items())}; "
+    body = with_steps(task.body, lambda step: replace(step, script=start + step.script) if step.script else step)
+    return replace(task, body=body)
+
+
+def without_date(plan: Plan) -> Plan:
+    """The plan for masters that know no logical dates. If it names their variables, its scripts set them."""
+    if plan.scheduled is not None and names_schedule(plan):
+        plan = replace(plan, tasks=tuple(with_date_exported(task, plan.scheduled) for task in plan.tasks))
+    return replace(plan, scheduled=None)
 
 
 def _exposed(secret: StepSecret) -> StepSecret:

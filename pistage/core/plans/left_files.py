@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.plans.plan import Compat, Step
+from pistage.core.plans.plan import Compat, Plan, Step
 from pistage.core.plans.scheduled_time import SCHEDULE_PREFIX
 
 ENV: Final = "PISTAGE_ENV"
@@ -33,9 +33,9 @@ def names_env(steps: Iterable[Step]) -> bool:
     return any(step.compat is Compat.GITHUB or any(map(_NAMES_ENV.search, _texts_of(step))) for step in steps)
 
 
-def names_schedule(steps: Iterable[Step]) -> bool:
-    """The same for the variables of the logical date."""
-    return any(SCHEDULE_PREFIX in text for step in steps for text in _texts_of(step))
+def names_schedule(plan: Plan) -> bool:
+    """Whether any step of the plan names a variable of the logical date."""
+    return any(SCHEDULE_PREFIX in text for task in plan.tasks for step in task.steps() for text in _texts_of(step))
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:

@@ -20,7 +20,7 @@ from pistage.core.plans.git import Checkout, GitFacts
 from pistage.core.plans.kept_files import Artifact, Cache, FilesFrom, ReportPaths
 from pistage.core.plans.languages import Installer
 from pistage.core.plans.late_values import LateKind, LateValue, Matrix, Output
-from pistage.core.plans.scheduled_time import BACKFILL_PRIORITY, ScheduledTime
+from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.since import Since
 from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, Hidden, Tagged, field, replace
@@ -486,6 +486,10 @@ class Plan(Frozen):
     scheduled: Annotated[ScheduledTime | None, Since(5)] = None
 
     @property
+    def is_backfill(self) -> bool:
+        return self.scheduled is not None and self.scheduled.is_backfill
+
+    @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
         """The steps that no condition leaves out, each with its command and with what decides later whether it runs.
 
@@ -507,16 +511,15 @@ class Plan(Frozen):
     def for_time(self, time: ScheduledTime | None) -> Plan:
         """The plan with this logical date.
 
-        The run of a backfill counts only against its like, in a group that queues, and proves nothing for `paths`.
+        The run of a backfill is below every priority of other runs, displaces none, and proves nothing for `paths`.
         """
         if time is None or not time.is_backfill:
             return replace(self, scheduled=time)
-        if any(task.deploys for task in self.tasks):  # it would supersede the deployment of the regular run
-            return self.refused("a run for a past date cannot deploy: move 'deploys' to a pipeline of its own")
-        group = self.concurrency and Concurrency(
-            group=f"{self.concurrency.group} (backfill)", limit=self.concurrency.limit
-        )
-        return replace(self, scheduled=time, priority=BACKFILL_PRIORITY, concurrency=group, fingerprints=())
+        if task := next((one for one in self.tasks if one.deploys and one.skip_reason is None), None):
+            problem = f"a run for a past date cannot deploy: task {task.name!r} would replace what is in {task.deploys}"
+            return self.refused(f"{problem}; move it to a pipeline that backfills do not start").for_time(time)
+        group = self.concurrency and replace(self.concurrency, overflow=Overflow.QUEUE)
+        return replace(self, scheduled=time, priority=-limits.PRIORITY_MAX, concurrency=group, fingerprints=())
 
     def task_of(self, name: str) -> Task:
         """The task called `name`; KeyError if there is none."""

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from pistage.core.limits import PRIORITY_MAX
 from pistage.value import Frozen
 
 #: The names below `.schedule` in templates.
 SCHEDULE_NAMES: Final = ("at", "date", "previous")
 SCHEDULE_PREFIX: Final = "PISTAGE_SCHEDULE_"
-#: No other run has a priority below 0, so the state and the scheduler recognise the runs of backfills by that.
-BACKFILL_PRIORITY: Final = -PRIORITY_MAX
 
 
 class ScheduledTime(Frozen):

@@ -217,7 +217,7 @@ def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
         if left <= 0:
             return
         line = entry.line
-        if line is None or line.band.priority < 0 or entry.task.id in view.fleet.kept or not _is_allowed(view, line):
+        if line is None or line.band.is_backfill or entry.task.id in view.fleet.kept or not _is_allowed(view, line):
             continue
         agents = (agent for agent in view.fleet.agents.values() if agent.takes_work and agent.kept_for is None)
         takers = [agent for agent in agents if line.shape.suits(agent)]
@@ -240,7 +240,7 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
         in_turn = islice(dict.fromkeys(line.shape for line in lines), _RANKED_AT_ONCE_MAX)
         chosen = next((shape for shape in in_turn if _could_run(view, shape)), None)
         entry = next((view.entry(line.first[1:]) for line in lines if line.shape is chosen), None)
-        is_starving = entry is not None and entry.task.priority >= 0 and now - entry.task.ready_at >= KEEP_AFTER_MS
+        is_starving = entry is not None and not entry.task.is_backfill and now - entry.task.ready_at >= KEEP_AFTER_MS
         view.held.keep(project, chosen if is_starving else None)
 
 

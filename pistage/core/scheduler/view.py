@@ -49,7 +49,7 @@ class View:
         self.fleet = Fleet()
         self.shapes = Shapes()
         self.queues: dict[str, QueueSettings] = {}
-        self.bands: dict[tuple[str, int, str, bool, str], Band] = {}
+        self.bands: dict[tuple[str, int, str, bool, bool, str], Band] = {}
         self.gates = Gates()
         self.held = HeldShapes()
         self.due: dict[Shape, None] = {}  # shapes of which a task may be placeable
@@ -268,6 +268,8 @@ class View:
             shape.lines[line] = None
             if gate.group is not None:
                 self._lines_of_group.setdefault(gate.group, {})[line] = None
+                if not band.is_backfill:
+                    self.gates.awaited.setdefault(gate.group, set()).add(line)
         line.add(place_of(task))
         entry.line = line
         self._note_due_if_open((line,))
@@ -290,9 +292,18 @@ class View:
                 del line.band.lines[line.shape]
             del line.shape.lines[line]
             if line.gate.group is not None:
-                del self._lines_of_group[line.gate.group][line]
-                if not self._lines_of_group[line.gate.group]:
-                    del self._lines_of_group[line.gate.group]
+                self._leave_group(line, line.gate.group)
+
+    def _leave_group(self, line: WaitingLine, group: str) -> None:
+        """Forget an empty line. The backfills of its group may begin once no other line waits."""
+        del self._lines_of_group[group][line]
+        if not line.band.is_backfill:
+            self.gates.awaited[group].remove(line)
+            if not self.gates.awaited[group]:
+                del self.gates.awaited[group]
+                self._note_due_if_open(self._lines_of_group[group])
+        if not self._lines_of_group[group]:
+            del self._lines_of_group[group]
 
     def _requeue(self, entries: Iterable[QueuedTask]) -> None:
         """Move tasks to the lines where they belong after a change."""
@@ -301,7 +312,7 @@ class View:
             self._enqueue(entry)
 
     def _band(self, task: WaitingTask) -> Band:
-        key = (task.queue, task.priority, task.owner, task.is_untrusted, task.project)
+        key = (task.queue, task.priority, task.owner, task.is_untrusted, task.is_backfill, task.project)
         band = self.bands.get(key)
         if band is None:
             if len(self.bands) >= self._bands_max:
@@ -311,6 +322,7 @@ class View:
             queue = self.queues.get(task.queue) or QueueSettings(name=task.queue)
             project = self.fleet.project_of(task.project)
             band = Band(queue, task.owner, task.priority, is_untrusted=task.is_untrusted, project=project)
+            band.is_backfill = task.is_backfill
             self.bands[key] = band
         if not band.lines:
             band.served_at = max(band.served_at, task.ready_at)

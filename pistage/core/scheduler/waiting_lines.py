@@ -46,6 +46,7 @@ class Band(Mutable, kw_only=False):
     lines: dict[Shape, dict[Gate, WaitingLine]] = field(default_factory=dict)
     served_at: int = 0  # when a task of the band was last placed, or the first one arrived
     is_untrusted: bool = False
+    is_backfill: bool = False
     project: ProjectLoad = field(default_factory=ProjectLoad)
 
     def level(self, now: int) -> int:
@@ -72,6 +73,7 @@ class Gates(Mutable, kw_only=False):
     projects: dict[str, set[str]] = field(default_factory=dict)
     are_queues_by_project: bool = True
     apart: set[str] = field(default_factory=set)  # untrusted runs and backfills count only against their like
+    awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)  # by group: lines that go before backfills
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
         self.begun[run_id] = (queue, group, project)
@@ -112,6 +114,8 @@ class Gates(Mutable, kw_only=False):
             return True
         if gate.group is not None and len(self.groups.get(gate.group, ())) >= gate.limit:
             return False
+        if band.is_backfill and gate.group in self.awaited:
+            return False
         project = band.project
         if project.quota.runs is not None and self.count_in_project(band) >= project.quota.runs:
             return False
@@ -120,4 +124,4 @@ class Gates(Mutable, kw_only=False):
         return band.queue.limit is None or self.count_in_queue(band) < band.queue.limit
 
     def _count(self, runs: set[str], band: Band) -> int:
-        return len(runs) if band.is_untrusted or band.priority < 0 else len(runs) - len(runs & self.apart)
+        return len(runs) if band.is_untrusted or band.is_backfill else len(runs) - len(runs & self.apart)

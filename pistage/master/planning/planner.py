@@ -34,7 +34,7 @@ from pistage.core.definition import (
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.notices import without_events
-from pistage.core.plans.changes import with_hold, with_mounts, without_caches
+from pistage.core.plans.changes import with_hold, with_mounts, without_caches, without_date
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Mount, Plan
@@ -261,8 +261,8 @@ class Planner:
         return replace(planned, plan=plan if submission.scheduled else self._for_masters(plan)), text
 
     def _for_masters(self, plan: Plan) -> Plan:
-        """Logical dates came with the version of fingerprints. Until then only templates have them."""
-        return plan if self._knows_fingerprints() else plan.for_time(None)
+        """Logical dates came with the version of fingerprints."""
+        return plan if self._knows_fingerprints() else without_date(plan)
 
     def _tree_of(self, text: str) -> YamlText:
         """A tree follows from its text alone, so nothing can make it stale. Planning never changes one."""

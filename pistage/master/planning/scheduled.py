@@ -9,7 +9,7 @@ from pistage import wire
 from pistage.core import codec
 from pistage.core.commands import versions
 from pistage.core.cron import Schedule, days
-from pistage.core.plans.changes import without_caches
+from pistage.core.plans.changes import without_caches, without_date
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.values.parameters import from_stored
@@ -86,9 +86,8 @@ def plan_by_hand(replica: Replica, submission: Submission, plan: Plan) -> Plan:
     """The plan with the logical date of its submission. A person's values leave nothing for later runs of a branch."""
     if submission.from_payload and submission.commit is not None:
         plan = replace(without_caches(plan), fingerprints=())
-    time = submission.scheduled
-    is_known = replica.command_version >= versions.DATES_SINCE
-    plan = plan.for_time(time if is_known or (time and time.is_backfill) else None)  # which the replica then refuses
+    plan = plan.for_time(submission.scheduled)
     if plan.refusal:
         raise PistageError(Code.INVALID, plan.refusal)
-    return plan
+    # While a master is too old, the replica refuses a backfill.
+    return plan if plan.is_backfill or replica.command_version >= versions.DATES_SINCE else without_date(plan)

@@ -21,6 +21,7 @@ from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer
 from pistage.core.cron.days import time_of
 from pistage.core.cron.schedules import LATE_MS, default_bounds
 from pistage.core.machine import Outcome
+from pistage.core.plans.changes import without_date
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.values.parameters import from_stored
@@ -342,7 +343,7 @@ class CronTrigger:
             )
         if self._replica.command_version >= versions.DATES_SINCE:
             return replace(fire, scheduled=time), made
-        return fire, made if first.scheduled is None else made.with_plan(made.plan.plan.for_time(None))
+        return fire, made if first.scheduled is None else made.with_plan(without_date(made.plan.plan))
 
     async def _admitted(
         self, backlog: Backlog, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None, now: int

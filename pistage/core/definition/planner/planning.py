@@ -276,7 +276,7 @@ class _Planner:
 
         A file with a schedule that runs for the present always has it, since scripts in images may read the variables.
         """
-        is_dated = self.renderer.is_dated or any(names_schedule(task.steps()) for task in plan.tasks)
+        is_dated = self.renderer.is_dated or names_schedule(plan)
         return replace(plan, scheduled=self.renderer.time) if is_dated or (self.now_ms and self.schedules) else plan
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:

@@ -10,10 +10,10 @@ from typing import Final
 
 from pistage.core import codec
 
-# A backfill has a priority below 0. A success counts only if something ran, and nobody had a shell in it.
+# A success counts only if something ran, and nobody had a shell in it.
 _RESULT: Final = """
 SELECT project, name, repository_id, git_event, git_ref, state != 'succeeded' FROM run
-WHERE id = ? AND is_untrusted IS NULL AND priority >= 0 AND (state IN ('failed', 'lost') OR (
+WHERE id = ? AND is_untrusted IS NULL AND NOT is_backfill AND (state IN ('failed', 'lost') OR (
   state = 'succeeded' AND debugged IS NULL
   AND EXISTS (SELECT 1 FROM task WHERE run_id = run.id AND state = 'succeeded')))
 """

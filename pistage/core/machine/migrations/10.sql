@@ -61,6 +61,7 @@ CREATE INDEX deployment_kept ON deployment (project, environment) WHERE is_kept;
 ALTER TABLE head ADD COLUMN skips TEXT;
 ALTER TABLE run ADD COLUMN timezone TEXT;
 ALTER TABLE run ADD COLUMN caption TEXT;
+ALTER TABLE run ADD COLUMN is_backfill INTEGER NOT NULL DEFAULT 0;
 ALTER TABLE delivery ADD COLUMN is_fixed INTEGER;
 ALTER TABLE delivery ADD COLUMN missed TEXT;
 CREATE TABLE last_result (

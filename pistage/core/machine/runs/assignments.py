@@ -18,7 +18,7 @@ from pistage.errors import Code, PistageError
 _TASK = """
 SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus_milli, task.memory_bytes, task.gpus,
   run.state, run.owner, run.project, run.queue, run.concurrency, run.concurrency_limit,
-  run.is_untrusted OR run.priority < 0
+  run.is_untrusted OR run.is_backfill
 FROM task JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
 _USED = """

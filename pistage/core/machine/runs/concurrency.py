@@ -10,9 +10,11 @@ from pistage.core.machine.runs import cancellation
 from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.errors import Code, PistageError
 
+# The runs that count for `overflow`. None does while they may be waiting for a backfill, so the group then queues.
 _ACTIVE = """
 SELECT id, name, number, git_ref FROM run
-WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL
+WHERE concurrency = ?1 AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill
+AND NOT EXISTS (SELECT 1 FROM run WHERE concurrency = ?1 AND state = 'running' AND is_backfill)
 ORDER BY created_at, rowid
 """
 #: Each cancel may skip thousands of tasks while all masters wait. The next submission cancels the rest.

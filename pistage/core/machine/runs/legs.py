@@ -36,11 +36,12 @@ FROM task WHERE run_id = :run_id AND position = :matrix
 """
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
 _TAKEN: Final = "SELECT name, position FROM task WHERE run_id = ?"
-# The task itself, and the others of its gang.
-_OF_RUN = """
-SELECT git_commit, git_event, IIF(json_valid(plan), json_extract(plan, '$.scheduled'), NULL) IS NOT NULL
-FROM run WHERE id = ?
+_OF_RUN: Final = """
+SELECT git_commit, git_event,
+  EXISTS (SELECT 1 FROM json_each(IIF(json_valid(demand), demand, '{}'), '$.features') WHERE value = 'dates')
+FROM task JOIN run ON run.id = run_id WHERE run_id = ? AND position = ?
 """
+# The task itself, and the others of its gang.
 _SPECS_OF_GANG: Final = """
 SELECT other.position, other.spec FROM task JOIN task AS other
 ON other.run_id = task.run_id AND (other.position = task.position OR other.gang = task.gang AND other.leg_of IS NULL)
@@ -129,8 +130,8 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
     gang = [other for other in tasks.values() if other is not None]
     if task is None:
         return None
-    commit, event, is_dated = db.execute(_OF_RUN, (key.run_id,)).fetchone()
-    of_run = {"is_of_commit": commit is not None, "event": event, "is_dated": is_dated}
+    commit, event, needs_dates = db.execute(_OF_RUN, key.id).fetchone()
+    of_run = {"is_of_commit": commit is not None, "event": event, "needs_dates": needs_dates}
     return demands.to_json(demands.demand_with(task, constraints, gang, **of_run))
 
 

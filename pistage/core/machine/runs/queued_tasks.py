@@ -13,7 +13,7 @@ from pistage.core.machine.outcome import Transaction
 WAITING = """
 SELECT task.run_id, task.position, task.name, run.queue, run.owner, run.priority, run.created_at, task.ready_at,
   task.demand, task.queue_timeout_ms, task.gang, run.concurrency, run.concurrency_limit, run.is_untrusted,
-  run.project, task.attempts
+  run.is_backfill, run.project, task.attempts
 FROM task JOIN run ON run.id = task.run_id
 """
 #: The agents that a task has been tried on.
@@ -23,7 +23,7 @@ TRIED_ON = "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? AND position 
 def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTask:
     """The task in a row of `WAITING`. Pass `tried_on` if the task has had attempts."""
     run_id, position, name, queue, owner, priority, created_at, ready_at, demand, timeout_ms, gang, *more = row
-    group, group_limit, is_untrusted, project, _ = more
+    group, group_limit, is_untrusted, is_backfill, project, _ = more
     return WaitingTask(
         run_id=run_id,
         position=position,
@@ -40,6 +40,7 @@ def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTas
         group_limit=group_limit,
         tried_on=frozenset(tried_on),
         is_untrusted=bool(is_untrusted),
+        is_backfill=bool(is_backfill),
         project=project,
     )
 

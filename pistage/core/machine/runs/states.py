@@ -47,8 +47,6 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
         raise PistageError(Code.NOT_FOUND, f"no run {command.run_id}", hint="see pistage ps")
     if State(row[0]).is_terminal:
         raise PistageError(Code.CONFLICT, f"the run has ended: it is {row[0]}")
-    if row[1] < 0:
-        raise PistageError(Code.FORBIDDEN, "the run of a backfill keeps the lowest priority, so as to delay no other")
     if row[1] != command.priority:
         tx.db.execute("UPDATE run SET priority = ? WHERE id = ?", (command.priority, command.run_id))
         tx.record(command.run_id, "run_reprioritised", old=row[1], priority=command.priority, owner=command.owner)

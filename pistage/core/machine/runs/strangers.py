@@ -12,7 +12,7 @@ from pistage.core.plans import untrusted
 from pistage.core.plans.plan import Plan
 
 #: Whether a run is counted apart, being untrusted or of a backfill, as an expression of SQL.
-IS_APART: Final = f"""(run.priority < 0 OR run.is_untrusted IS NOT NULL AND EXISTS (
+IS_APART: Final = f"""(run.is_backfill OR run.is_untrusted IS NOT NULL AND EXISTS (
   SELECT 1 FROM meta WHERE key = 'command_version' AND CAST(value AS INTEGER) >= {versions.ALLOW_LISTS_SINCE}))"""
 #: Selects the fields of `RunBegun`.
 BEGUN: Final = f"SELECT id, queue, concurrency, project, {IS_APART} FROM run"

@@ -39,7 +39,7 @@ _FORGOTTEN_AT_ONCE = 16  # old requests deleted with each new one
 _RUN_COLUMNS = """
 id project name number owner started_by schedule_id nominal state reason priority queue concurrency concurrency_limit
 notes is_pinned output_dropped_reason created_at finished_at output_bytes is_untrusted stranger repository git_event
-git_file git_ref git_commit pull_request plan source timezone caption
+git_file git_ref git_commit pull_request plan source timezone caption is_backfill
 """.split()  # noqa: SIM905 - a line for each would take a page
 _TASK_COLUMNS = """
 run_id ready_at finished_at position name state reason needs run_when is_skip_planned gang has_volumes demand
@@ -267,7 +267,7 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     notes = codec.canonical_json(draft.notes) if draft.notes else "[]"
     end: tuple[object, ...]
     end = (notes, 0, "", at, finished_at, output_bytes, *trust, *_git_columns(plan.git), draft.head, origin.source)
-    end += (origin.timezone, plan.caption and codec.to_json(Caption, plan.caption))
+    end += (origin.timezone, plan.caption and codec.to_json(Caption, plan.caption), plan.is_backfill)
     return (*head, *started_by, draft.state, plan.refusal, origin.priority_of(plan), plan.queue, *group, *end)
 
 
@@ -298,6 +298,7 @@ def _waiting(origin: Origin, at: int, run_id: str, draft: Draft, task: _Queued) 
         expires_at=expiry(at, task.timeout_ms),
         gang=task.gang,
         is_untrusted=origin.is_untrusted,
+        is_backfill=plan.is_backfill,
         project=origin.project,
         group=groups.stored_group(origin.group_space, draft.concurrency),
         group_limit=_limit_of(draft.concurrency),

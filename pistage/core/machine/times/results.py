@@ -22,7 +22,7 @@ AND nominal = (SELECT MIN(nominal) FROM time_result WHERE schedule_id = ?1) RETU
 _FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until = MAX(forgotten_until, ?) WHERE id = ?"
 _END: Final = "UPDATE time_result SET state = ? WHERE run_id = ?"
 _OF_BACKFILL: Final = """
-SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND priority < 0 AND json_valid(plan)
+SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
 """
 _ADOPT: Final = (
     f"""

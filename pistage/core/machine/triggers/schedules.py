@@ -73,7 +73,8 @@ DELETE FROM fire WHERE schedule_id = :id AND nominal < (
 """
 _MADE_BEFORE = "SELECT id FROM run WHERE schedule_id = ? AND nominal = ?"
 _WAITING = """
-SELECT COUNT(*) FROM run WHERE concurrency = ? AND state IN ('pending', 'queued') AND cancel_reason IS NULL
+SELECT COUNT(*) FROM run
+WHERE concurrency = ? AND state IN ('pending', 'queued') AND cancel_reason IS NULL AND NOT is_backfill
 """
 _LIMIT: Final = SharedLimit(rows="schedule", things="schedules", verb="cron")
 

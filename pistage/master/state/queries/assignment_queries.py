@@ -17,7 +17,7 @@ from pistage.core.commands.versions import SERVICE_LOGS_SINCE
 from pistage.core.machine.access.walls import HAS_WALLS
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
-from pistage.core.plans.changes import as_approved, with_shared_mounts_read_only
+from pistage.core.plans.changes import as_approved, with_date_exported, with_shared_mounts_read_only
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
 from pistage.core.plans.late_values import LateKind
 from pistage.core.plans.plan import FailureClass, Plan, Task
@@ -112,6 +112,8 @@ def _assignment(row: Row) -> wire.Assign:
         task = replace(task, hold_s=0)
     if row["is_untrusted"]:
         task = with_shared_mounts_read_only(task, head.volumes)
+    if head.scheduled is not None and not _has(row["info"], Feature.DATES):
+        task, head = with_date_exported(task, head.scheduled), replace(head, scheduled=None)
     return wire.Assign(
         attempt_id=row["id"],
         fence=row["fence"],
@@ -128,7 +130,7 @@ def _assignment(row: Row) -> wire.Assign:
         masks=task.credentials(),
         registries=_registries_with_login(row["logins"], task),
         git=head.git,
-        scheduled=head.scheduled if _has(row["info"], Feature.DATES) else None,
+        scheduled=head.scheduled,
         keeps_service_logs=bool(task.services and row["has_service_logs"] and _has(row["info"], Feature.SERVICES)),
     )
 

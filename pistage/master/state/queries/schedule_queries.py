@@ -99,7 +99,7 @@ async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
 
 _QUEUE: Final = """
 SELECT COUNT(NULLIF(state, 'running')), COUNT(json_extract(plan, '$.concurrency')) FROM run
-WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL
+WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill
 """
 _COMMIT: Final = """
 SELECT scheduled_commit.spec, schedule.file FROM schedule JOIN scheduled_commit USING (repository_id) WHERE id = ?

@@ -90,7 +90,7 @@ ORDER BY id DESC LIMIT ?3
 _LAST_RUNS_OF_REF: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name_and_ref
 WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?5 AND repository_id IS NOT NULL
-  AND git_event IS NOT 'manual' AND priority >= 0
+  AND git_event IS NOT 'manual' AND NOT is_backfill
 ORDER BY id DESC LIMIT ?3
 """
 # Only a plan knows the name of what a schedule runs. So that is taken from its last run, or from that of its file.

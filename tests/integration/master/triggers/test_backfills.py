@@ -1,6 +1,7 @@
 """Runs of schedules for past dates, over HTTP: one day, a range, and what they leave alone."""
 
 import asyncio
+import subprocess
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -34,6 +35,7 @@ retry: 0
 inputs: {note: {default: none}}
 run: load {{ .schedule.date }} {{ .note }}
 """
+ONCE = "name: Orders\nschedule: {cron: '* * * * * *', enabled: false, once: true}\nimage: busybox\nrun: load\n"
 ALL = {"features": tuple(Feature)}
 
 
@@ -115,24 +117,57 @@ async def test_a_backfill_that_cannot_be_right_is_refused(tmp_path: Path, monkey
         assert "still to come" in (await api.call("POST", f"{PATH}/run", json={"at": ahead}))[1]["detail"]
         body, key = {"from": "2025-03-01", "to": "2025-03-09", "parallel": 3}, {"Idempotency-Key": "k"}
         assert [(await api.call("POST", f"{PATH}/backfill", json=body, headers=key))[0] for _ in "12"] == [201, 200]
-        running = (await progress(api, lambda one: len(one["running"]) == 3))["running"]
+        await progress(api, lambda one: len(one["running"]) == 3)
         assert (await backfill(api, 1, 2))[0] == 409
         status, said = await backfill(api, 1, 4, only="missing", dry_run=True)
         assert (status, said["detail"]) == (409, "the results of times up to 2025-03-01 are no longer known")
-        assert (await api.call("POST", f"/api/v1/runs/{running[0]}/priority", json={"priority": 9}))[0] == 403
 
         _, cancelled = await api.call("DELETE", f"{PATH}/backfill")
         assert (cancelled["state"], cancelled["running"], cancelled["failed"]) == ("cancelled", [], 3)
         assert [one["state"] for one in (await api.call("GET", "/api/v1/runs"))[1]["items"]] == ["cancelled"] * 3
 
 
-@pytest.mark.parametrize("overflow", ["cancel-old", "refuse", "queue", None])
-async def test_a_backfill_and_the_regular_run_leave_each_other_alone(tmp_path: Path, overflow: str | None) -> None:
-    text = "name: Orders\nschedule: {cron: '* * * * * *', enabled: false, once: true}\nimage: busybox\nrun: load\n"
-    text += f"concurrency: {{limit: 1, overflow: {overflow}}}\n" if overflow else ""
+async def states_of(api: Api) -> list[str]:
+    return [one["state"] for one in (await api.call("GET", "/api/v1/runs"))[1]["items"]][::-1]
+
+
+@pytest.mark.parametrize("overflow", ["cancel-old", "refuse", "queue"])
+async def test_regular_runs_wait_for_one_old_day_of_their_group_and_then_go_first(
+    tmp_path: Path, overflow: str
+) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ONCE + f"concurrency: {{limit: 1, overflow: {overflow}}}")
+        made = [(await api.call("POST", f"{PATH}/run", json={"at": f"2025-03-01T00:00:0{n}"}))[1] for n in (1, 2)]
+        old = await take(agent)
+        assert (await api.call("POST", f"/api/v1/runs/{made[1]['id']}/priority", json={"priority": 1000}))[0] == 200
+        await api.call("POST", f"{PATH}/resume")
+        (fire,) = await until_fired(api, "Orders")
+        _, by_hand = await api.call("POST", f"{PATH}/run")
+        assert await states_of(api) == ["running", "queued", "queued", "queued"]
+        await agent.finish(old)
+        regular = await take(agent)
+        assert (await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01T00:00:03"}))[0] == 201
+        assert await states_of(api) == ["succeeded", "queued", "running", "queued", "queued"]
+        await agent.finish(regular)
+        done = [regular, *[await work(agent) for _ in "123"]]
+        assert [one.run_id for one in done[:3]] == [fire["run"]["id"], by_hand["id"], made[1]["id"]]
+
+
+@pytest.mark.parametrize(("overflow", "states"), [("cancel-old", ["cancelled", "queued"]), ("refuse", ["queued"])])
+async def test_overflow_applies_to_regular_runs_while_old_days_only_wait(
+    tmp_path: Path, overflow: str, states: list[str]
+) -> None:
+    async with a_master(tmp_path) as api:
+        await api.call("POST", "/api/v1/runs", data=ONCE + f"concurrency: {{limit: 1, overflow: {overflow}}}")
+        for body in ({"at": "2025-03-01T00:00:01"}, {}, {}):
+            await api.call("POST", f"{PATH}/run", json=body)
+        assert await states_of(api) == ["queued", *states]
+
+
+async def test_without_a_group_a_backfill_and_the_regular_run_leave_each_other_alone(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await propose(api, c.PutProject(name="default", quota=Quota(runs=1), owner="cluster"))
-        await api.call("POST", "/api/v1/runs", data=text)
+        await api.call("POST", "/api/v1/runs", data=ONCE)
         for second in (1, 2):
             assert (await api.call("POST", f"{PATH}/run", json={"at": f"2025-03-01T00:00:0{second}"}))[0] == 201
         old = await take(agent)
@@ -142,8 +177,7 @@ async def test_a_backfill_and_the_regular_run_leave_each_other_alone(tmp_path: P
         assert regular.run_id == fire["run"]["id"]
         await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01T00:00:03"})
         await agent.finish(old)
-        states = [one["state"] for one in (await api.call("GET", "/api/v1/runs"))[1]["items"]]
-        assert states == ["queued", "running", "queued", "succeeded"]
+        assert await states_of(api) == ["succeeded", "queued", "running", "queued"]
         await agent.finish(regular)
         assert [(await work(agent)).scheduled.at[-3:] for _ in "12"] == ["02Z", "03Z"]
 
@@ -184,15 +218,14 @@ async def test_a_backfill_stops_with_a_reason(tmp_path: Path, change: str) -> No
 
 
 async def test_given_values_stay_text_and_leave_the_schedule_as_it_is(tmp_path: Path) -> None:
-    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
         ada = await a_user(api, "ada", default="runner")
         for given in ({"note": "$(env)"}, {"note": {"from_secret": "key"}}, {"other": "x"}):
             status, said = await ada.call("POST", f"{PATH}/run", json={"with": given})
             assert status in {403, 422}, said
         await ada.call("POST", f"{PATH}/run", json={"at": "2025-03-01", "with": {"note": "again"}})
-        assign = await work(agent)
-        assert (script_of(assign), assign.scheduled) == ("load 2025-03-01 again", None)  # the agent is an old one
+        assert script_of(await work(agent)) == "load 2025-03-01 again"
         assert (await api.call("GET", PATH))[1]["with"] == {}
         await api.call(
             "POST", "/api/v1/runs", data=ORDERS.replace("inputs: {note: {default: none}}", "with: {note: a}")
@@ -207,6 +240,38 @@ async def test_a_task_that_reads_the_variables_waits_for_an_agent_that_has_them(
         async with an_agent(api, **ALL) as (agent, _):
             assign = await work(agent)
             assert (assign.run_id, assign.scheduled_at, assign.scheduled.timezone) == (run["id"], None, "UTC")
+
+
+async def test_an_old_agent_gets_no_old_day_and_its_scripts_have_the_date_of_a_regular_run(tmp_path: Path) -> None:
+    (tmp_path / "load").write_text("echo $PISTAGE_SCHEDULE_AT")
+    async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ONCE.replace("run: load", "run: sh load"))
+        await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01T00:00:01"})
+        await api.call("POST", f"{PATH}/resume")
+        assign = await work(agent)
+        assert assign.scheduled is None and (await states_of(api))[0] == "queued"
+    printed = await asyncio.to_thread(subprocess.check_output, ["sh", "-ec", script_of(assign)], cwd=tmp_path)
+    assert datetime.fromisoformat(printed.decode().strip()).timestamp() * 1000 == assign.scheduled_at
+
+
+async def test_a_backfill_waits_for_the_approval_of_each_day(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        text = ORDERS.partition("run: ")[0] + "tasks: {load: {approve: true, run: load}}"
+        await api.call("POST", "/api/v1/runs", data=text)
+        await backfill(api, 1, 3)
+        for day, is_rejected in ((1, False), (2, True), (3, None)):
+            async with asyncio.timeout(60):
+                while not (asked := (await api.call("GET", "/api/v1/approvals"))[1]["items"]):  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            assert [one["scheduled_at"][:10] for one in asked] == [f"2025-03-0{day}"]
+            if is_rejected is not None:
+                decision = {"task": "load", "reject": is_rejected}
+                assert (await api.call("POST", f"/api/v1/runs/{asked[0]['run_id']}/approve", json=decision))[0] == 200
+            if is_rejected is False:
+                await work(agent)
+        await api.call("DELETE", f"{PATH}/backfill")
+        assert (await api.call("GET", "/api/v1/approvals"))[1]["items"] == []
+        assert await chosen(api, "failed") == [2, 3]
 
 
 async def test_a_pipeline_after_a_backfill_has_its_dates_and_cancels_none(tmp_path: Path) -> None:
@@ -260,4 +325,7 @@ async def test_a_past_date_is_not_deployed(tmp_path: Path) -> None:
             await backfill(api, 1, 2),
             await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01"}),
         ):
-            assert (status, "cannot deploy" in said["detail"]) == (422, True)
+            assert (status, "task 'ship' would replace what is in production" in said["detail"]) == (422, True)
+        text = text.replace("{deploys:", "{when: .note == 'ship', deploys:")
+        await api.call("POST", "/api/v1/runs", data=text)
+        assert (await backfill(api, 1, 2))[0] == 201

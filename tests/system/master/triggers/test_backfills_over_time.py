@@ -98,10 +98,10 @@ def test_a_year_runs_each_local_day_once_and_in_order_while_leaders_fail(group_o
     group = group_of(seed)
     wanted = group.backfill(date(2025, 1, 1), 365, parallel=1 + seed % 3)
     record = group.run_backfill()
-    sql = "SELECT spec, priority, created_at, run.reason FROM run JOIN task ON run_id = id ORDER BY number"
+    sql = "SELECT spec, is_backfill, created_at, run.reason FROM run JOIN task ON run_id = id ORDER BY number"
     runs = [(json.loads(spec)["body"]["children"][0]["script"], *rest) for spec, *rest in group.db.execute(sql)]
     scripts = [f"load {due_on(day)} {due_on(day - timedelta(days=1))}" for day in (*wanted, date(2026, 1, 10))]
-    assert [script for script, priority, *_ in runs if priority < 0] == scripts[:-1]
+    assert [script for script, is_backfill, *_ in runs if is_backfill] == scripts[:-1]
     assert {"2025-03-30T03:00:00+02:00", "2025-10-26T02:30:00+02:00"} <= {script.split()[1] for script in scripts}
     ((script, _, created_at, _),) = [run for run in runs if run[1] == 0]
     assert script == scripts[-1] and 0 <= created_at - NIGHT < 10_000 and runs[-1][2] > created_at

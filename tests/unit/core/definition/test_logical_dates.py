@@ -9,6 +9,7 @@ import pytest
 
 from pistage.core.cron import Schedule, days
 from pistage.core.definition import inputs_schema, lint, make_plan
+from pistage.core.plans.changes import without_date
 from pistage.core.plans.plan import Plan, Step
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import library
@@ -109,3 +110,9 @@ def test_any_text_names_a_scheduled_time_or_is_refused() -> None:
         named += 1
         assert days.local_times(BERLIN, [at])[0][11:16] in {"02:30", "03:00"}
     assert named > 100
+
+
+def test_for_older_masters_a_script_sets_the_variables_that_it_names() -> None:
+    named, other = (without_date(plan_of(f"{NIGHT}run: x {word}")) for word in ("$PISTAGE_SCHEDULE_DATE", "y"))
+    assert (named.scheduled, other.scheduled, next(other.tasks[0].steps()).script) == (None, None, "x y")
+    assert " PISTAGE_SCHEDULE_DATE=2026-03-30 " in next(named.tasks[0].steps()).script

@@ -298,12 +298,29 @@ def test_no_agent_is_kept_free_for_a_backfill(desk: Desk) -> None:
     desk.agent("a1", slots=4)
     desk.task("small", resources=Resources(cpus_milli=100))
     desk.places()
-    desk.task("old day", resources=Resources(cpus_milli=4000), priority=-1_000)
+    desk.task("old day", resources=Resources(cpus_milli=4000), is_backfill=True)
     desk.places()
     desk.now += 6 * MINUTE
     desk.places()
     desk.task("regular")
     assert desk.places() == {"regular": "a1"}
+
+
+@pytest.mark.parametrize("end", ["runs", "is cancelled"])
+def test_a_backfill_lets_its_group_go_first_whatever_its_priority(desk: Desk, end: str) -> None:
+    desk.agent("a1", slots=4)
+    group = {"group": "p/orders", "group_limit": 1}
+    desk.task("old day", is_backfill=True, priority=1_000, **group)
+    regular = desk.task("regular", resources=Resources(cpus_milli=8000), **group)
+    assert desk.places() == {}
+    assert "go first" in desk.explain("old day").holds[0]
+    if end == "runs":
+        desk.agent("a2", cpus_milli=8000)
+        assert desk.places() == {"regular": "a2"}
+        desk.end("regular")
+    else:
+        desk.take(ch.TaskUnqueued(*regular.id))
+    assert list(desk.places()) == ["old day"]
 
 
 def test_an_agent_is_no_longer_kept_free_once_its_task_is_gone(desk: Desk) -> None:

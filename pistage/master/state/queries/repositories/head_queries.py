@@ -29,11 +29,11 @@ SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state,
 """
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
 # Runs outlast their repository, and another may take its name. A run for a former base says nothing of a pull request.
-# That of a backfill, whose priority is below 0, says something of its day only.
+# That of a backfill says something of its day only.
 _OF_COMMIT: Final = f"""{_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
   WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND git_event != 'manual'
-    AND priority >= 0
+    AND NOT is_backfill
     AND (?6 IS NULL OR git_event != 'pull_request' OR {_BASE} = ?6)
   GROUP BY git_file, git_ref, git_event, IIF(git_event = 'push', {_BASE}, ''))
 """
@@ -52,7 +52,7 @@ WITH RECURSIVE file (path) AS (
 {_RUN} WHERE +repository_id = ?4 AND id IN (
   SELECT (SELECT MAX(id) FROM run INDEXED BY run_by_file
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND git_event != 'manual'
-            AND priority >= 0)
+            AND NOT is_backfill)
   FROM file WHERE path IS NOT NULL)
 """
 _IN_PULL_REQUESTS: Final = """

@@ -78,7 +78,7 @@ def test_a_run_fixes_its_branch_if_the_newest_result_was_a_failure_and_is_now_it
     assert fixes(cluster) == sorted(expected) != []
 
 
-@pytest.mark.parametrize("mark", ["is_untrusted = 1", "priority = -1"])
+@pytest.mark.parametrize("mark", ["is_untrusted = 1", "is_backfill = 1"])
 def test_an_untrusted_run_or_a_backfill_neither_causes_nor_hides_a_fix(cluster: Cluster, mark: str) -> None:
     for run_id, passes in (("1 marked", False), ("2", True), ("3", False), ("4 marked", True), ("5", True)):
         cluster.submit(run_id=run_id)

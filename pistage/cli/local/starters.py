@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
+from pistage.cli.local import recipes
+from pistage.cli.local.python_dependencies import Read
+from pistage.cli.local.recipes import Recipe
 from pistage.core import limits
 
 
@@ -22,54 +26,37 @@ class FirstTask:
     commands: tuple[str, ...]
     cached: str = ""  # the paths of a cache, which belongs to the marker
     has: str = ""
+    recipe: Recipe | None = None  # divides the commands into steps; without it they are one
 
     def fits(self, top: Path) -> bool:
-        with suppress(OSError):
-            if (top / self.marker).is_file():
-                with (top / self.marker).open("rb") as file:
-                    return re.search(f"(?m)^{self.has}".encode(), file.read(limits.MIB)) is not None
-        return False
+        return (text := _read(top, self.marker)) is not None and re.search(f"(?m)^{self.has}", text) is not None
 
 
-_PYTHON: Final = "python:3.13"
-_PIP: Final = "~/.cache/pip"
-_PYTEST: Final = "python -m pytest"
-_NODE: Final = "node:22"
-_NPM: Final = ("npm run --if-present build", "npm run --if-present test")
-_JAVA: Final = "eclipse-temurin:21"
-#: Of the rows of one task the first that fits counts.
-STARTERS: Final = (
-    FirstTask("python", "uv.lock", _PYTHON, ("pip install uv", "uv run --with pytest pytest"), f"{_PIP}, ~/.cache/uv"),
-    FirstTask(
-        "python",
-        "poetry.lock",
-        _PYTHON,
-        ("pip install poetry", "poetry install", "poetry run pytest"),
-        f"{_PIP}, ~/.cache/pypoetry",
-    ),
-    FirstTask(
-        "python", "pyproject.toml", _PYTHON, ("pip install -e . pytest", _PYTEST), _PIP, r"\[(project|build-sys)"
-    ),
-    FirstTask("python", "setup.py", _PYTHON, ("pip install -e . pytest", _PYTEST), _PIP),
-    FirstTask("python", "requirements.txt", _PYTHON, ("pip install -r requirements.txt pytest", _PYTEST), _PIP),
-    FirstTask(
-        "node", "pnpm-lock.yaml", _NODE, ("corepack enable", "pnpm install", *_NPM), "~/.cache/node, .pnpm-store"
-    ),
-    FirstTask("node", "yarn.lock", _NODE, ("corepack enable", "yarn install", "yarn test"), "~/.cache, ~/.yarn"),
-    FirstTask("node", "package-lock.json", _NODE, ("npm ci", *_NPM), "~/.npm"),
-    FirstTask("node", "package.json", _NODE, ("npm install", *_NPM), "~/.npm"),
-    FirstTask("go", "go.mod", "golang:1", ("go vet ./...", "go test ./..."), "/go/pkg/mod, ~/.cache/go-build"),
-    FirstTask("rust", "Cargo.toml", "rust:1", ("cargo test",), "/usr/local/cargo/registry, target"),
-    FirstTask("java", "gradlew", _JAVA, ("./gradlew --no-daemon check",), "~/.gradle/caches, ~/.gradle/wrapper"),
-    FirstTask("java", "pom.xml", "maven:3", ("mvn --batch-mode verify",), "~/.m2/repository"),
-    FirstTask("ruby", "Gemfile", "ruby:3", ("bundle install", "bundle exec rake"), "/usr/local/bundle"),
-    FirstTask("php", "composer.json", "composer:2", ("composer install", "vendor/bin/phpunit"), "/tmp/cache"),
+#: Task, marker, `has` and recipe. Of the rows of one task the first that fits counts.
+_Row = tuple[str, str, str, Recipe | Callable[[Read], Recipe]]
+_ROWS: Final[tuple[_Row, ...]] = (
+    ("python", "uv.lock", "", recipes.uv),
+    ("python", "poetry.lock", "", recipes.poetry),
+    ("python", "pyproject.toml", r"\[tool\.poetry[].]", recipes.poetry),
+    ("python", "pyproject.toml", r"\[(project|build-sys)", recipes.pip),
+    ("python", "setup.py", "", recipes.pip),
+    ("python", "requirements.txt", "", partial(recipes.pip, is_package=False)),
+    ("node", "pnpm-lock.yaml", "", partial(recipes.node, tool="pnpm")),
+    ("node", "yarn.lock", "", partial(recipes.node, tool="yarn")),
+    ("node", "package-lock.json", "", recipes.node),
+    ("node", "package.json", "", recipes.node),
+    ("go", "go.mod", "", recipes.go),
+    ("rust", "Cargo.toml", "", recipes.CARGO),
+    ("java", "gradlew", "", recipes.GRADLE),
+    ("java", "pom.xml", "", recipes.MAVEN),
+    ("ruby", "Gemfile", "", recipes.bundler),
+    ("php", "composer.json", "", recipes.COMPOSER),
 )
 #: For projects that have none of those, whose tools a Makefile would need.
-LAST_STARTERS: Final = (
-    FirstTask("make", "Makefile", "gcc:14", ("make", "make test"), has="test *:"),
-    FirstTask("make", "Makefile", "gcc:14", ("make", "make check"), has="check *:"),
-    FirstTask("make", "Makefile", "gcc:14", ("make",)),
+_LAST_ROWS: Final[tuple[_Row, ...]] = (
+    ("make", "Makefile", "test *:", Recipe(image="gcc:14", build=("make",), test=("make test",))),
+    ("make", "Makefile", "check *:", Recipe(image="gcc:14", build=("make",), test=("make check",))),
+    ("make", "Makefile", "", Recipe(image="gcc:14", build=("make",))),
 )
 _ANY: Final = FirstTask("test", "", "alpine", ("ls", 'echo "write the commands that test this project here"'))
 _TOP: Final = """\
@@ -81,10 +68,11 @@ tasks:
 
 def starters_for(top: Path) -> list[FirstTask]:
     """One for each language of the project, and at least one."""
-    for table in (STARTERS, LAST_STARTERS):
+    for table in (_ROWS, _LAST_ROWS):
         chosen: dict[str, FirstTask] = {}
-        for one in filter(lambda one: one.fits(top), table):
-            chosen.setdefault(one.task, one)
+        for one in (_starter_of(row, partial(_read, top)) for row in table):
+            if one.fits(top):
+                chosen.setdefault(one.task, one)
         if chosen:
             return list(chosen.values())
     return [_ANY]
@@ -95,10 +83,45 @@ def definition_of(starters: list[FirstTask]) -> str:
     return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one))
 
 
+def _read(top: Path, name: str) -> str | None:
+    with suppress(OSError):
+        if (top / name).is_file():
+            with (top / name).open(encoding="utf-8-sig", errors="replace") as file:
+                return file.read(limits.MIB)
+    return None
+
+
+def _starter_of(row: _Row, read: Read) -> FirstTask:
+    task, marker, has, recipe = row
+    recipe = recipe if isinstance(recipe, Recipe) else recipe(read)
+    recipe = replace(recipe, locks=tuple(one for one in recipe.locks if one != marker and read(one) is not None))
+    commands = (*recipe.install, *recipe.build, *recipe.test)
+    return FirstTask(task, marker, recipe.image, commands, recipe.install_cache or recipe.build_cache, has, recipe)
+
+
 def _lines_of(starter: FirstTask) -> Iterator[str]:
+    recipe = starter.recipe or Recipe(image=starter.image, test=starter.commands)
     yield f"{starter.task}:"
     yield f"  image: {starter.image}"
-    if starter.cached:
-        yield f"  cache: {{paths: [{starter.cached}], key: {starter.task}, files: [{starter.marker}]}}"
-    yield "  run: |"
-    yield from (f"    {command}" for command in starter.commands)
+    if recipe.shell:
+        yield f"  shell: {recipe.shell}"
+    if recipe.reports:
+        yield f"  reports: {{{recipe.reports}}}"
+    yield "  steps:"
+    files = ", ".join((starter.marker, *recipe.locks))
+    for name, commands, cached in (
+        ("install", recipe.install, recipe.install_cache),
+        ("build", recipe.build, recipe.build_cache),
+        ("test", recipe.test, "" if starter.recipe else starter.cached),
+    ):
+        if commands:
+            yield f"    - name: {name}"
+            if cached:
+                yield f"      cache: {{paths: [{cached}], key: {starter.task}-{name}, files: [{files}]}}"
+            yield "      run: |"
+            yield from (f"        {command}" for command in commands)
+
+
+#: The tasks for projects whose files declare nothing.
+STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _ROWS)
+LAST_STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _LAST_ROWS)

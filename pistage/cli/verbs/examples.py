@@ -57,19 +57,28 @@ def _begin_directory(directory: Path) -> dict[str, str]:
 def _begin_tree(top: Path) -> dict[str, str]:
     """The same for a working tree."""
     from pistage.cli.local.starters import definition_of, starters_for
+    from pistage.cli.verbs.imports import importable_files
 
     starters = starters_for(top)
     file = Path(os.path.relpath(top / DIRECTORY / "ci.yaml"))
     _make_directory(file.parent)
     _write(file, f"{_ABOUT_CI}\n{_EDITORS}\n{definition_of(starters)}", otherwise="`pistage run` runs it")
     markers = ", ".join(one.marker for one in starters)
+    for one in starters:
+        if one.recipe and not one.recipe.test:
+            stdio.say(f"note: found no test command, so the task '{one.task}' runs no tests")
     stdio.say(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
     named = "" if top_above(Path()) == top else f" {_quoted(file)}"
-    return {
+    rows = {
         f"pistage run{named}": "runs it on your working tree; no server needed",
         f"pistage plan{named}": "shows what would run",
         "pistage repo add --help": "explains how to run it on every push",
     }
+    if importable_files(top):
+        # The import never overwrites a file, and a workflow is often called ci.yml too.
+        enter = f" && cd {_quoted(top)}" if named else ""
+        rows[f"rm {_quoted(file)}{enter} && pistage import"] = "converts your GitHub or GitLab pipelines instead"
+    return rows
 
 
 example_verb = CommandGroup("example", help="List, show and copy example pipelines.")

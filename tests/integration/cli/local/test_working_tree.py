@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 
 from pistage.cli.local import tree_paths
-from pistage.cli.local.starters import LAST_STARTERS, STARTERS, FirstTask, definition_of, starters_for
 from pistage.cli.root import execute
 from pistage.core import limits
-from pistage.core.definition import lint
 from pistage.core.repositories import commits
+from tests.support.core.definition.imports import workflow
 from tests.support.git.server import WorkingTree
 from tests.support.paths import ROOT
 
@@ -164,26 +163,20 @@ def test_init_writes_one_file_at_the_top_and_never_again(
     assert execute(["init", "demo"]) == 0 and Path("demo/pipeline.yaml").is_file()
 
 
-@pytest.mark.parametrize(
-    ("files", "commands"),
-    [
-        ({"pyproject.toml": "[tool.ruff]\n", "requirements.txt": ""}, "pip install -r requirements.txt pytest"),
-        ({"pyproject.toml": "# ours\n[project]\n", "requirements.txt": ""}, "pip install -e . pytest"),
-        ({"Makefile": "all:\n\tcc a.c\ncheck: all\n"}, "make check"),
-        ({}, "ls"),
-    ],
-)
-def test_the_content_of_a_file_chooses_the_commands(files: dict[str, str], commands: str, tmp_path: Path) -> None:
-    for name, text in files.items():
-        (tmp_path / name).write_text(text, encoding="utf-8")
-    (starter,) = starters_for(tmp_path)
-    assert commands in starter.commands
-
-
-@pytest.mark.parametrize("starter", [*STARTERS, *LAST_STARTERS], ids=lambda one: one.marker)
-def test_every_first_file_has_no_finding_and_stands_in_the_manual(starter: FirstTask) -> None:
-    assert lint(definition_of([starter]), actions=None).findings == ()
-    assert f"`{starter.marker}`" in (ROOT / "docs/guides/local-runs.md").read_text(encoding="utf-8")
+def test_init_offers_an_import_that_works_and_tells_of_a_task_without_tests(
+    tree: WorkingTree, capsys: Captured
+) -> None:
+    tree.commit({"package.json": "{}"})
+    assert execute(["init"]) == 0
+    said = capsys.readouterr().err
+    assert "the task 'node' runs no tests" in said and "import" not in said
+    Path(".pistage/ci.yaml").unlink()
+    tree.commit({"package.json": '{"scripts": {"test": "tap"}}', ".github/workflows/ci.yml": workflow()})
+    assert execute(["init"]) == 0
+    said = capsys.readouterr().err
+    assert "rm .pistage/ci.yaml && pistage import" in said and "no tests" not in said
+    Path(".pistage/ci.yaml").unlink()
+    assert execute(["import"]) == 0
 
 
 def test_the_pipeline_of_this_repository_runs_its_checks(tree: WorkingTree, capsys: Captured) -> None:

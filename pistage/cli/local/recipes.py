@@ -1,0 +1,156 @@
+"""How a project is installed, built and tested, by its build tool and by what its files declare."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass, replace
+from typing import Final
+
+from pistage.cli.local.python_dependencies import Read, declared_for_tests, parsed, table_at
+
+_REPORT: Final = "junit: junit.xml"
+_PYTEST: Final = "python -m pytest --junitxml=junit.xml"
+_NODE_SPEC: Final = "--test-reporter=spec --test-reporter-destination=stdout"
+_NODE_JUNIT: Final = "--test-reporter=junit --test-reporter-destination=junit.xml"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recipe:
+    """The commands of up to three steps. Each cache belongs to a step before the tests, so it survives a red test."""
+
+    image: str
+    install: tuple[str, ...] = ()
+    build: tuple[str, ...] = ()
+    test: tuple[str, ...] = ()
+    install_cache: str = ""  # paths, as the items of a YAML list
+    build_cache: str = ""
+    locks: tuple[str, ...] = ()  # the files that select the caches, where they exist
+    reports: str = ""  # as the items of a YAML mapping
+    shell: str = ""
+
+
+def pip(read: Read, *, is_package: bool = True) -> Recipe:
+    declared = declared_for_tests(read)
+    files = ("requirements.txt",) * (not is_package or bool(read("requirements.txt"))) + declared.files
+    # One hash makes pip demand hashes for everything in the same command.
+    hashed = [file for file in files if "--hash" in (read(file) or "")]
+    words = [f"-e '.[{','.join(declared.extras)}]'" if declared.extras else "-e ."] if is_package else []
+    words += [f"--group {group}" for group in declared.groups]
+    words += [f"-r {file}" for file in files if file not in hashed]
+    install = ["pip install 'pip>=25.1'  # for --group"] if declared.groups else []
+    install += [f"pip install -r {file}" for file in hashed]
+    install += [" ".join(["pip install", *words, *declared.packages, "pytest"])]
+    return _python(read, install, _PYTEST, "~/.cache/pip", ("pyproject.toml", "setup.cfg", *files))
+
+
+def uv(read: Read) -> Recipe:
+    declared = declared_for_tests(read)
+    chosen = [*(f"--extra {one}" for one in declared.extras), *(f"--group {one}" for one in declared.groups)]
+    install = ["pip install uv", " ".join(["uv sync --locked", *chosen]), f"uv pip install {declared.rest}"]
+    return _python(read, install, f"uv run --no-sync {_PYTEST}", "~/.cache/pip, ~/.cache/uv")
+
+
+def poetry(read: Read) -> Recipe:
+    declared = declared_for_tests(read)
+    chosen = [*(f"--extras {one}" for one in declared.extras), *(f"--with {one}" for one in declared.groups)]
+    install = ["pip install poetry", " ".join(["poetry install", *chosen]), f"poetry run pip install {declared.rest}"]
+    # Not its virtual environments, where a package would stay after the project has dropped it.
+    return _python(read, install, f"poetry run {_PYTEST}", "~/.cache/pip, ~/.cache/pypoetry/artifacts")
+
+
+def node(read: Read, *, tool: str = "npm") -> Recipe:
+    package = parsed(json.loads, read("package.json"))
+    scripts = table_at(package, "scripts")
+    found = re.match(r"v?([0-9]{2})\b", read(".nvmrc") or read(".node-version") or "")
+    version = int(found[1]) if found else 22
+    corepack = "corepack enable" if version < 25 else "npm install --global --force corepack"
+    install, cached = {
+        "npm": (("npm install" if read("package-lock.json") is None else "npm ci",), "~/.npm"),
+        "pnpm": ((corepack, "pnpm install --frozen-lockfile"), "~/.cache/node, ~/.local/share/pnpm, .pnpm-store"),
+        "yarn": ((corepack, "yarn install --frozen-lockfile"), "~/.cache, ~/.yarn, /usr/local/share/.cache/yarn"),
+    }[tool]
+    build = (f"{tool} run build",) if "build" in scripts else ()
+    recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)
+    if "test" not in scripts or "no test specified" in (script := str(scripts["test"])):
+        return recipe
+    test = f"{tool} run test"
+    with_options = f"{test} --" if tool == "npm" else test
+    # Options reach only the last command of the script, and must not compete with reporters that it names.
+    last = "" if "reporter" in script else re.split(r"[;&|]", script)[-1]
+    if re.match(r"\s*(\w+=\S* +)*vitest(\s|$)", last):
+        test = f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
+    elif re.match(r"\s*(\w+=\S* +)*jest(\s|$)", last) and "jest-junit" in table_at(package, "devDependencies"):
+        test = f"{with_options} --reporters=default --reporters=jest-junit"
+    elif re.match(r"\s*node .*--test(\s|$)", last) and version >= 20:
+        test = f"NODE_OPTIONS='{_NODE_SPEC} {_NODE_JUNIT}' {test}"
+    return replace(recipe, test=(test,), reports=_REPORT if "junit" in test else "")
+
+
+def go(read: Read) -> Recipe:
+    download = ("go mod download",) if read("vendor/modules.txt") is None else ()
+    to_junit = '"$(go env GOPATH)/bin/go-junit-report" -iocopy -out junit.xml'
+    return Recipe(
+        image="golang:1",
+        shell="bash",  # with pipefail, so that the exit code of `go test` counts
+        install=(*download, "go install github.com/jstemmer/go-junit-report/v2@v2.1.0"),
+        install_cache="/go/pkg/mod",
+        build=("go build ./...", "go vet ./..."),
+        build_cache="~/.cache/go-build",
+        locks=("go.sum",),
+        test=(f"go test -v -coverprofile=coverage.out ./... 2>&1 | {to_junit}",),
+        reports=f"{_REPORT}, coverage: coverage.out",
+    )
+
+
+def bundler(read: Read) -> Recipe:
+    has_rspec = any(read(file) is not None for file in (".rspec", "spec/spec_helper.rb"))
+    return Recipe(
+        image="ruby:3",
+        install=("bundle install",),
+        install_cache="/usr/local/bundle",
+        locks=("Gemfile.lock",),
+        test=("bundle exec rspec" if has_rspec else "bundle exec rake",),
+    )
+
+
+def _python(read: Read, install: list[str], test: str, cached: str, locks: tuple[str, ...] = ()) -> Recipe:
+    found = re.match(r"3\.[0-9]{1,2}\b", read(".python-version") or "")
+    image = f"python:{found[0] if found else '3.13'}"
+    return Recipe(image=image, install=tuple(install), install_cache=cached, locks=locks, test=(test,), reports=_REPORT)
+
+
+CARGO: Final = Recipe(
+    image="rust:1",
+    install=("cargo fetch",),
+    install_cache="/usr/local/cargo/registry, /usr/local/cargo/git",
+    # Cargo compares times, and another commit may have been built and cached after this one was checked out.
+    build=("git ls-files -z | xargs -0 touch -ch  # newer than the cache", "cargo test --workspace --no-run"),
+    build_cache="target",
+    locks=("Cargo.lock",),
+    test=("cargo test --workspace --no-fail-fast",),
+)
+# Gradle and Maven download while they build: neither has a command that reliably fetches everything beforehand.
+GRADLE: Final = Recipe(
+    image="eclipse-temurin:21",
+    build=("./gradlew --no-daemon testClasses",),
+    build_cache="~/.gradle/caches, ~/.gradle/wrapper",
+    locks=("build.gradle", "build.gradle.kts", "gradle/libs.versions.toml", "gradle/wrapper/gradle-wrapper.properties"),
+    test=("./gradlew --no-daemon --continue check",),
+    reports="junit: '**/build/test-results/**/TEST-*.xml'",
+)
+MAVEN: Final = Recipe(
+    image="maven:3",
+    build=("mvn --batch-mode --no-transfer-progress -DskipTests package",),
+    build_cache="~/.m2/repository",
+    test=("mvn --batch-mode --no-transfer-progress verify",),
+    reports="junit: '**/target/*-reports/TEST-*.xml'",
+)
+COMPOSER: Final = Recipe(
+    image="composer:2",
+    install=("composer install --no-interaction",),
+    install_cache="/tmp/cache",
+    locks=("composer.lock",),
+    test=("vendor/bin/phpunit --log-junit junit.xml",),
+    reports=_REPORT,
+)

@@ -6,7 +6,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out
+from pistage.cli.local.home import Home
+from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out, with_name
 from pistage.cli.screen import stdio, terminal
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -30,7 +31,7 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
     PistageError `usage` if there are none, or several and the command `has_options` that are for one.
     """
     here = _of_this_machine(config)
-    tree = read_tree(top, named)
+    tree = with_name(read_tree(top, named), Home(here.settings.data_dir).agent_dir)
     commits = {shown_path(top, file): for_file(tree, file) for file in ([named] if named else tree.pipelines)}
     _say(_about(tree, config))
     for file, commit in () if named else list(commits.items()):
@@ -41,7 +42,7 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
         message = f"no file in {DIRECTORY}/ would be started by a push of this branch, or by its pull request"
         raise PistageError(Code.USAGE, message, hint="name a FILE to run it regardless of its 'on'")
     if has_options and len(commits) > 1:
-        message = f"--with, --with-file and --from apply to one file, but there are {len(commits)}"
+        message = f"--only, --with, --with-file and --from apply to one file, but there are {len(commits)}"
         raise PistageError(Code.USAGE, message, hint=f"name one of {', '.join(commits)}")
     return TreeFiles(commits, here)
 

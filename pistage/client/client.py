@@ -268,6 +268,10 @@ class Client(
         """Fetch one page of the artifacts of a run, in the order of its tasks."""
         return await self._page(f"{_run_path(run)}/artifacts", {"limit": limit, "cursor": cursor})
 
+    async def fetch_test_reports(self, run: str) -> Page:
+        """Fetch what the test and coverage reports of a run say, for each attempt that has some."""
+        return await self._page(f"{_run_path(run)}/tests", {})
+
     async def save_artifact(self, run: str, task: str, name: str, into: Path) -> SavedArtifact:
         """Write the files of an artifact below the directory `into`, and nowhere else. Goes on after a break."""
         from pistage.client import artifacts

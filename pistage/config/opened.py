@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
 _FILE = "opened-paths"
 _TREES = "opened-trees"
+_TREE_NAME_CHARS_MAX = 40
 
 
 def opened_paths(data_dir: Path) -> tuple[str, ...]:
@@ -37,6 +39,21 @@ def opened_trees(data_dir: Path) -> tuple[str, ...]:
 def open_tree(data_dir: Path, top: Path) -> None:
     """Let tasks begin with a copy of a working tree. That lasts, for retries and approvals of later commands."""
     _add(data_dir / _TREES, [str(top)])
+
+
+def tree_name(data_dir: Path, top: Path) -> str:
+    """What a working tree is called: like its directory, with a number if a tree that was opened earlier has that name.
+
+    The name is the tree's own, and never changes, once the tree is opened.
+    """
+    names: dict[str, str] = {}
+    for path in dict.fromkeys((*opened_trees(data_dir), str(top))):
+        name = stem = re.sub(r"[^\w.-]+", "-", Path(path).name).strip(".-")[:_TREE_NAME_CHARS_MAX] or "tree"
+        number = 1
+        while name in names:
+            name = f"{stem}-{(number := number + 1)}"
+        names[name] = path
+    return next(name for name, path in names.items() if path == str(top))
 
 
 def _read(file: Path) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ VERSIONS = {"commands-fdf35c0": 1, "commands-513f20e": 2, "commands-0bcaf88": 3,
 ADDED: dict[int, set[str]] = {}
 ADDED[5] = {
     "plan.fingerprints",
+    *("plan.only", "plans.only", "matrix.only", "git.tree"),
     "contexts.shm_bytes",
     *(f"services.{name}" for name in ("ports", "user", "mounts", "links", "secrets")),
     *(f"services.{name}" for name in ("cpus_milli", "memory_bytes", "shm_bytes")),

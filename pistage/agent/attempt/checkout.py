@@ -1,21 +1,34 @@
-"""The checkout of one attempt: made once, before its first step, also if the agent is started again."""
+"""The checkout of one attempt: made once, before its first step. A resume brings in the edits of a working tree."""
 
 from __future__ import annotations
 
+import asyncio
+import json
+import re
+import shlex
 import time
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from pistage.agent.attempt.remarks import Remarks
-from pistage.agent.checkout.checkouts import Checkouts, mounted_directories
+from pistage.agent.attempt.remarks import Remarks, some_of
+from pistage.agent.checkout.checkouts import Checkouts, mounted_directories, takes_edits
+from pistage.agent.checkout.files import DIRECTORY_DIGEST
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
+from pistage.agent.runtimes.common.file_trees import shown
 from pistage.agent.runtimes.common.step_users import StepUsers, users_of
 from pistage.core.plans.plan import FailureClass
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS
 from pistage.core.values.sizes import size_text
+from pistage.wire.bundles import FileKind
 
 _DONE: Final = "checkout"  # journal key: the note for people
 _USERS: Final = "checkout-users"  # journal key
+_DIGESTS: Final = "checkout-digests"  # journal key: JSON of what the workspace last got from a working tree
+_EDITS: Final = "checkout-edits:"  # journal key, before the number of a hold: a script that removed files, and a line
 _SHORT_CHARS: Final = 7
+_REMOVED_AT_ONCE: Final = 100
+_NO_UTF8: Final = re.compile("[\udc80-\udcff]")
 
 
 def note_of(entry: JournalEntry) -> str:
@@ -28,6 +41,11 @@ def users_in(entry: JournalEntry) -> StepUsers:
     return StepUsers(entry.read(_USERS) or StepUsers.NOBODY)
 
 
+def has_edits(entry: JournalEntry) -> bool:
+    """Whether files of the workspace were exchanged after the first step had begun."""
+    return any(line for _, (_, line) in entry.notes(_EDITS))
+
+
 class AttemptCheckout:
     """Puts the checkout into the workspace, if the task has one."""
 
@@ -36,6 +54,7 @@ class AttemptCheckout:
         self._executor = executor
         self._checkouts = checkouts
         self._remarks = remarks
+        self._editing = asyncio.Lock()  # parallel steps are resumed together
 
     async def put(self) -> None:
         """Call it unless a step is known to have begun. ExecutionError if it fails."""
@@ -60,7 +79,69 @@ class AttemptCheckout:
             raise ExecutionError(error.failure, f"the {what} failed: {error.reason}") from None
         for remark in made.remarks:
             self._remarks.add(remark)
+        if takes_edits(assign):
+            self._entry.write(_DIGESTS, json.dumps(made.digests))
         self._entry.write(_USERS, users.value)
         amount = f"{made.files:,} file{'s' * (made.files != 1)}, {size_text(made.size)}"
         self._entry.write(_DONE, "; ".join([f"{what}: {amount}, {time.monotonic() - began:.1f} s", *made.remarks]))
         await self._entry.flush()
+
+    async def bring_edits(self, hold: int, run: Callable[[str], Awaitable[None]]) -> str:
+        """Repeat in the workspace what has changed in the working tree since it was copied; returns a line about that.
+
+        All else stays as the steps have left it, `.git` too. `run` runs a script at the top of the workspace; a later
+        agent process is given the same one, to find its command again. ExecutionError if that fails.
+        """
+        async with self._editing:
+            if self._entry.read(_DIGESTS) is None:
+                return ""
+            if (known := self._entry.read(f"{_EDITS}{hold}")) is None:
+                await asyncio.sleep(1 - time.time() % 1)  # times are whole seconds, and edits must be newer than builds
+                self._entry.write(f"{_EDITS}{hold}", known := await self._bring_edits(run))
+            elif known[0]:
+                await run(known[0])
+            return str(known[1] or "no file of the working tree has changed")
+
+    async def _bring_edits(self, run: Callable[[str], Awaitable[None]]) -> tuple[str, str]:
+        assign, tree, old = self._entry.assign, await self._executor.workspace(), json.loads(self._entry.read(_DIGESTS))
+        assert self._checkouts and assign.git and assign.task.checkout, "it has made the first copy"
+        script, written, gone = "", list[str](), list[str]()
+
+        async def make_room(new: Mapping[str, str]) -> set[str]:
+            nonlocal script
+            written.extend(path for path in new if new[path] != old.get(path))
+            gone.extend(path for path in old if path not in new or DIRECTORY_DIGEST in {old[path]} ^ {new[path]})
+            unsure = {path: "" for path in (*written, *gone) if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
+            self._entry.write(_DIGESTS, json.dumps(old | unsure))  # if this fails halfway, the next resume repairs it
+            kinds = {path: old[path] == DIRECTORY_DIGEST for path in gone}
+            plain = [path for path in gone if not _NO_UTF8.search(path)]  # Docker cannot be asked for the others
+            found = {one.path: one.kind is FileKind.DIRECTORY for one in await tree.look_at(plain)}
+            remade = {path for path in plain if found.get(path) != kinds[path]}  # or removed, by a step
+            if script := _removal({path: kinds[path] for path in kinds.keys() - remade}):
+                await run(script)
+            return set(written)
+
+        users = users_in(self._entry)
+        made = await self._checkouts.put(assign, assign.git, assign.task.checkout, tree, users, choose=make_room)
+        self._entry.write(_DIGESTS, json.dumps(made.digests))
+        edited = [shown(path) for path in written if made.digests[path] != DIRECTORY_DIGEST]
+        removed = [shown(path) for path in gone if old[path] != DIRECTORY_DIGEST]
+        if any(path.startswith(f"{DIRECTORY}/") and path.endswith(ENDINGS) for path in edited):
+            self._remarks.add(
+                "a pipeline file was edited; the run keeps its steps: start a new run to use the new ones"
+            )
+        if edited or removed:
+            self._remarks.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
+        told = (f"{verb} {some_of(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths)
+        return script, "; ".join(told)
+
+
+def _removal(is_directory: Mapping[str, bool]) -> str:
+    """A script that removes the files at these paths, and the directories unless steps have left something in them."""
+    lines = []
+    for command, wanted in (("rm -f {}", False), ("rmdir {} 2>/dev/null || :", True)):
+        words = [shlex.quote(f"./{one}") for one in sorted(is_directory) if is_directory[one] == wanted]
+        for end in range(len(words), 0, -_REMOVED_AT_ONCE):  # what is in a directory comes first
+            lines.append("command -p " + command.format(" ".join(words[max(0, end - _REMOVED_AT_ONCE) : end][::-1])))
+    # A script is text, so printf makes the bytes of names that are no UTF-8.
+    return _NO_UTF8.sub(lambda found: f"'\"$(printf '\\{ord(found[0]) & 0xFF:o}')\"'", "\n".join(lines))

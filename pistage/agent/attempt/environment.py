@@ -51,7 +51,7 @@ def step_environment(
     known = {
         "PISTAGE_RUN_ID": assign.run_id,
         "PISTAGE_RUN_NUMBER": str(assign.run_number),
-        "PISTAGE_RUN_NAME": assign.run_name,
+        "PISTAGE_RUN_NAME": assign.run_name.partition("/")[2] if assign.git and assign.git.tree else assign.run_name,
         "PISTAGE_TASK": assign.task.name,
         "PISTAGE_STEP": step.name,
         "PISTAGE_ATTEMPT": str(assign.number),

@@ -90,6 +90,7 @@ class Runner:
             self._brake,
             caches=StepCaches(entry, self._executor, transfers, self._remarks, report=self._report),
             secrets=self._secrets,
+            files=self._checkout,
             agent_name=agent_name,
             grace_s=grace_s,
             report=self._report,

@@ -50,6 +50,7 @@ class StepRunner:
         *,
         caches: StepCaches,
         secrets: AttemptSecrets,
+        files: checkout.AttemptCheckout,
         agent_name: str,
         grace_s: float,
         report: Callable[[AttemptEvent], Awaitable[None]],
@@ -60,6 +61,7 @@ class StepRunner:
         self._outputs_left = outputs
         self._variables = HandedVariables(entry, executor, secrets.title_of)
         self._caches = caches
+        self._checkout = files
         self._secrets = secrets
         self._outbox = outbox
         self._brake = brake
@@ -150,7 +152,7 @@ class StepRunner:
         try:
             result = await self._outcome(step, output, cases)
             result = await self._with_outputs(step, result)
-            if result.state is State.SUCCEEDED:
+            if result.state is State.SUCCEEDED and not checkout.has_edits(self._entry):  # keys may be of older files
                 with suppress(StoppedError):  # the next step meets it
                     async with self._brake.scope(cases=cases):
                         await self._caches.store(step)
@@ -259,13 +261,35 @@ class StepRunner:
             with suppress(StoppedError):  # the command meets it as well
                 async with self._brake.scope(cases=cases):
                     await output.say(f"--- pistage: resumed by {end.by}, try {hold.tries + 1} ---")
-            bounds = StopConditions(self._deadline(step, since=end.at), cases)
-            result = await self._result_of_try(step, hold.tries, output, bounds)
+            began = now_ms()
+            failure = await self._bring_edits(step, hold, output, cases)
+            bounds = StopConditions(self._deadline(step, since=end.at + now_ms() - began), cases)
+            result = failure or await self._result_of_try(step, hold.tries, output, bounds)
             hold = await self._hold(step, result, hold.tries + 1, output)
         if result.state is not State.SUCCEEDED:
             after = StopConditions(self._deadline_from_now(step), cases | {When.FAILURE})
             await self._hooks(step, "failed", step.failed, output, after)
         return result
+
+    async def _bring_edits(self, step: Step, hold: StepHold, output: StepOutput, cases: Cases) -> Result | None:
+        """Bring in what was edited in the working tree, if the run is of one. Returns the failure if that fails."""
+
+        async def run(script: str) -> None:
+            command = replace(
+                self._command_of(step, f"{step.id}-edits{hold.tries}", script=script), workdir="/workspace"
+            )
+            if (await self._command(step, command, output, StopConditions(None, cases))).code:
+                raise ExecutionError(FailureClass.FAILURE, "the step's user cannot remove a file")
+
+        try:
+            if line := await self._checkout.bring_edits(hold.event.number, run):
+                async with self._brake.scope(cases=cases):
+                    await output.say(f"--- pistage: {line} ---")
+        except ExecutionError as error:
+            if error.failure is FailureClass.LOST:
+                raise
+            return results.failed(FailureClass.FAILURE, f"the edits were not brought in: {error.reason}")
+        return None
 
     async def _own_tries(self, step: Step, output: StepOutput, cases: Cases) -> tuple[Result, int]:
         """The result of the last try that `retries` allows, and how many there were."""

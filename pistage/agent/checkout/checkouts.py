@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import time
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import FailureClass, Task
 from pistage.errors import Code, PistageError
-from pistage.value import Frozen
+from pistage.value import Frozen, field
 from pistage.wire import Assign, new_id
 from pistage.wire.bundles import FileKind
 from pistage.wire.git import CHECKOUT_PATH, CheckoutAccess, CheckoutRequest
@@ -47,6 +48,11 @@ class WrittenCheckout(Frozen):
     files: int
     size: int
     remarks: tuple[str, ...] = ()
+    digests: Mapping[str, str] = field(default_factory=dict)  # of those files, if edits may follow
+
+
+#: Takes the digests of a newer checkout, and returns the paths of it that are to be written.
+ChoosePaths = Callable[[Mapping[str, str]], Awaitable[Container[str]]]
 
 
 class Checkouts:
@@ -75,7 +81,14 @@ class Checkouts:
         await self.mirrors.serve()
 
     async def put(
-        self, assign: Assign, git: GitFacts, checkout: Checkout, tree: FileTree, users: StepUsers = StepUsers.NOBODY
+        self,
+        assign: Assign,
+        git: GitFacts,
+        checkout: Checkout,
+        tree: FileTree,
+        users: StepUsers = StepUsers.NOBODY,
+        *,
+        choose: ChoosePaths | None = None,
     ) -> WrittenCheckout:
         """Write the checkout of an attempt into its workspace. ExecutionError if that fails."""
         files = CheckoutFiles(self._scratch / assign.attempt_id, bytes_max=self._bytes_max)
@@ -91,16 +104,22 @@ class Checkouts:
             entries = await run_in_thread(
                 partial(files.entries, at_s=int(time.time()), is_open=is_open, mounted=mounted)
             )
-            async with aclosing(files.contents(entries)) as contents:
-                await tree.write(entries, contents)
+            own = [one for one in entries if "/.git/" not in f"/{one.path}/"]
+            digests = await run_in_thread(files.digests, own) if takes_edits(assign) else {}
+            if choose is not None:
+                chosen = await choose(digests)
+                entries = [one for one in own if one.path in chosen]
+            if entries:
+                async with aclosing(files.contents(entries)) as contents:
+                    await tree.write(entries, contents)
         except PistageError as error:
             raise ExecutionError(FailureClass.PULL, error.message) from None
         except OSError as error:
             raise ExecutionError(FailureClass.LOST, f"the agent cannot read or write a file: {error}") from None
         finally:
             await run_in_thread(remove_tree, files.scratch)
-        own = [one for one in entries if one.kind is not FileKind.DIRECTORY and "/.git/" not in f"/{one.path}"]
-        return WrittenCheckout(files=len(own), size=sum(one.size for one in own), remarks=tuple(files.remarks))
+        sizes = [one.size for one in own if one.kind is not FileKind.DIRECTORY]
+        return WrittenCheckout(files=len(sizes), size=sum(sizes), remarks=tuple(files.remarks), digests=digests)
 
     def _source_of(self, git: GitFacts) -> CheckoutSource:
         if git.event is not GitEvent.LOCAL:
@@ -108,6 +127,11 @@ class Checkouts:
         if git.directory not in opened_trees(self._settings.data_dir):
             raise refusal("it is of a working tree, which only the agent of `pistage run` there has")
         return WorkingTreeSource(Path(git.directory), timeout_s=self._settings.pull_timeout)
+
+
+def takes_edits(assign: Assign) -> bool:
+    """Whether a step of the attempt may be resumed with newer files of a working tree."""
+    return bool(assign.task.hold_s) and assign.git is not None and assign.git.event is GitEvent.LOCAL
 
 
 def mounted_directories(task: Task) -> list[str]:

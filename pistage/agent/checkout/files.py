@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import shutil
 from collections.abc import AsyncGenerator, Collection, Generator, Iterator, Sequence
@@ -19,6 +20,7 @@ from pistage.core.values.sizes import size_text
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
+DIRECTORY_DIGEST: Final = "/"
 _PIECE_BYTES: Final = 1 * limits.MIB
 _TARGET_BYTES_MAX: Final = 4095
 
@@ -97,6 +99,16 @@ class CheckoutFiles:
             for entry in sorted(self._entries.values(), key=lambda entry: in_order(entry.path))
             if not any(_is_hidden(entry, directory) for directory in mounted)
         ]
+
+    def digests(self, entries: Sequence[BundleEntry]) -> dict[str, str]:
+        """By path, a text that changes with the kind, mode or content of an entry. It blocks."""
+        found = {}
+        for entry in entries:
+            digest = hashlib.blake2b(os.fsencode(f"{entry.mode} {entry.target}\0"), digest_size=12)
+            for part in _parts_of(self._contents[entry.path]) if entry.size else ():
+                digest.update(part)
+            found[entry.path] = DIRECTORY_DIGEST if entry.kind is FileKind.DIRECTORY else digest.hexdigest()
+        return found
 
     async def contents(self, entries: Sequence[BundleEntry]) -> AsyncGenerator[bytes | bytearray, None]:
         """The contents of these entries, one after the other."""

@@ -57,6 +57,7 @@ class WorkingTreeBody(Body):
     file: Annotated[str, Meta(max_length=4096)]
     files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
     commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
+    tree: Annotated[str, Meta(max_length=100, pattern="^[^/]*$")] = ""
     branch: _GitName = ""
     default_branch: _GitName = ""
     message: Annotated[str, Meta(max_length=limits.COMMIT_MESSAGE_CHARS_MAX)] = ""
@@ -68,6 +69,7 @@ class SubmissionBody(RunSource):
 
     parameters: Parameters = field(default_factory=dict, name="with")
     start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
+    only: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(max_length=100)] = ()
     mounts: Annotated[tuple[MountBody, ...], Meta(max_length=20)] = ()
     untrusted: bool = False
     hold_s: _HoldSeconds = 0

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from pistage.config.opened import tree_name
 from pistage.core import limits
 from pistage.core.definition.source.starts import reason_for_no_run
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
@@ -41,6 +42,11 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
     return commit
 
 
+def with_name(commit: Commit, agent_dir: Path) -> Commit:
+    """The commit with the name that its tree has for the agent with this directory."""
+    return replace(commit, git=replace(commit.git, tree=tree_name(agent_dir, Path(commit.git.directory))))
+
+
 def for_file(commit: Commit, file: str) -> Commit:
     """The commit, as the run of one of its files has it."""
     return replace(commit, git=replace(commit.git, file=file))
@@ -60,7 +66,7 @@ def body_of(commit: Commit) -> dict[str, Any]:
     """What a submission says of `commit.git.file` and its tree."""
     git = commit.git
     texts = {path: _text_of(content) for path, content in commit.files.items() if path != git.file}
-    facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch}
+    facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch, "tree": git.tree}
     facts |= {"directory": git.directory, "file": git.file, "message": git.message, "author": git.author}
     return {"definition": decoded(commit.files[git.file], git.file), "working_tree": {**facts, "files": texts}}
 

@@ -1,4 +1,4 @@
-"""What a plan says of files, in lines for people: artifacts, reports, caches, and the settings of plugins."""
+"""What plans and runs say of files, in lines for people: artifacts, reports, caches, and the settings of plugins."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from pistage.core import limits
+from pistage.core.plans.captions import short_line
+
+_FAILURES_NAMED_MAX = 10
+_FAILURE_CHARS_MAX = 200
 
 
 def lines_of_task(task: Mapping[str, Any]) -> Iterator[str]:
@@ -28,6 +32,19 @@ def lines_of_step(step: Mapping[str, Any]) -> Iterator[str]:
         yield f"cache {', '.join(cache['paths'])} (key {cache['key']}{files})"
     if step.get("is_plugin"):
         yield from (f"{name} = {value}" for name, value in step["env"].items() if name.startswith("PLUGIN_"))
+
+
+def lines_of_report(summary: Mapping[str, Any]) -> Iterator[str]:
+    """The first failed tests of an attempt, and its coverage."""
+    failures = (summary.get("failures") or [])[:_FAILURES_NAMED_MAX]
+    for one in failures:
+        texts = (short_line(one[key], _FAILURE_CHARS_MAX) for key in ("name", "message"))
+        yield f"failed test {': '.join(filter(None, texts))}"
+    if (more := summary.get("tests", {}).get("failed", 0) - len(failures)) > 0:
+        yield f"and {more:,} more failed test{'s' * (more != 1)}"
+    if coverage := summary.get("coverage"):
+        part = " in what was read" if coverage.get("is_incomplete") else ""
+        yield f"coverage {coverage['percent']:g}% ({coverage['covered']:,} of {coverage['lines']:,} lines){part}"
 
 
 def _terms(artifact: Mapping[str, Any]) -> Iterator[str]:

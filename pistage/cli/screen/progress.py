@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 TAIL_LINES: Final = 200
 LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
+_QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
+_OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
 #: Shown once, at the first such retry.
 RETRIES: Final = "a failed task is retried once by default; set `retry: 0` to turn this off"
 OVER: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
@@ -335,7 +338,7 @@ def _keep(task: TaskProgress, kept: Task) -> None:
 def _rows(node: Mapping[str, Any], depth: int) -> Iterator[Row]:
     for child in node["children"]:
         if child["kind"] == "step":
-            yield Row(depth, terminal.one_line(child["name"]), child["id"])
+            yield Row(depth, _step_name(child), child["id"])
         elif child["kind"] == "parallel":
             yield Row(depth, f"{terminal.one_line(child.get('name') or '')} ‖".strip())
             yield from _rows(child, depth + 1)
@@ -344,3 +347,10 @@ def _rows(node: Mapping[str, Any], depth: int) -> Iterator[Row]:
             yield from _rows(child, depth + 1)
         else:
             yield from _rows(child, depth)
+
+
+def _step_name(step: Mapping[str, Any]) -> str:
+    """A step without a name is called by its first line. If that only opens a longer command, its number says more."""
+    name, script = step["name"], step.get("script") or ""
+    is_open = script.lstrip().startswith(f"{name}\n") and _OPENS.search(_QUOTED.sub("_", name))
+    return f"step {step['id']}" if is_open else terminal.one_line(name)

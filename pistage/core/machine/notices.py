@@ -14,7 +14,13 @@ from pistage.core.machine.access import owners
 from pistage.core.machine.health import last_results
 from pistage.core.machine.masters import command_version, has_allow_list
 from pistage.core.machine.outcome import TaskKey, Transaction
-from pistage.core.machine.repository_runs import IS_UNAPPROVED, is_meant_by_name, repository_named_in
+from pistage.core.machine.repository_runs import (
+    IS_PARTIAL,
+    IS_UNAPPROVED,
+    SHORT_NAME,
+    is_meant_by_name,
+    repository_named_in,
+)
 from pistage.core.notices import (
     ENDS_DEFAULT,
     ON_APPROVAL,
@@ -38,10 +44,11 @@ _MAKER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
 # A damaged row must neither keep a run from ending nor stop every master. The file of a fork has no say
 # before its approval.
 _ENDED = f"""
-SELECT project, name, owner, repository_id, state,
+SELECT project, name, owner, repository_id, state, {SHORT_NAME},
   CASE WHEN json_valid(plan) AND NOT {IS_UNAPPROVED} THEN json_extract(plan, '$.notify') END
 FROM run WHERE id = ?
 """
+_IS_PARTIAL = f"SELECT 1 FROM run WHERE id = ? AND {IS_PARTIAL}"
 _INSERT = """
 INSERT INTO delivery (run_id, position, project, pipeline, receiver, notify, state, tries, due_at, created_at, ended_at,
                       status, reason, approval, is_fixed, missed)
@@ -158,12 +165,15 @@ class _Subject(Frozen):
     repository_id: str | None
     occasions: frozenset[str]
     notifies: tuple[Notify, ...]
+    short_name: str | None = None
     approval: int | None = None
     missed: MissedTimes | None = None
 
 
 def run_ended(tx: Transaction, run_id: str) -> None:
     """Create the notices about the end of a run. Call this once, in the transaction that ends it."""
+    if tx.db.execute(_IS_PARTIAL, (run_id,)).fetchone():
+        return
     is_fixed = command_version(tx.db) >= versions.CHATS_SINCE and last_results.note_result(tx.db, run_id)
     run = _run(tx, run_id)
     _create(tx, replace(run, occasions=run.occasions | {NoticeEvent.FIXED}) if is_fixed else run)
@@ -202,10 +212,10 @@ def forget_schedule(tx: Transaction, schedule_id: str) -> None:
 
 
 def _run(tx: Transaction, run_id: str) -> _Subject:
-    project, pipeline, owner, repository_id, state, said = tx.db.execute(_ENDED, (run_id,)).fetchone()
+    project, pipeline, owner, repository_id, state, short_name, said = tx.db.execute(_ENDED, (run_id,)).fetchone()
     notifies: tuple[Notify, ...] = codec.from_json_or_none(tuple[Notify, ...], said) or () if said else ()
     about = {"project": project, "pipeline": pipeline, "owner": owner, "repository_id": repository_id}
-    return _Subject(id=run_id, **about, occasions=frozenset({state}), notifies=notifies)
+    return _Subject(id=run_id, **about, occasions=frozenset({state}), notifies=notifies, short_name=short_name)
 
 
 def _create(tx: Transaction, about: _Subject) -> None:
@@ -250,8 +260,11 @@ def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iter
         told.add(notify.to)
         is_missing = bool(notify.to) and receiver is None
         yield _Due(notify.to or None, number, f"there is no receiver {notify.to!r}" if is_missing else "")
+    names = {pipeline, about.short_name or pipeline}
     for name, receiver in receivers.items():
-        if name not in told and any(receiver.is_told_of(pipeline, occasion) for occasion in about.occasions):
+        if name not in told and any(
+            receiver.is_told_of(one, occasion) for one in names for occasion in about.occasions
+        ):
             yield _Due(name, None)
 
 

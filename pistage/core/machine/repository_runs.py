@@ -17,6 +17,12 @@ APPROVAL_POSITION: Final = 0
 IS_UNAPPROVED: Final = f"""(run.needs_approval IS NOT NULL AND NOT EXISTS (
   SELECT 1 FROM task WHERE run_id = run.id AND position = {APPROVAL_POSITION} AND state = 'succeeded'))"""
 _NAMED: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
+#: Whether a row of `run` was started for some of its tasks, as an expression of SQL. It says nothing of its pipeline.
+IS_PARTIAL: Final = "(IIF(json_valid(run.plan), json_extract(run.plan, '$.only[0]'), NULL) IS NOT NULL)"
+#: The name of a row of `run` without that of its working tree; NULL for other runs. Rules may name it by either.
+SHORT_NAME: Final = (
+    "(SELECT short_name FROM pipeline WHERE pipeline.project = run.project AND pipeline.name = run.name)"
+)
 _RUN: Final = "SELECT project, name, repository_id, git_ref FROM run WHERE id = ?"
 _LONGEST: Final = """
 SELECT id, default_branch FROM repository WHERE project = ? AND name IN (SELECT value FROM json_each(?))

@@ -189,8 +189,10 @@ CREATE TABLE pipeline (
   project TEXT NOT NULL,
   name TEXT NOT NULL,
   last_number INTEGER NOT NULL,
+  short_name TEXT, -- of a working tree's pipeline: its name without that of the tree
   PRIMARY KEY (project, name)
 ) WITHOUT ROWID;
+CREATE INDEX pipeline_by_short_name ON pipeline (project, short_name) WHERE short_name IS NOT NULL;
 
 CREATE TABLE run (
   id TEXT PRIMARY KEY,

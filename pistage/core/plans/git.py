@@ -66,6 +66,7 @@ class GitFacts(Frozen):
     url: str = ""  # the page of the repository; "" without a forge
     commit_url: str = ""
     directory: str = ""  # the top of a working tree
+    tree: Annotated[str, Since(5)] = ""  # the name of that tree on its machine, with which those of its runs begin
     queue_branch: Annotated[str, Since(5)] = (
         ""  # if the commit is not the head of its pull request, but its merge in a merge queue
     )

@@ -74,6 +74,7 @@ class Matrix(Frozen):
     exclude: str = "[]"
     max_parallel: int | None = None
     fail_fast: bool = False
+    only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the legs to make
 
 
 def has_newer_type(declared: str) -> bool:

@@ -484,6 +484,7 @@ class Plan(Frozen):
     fingerprints: Annotated[tuple[Fingerprint, ...], Since(5)] = ()  # if its file has `paths`
     caption: Annotated[Caption | None, Since(5)] = None
     scheduled: Annotated[ScheduledTime | None, Since(5)] = None
+    only: Annotated[tuple[str, ...], Since(5)] = ()  # the tasks and legs that a partial run was started for
 
     @property
     def is_backfill(self) -> bool:

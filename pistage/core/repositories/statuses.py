@@ -10,11 +10,14 @@ from typing import Final
 
 from pistage.core.approvals import ApprovalState
 from pistage.core.model import State
+from pistage.core.plans.captions import short_line
 from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
 from pistage.core.repositories.gates import CheckedTask, check_without_gates
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.value import Frozen, replace
 
+TESTS_NAMED_MAX: Final = 3
+_TEST_CHARS_MAX: Final = 60
 _PREFIX: Final = "Pistage"
 _PLACE_IN_FILE: Final = re.compile(r"\.pistage/[^\s:]+(:[0-9]+)?")
 
@@ -62,6 +65,8 @@ class RunStanding(Frozen):
     is_untrusted: bool = False
     success: str = ""  # what is said of a success, in place of its duration
     may_fail: bool = False  # of a deployment
+    failed_tests: int = 0
+    failed_test_names: tuple[str, ...] = ()  # of the first of them
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStanding:
         """That of the check of a run with deployments."""
@@ -82,6 +87,7 @@ class RunStanding(Frozen):
                 waits_for_approval=task.approval == ApprovalState.WAITING,
                 success="was deployed",
                 may_fail=task.may_fail,
+                failed_tests=0,
             )
             for task in tasks
             if task.environment and task.state != State.SKIPPED
@@ -183,7 +189,16 @@ def _standing(run: RunStanding) -> tuple[StatusState, str]:
     said = _for_strangers(run.reason) if run.is_untrusted else " ".join(run.reason.split())
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")
-    return StatusState.FAILURE, f"#{run.number} failed: {said}"
+    return StatusState.FAILURE, f"#{run.number} failed: {_failed_tests(run)}{said}"
+
+
+def _failed_tests(run: RunStanding) -> str:
+    """These come before the reason, since forges cut texts. A stranger does not get to write in the project's name."""
+    if run.is_untrusted or not run.failed_tests:
+        return ""
+    names = [short_line(name, _TEST_CHARS_MAX) for name in run.failed_test_names[:TESTS_NAMED_MAX]]
+    named = f" ({', '.join(names)}{', …' * (run.failed_tests > len(names))})" if names else ""
+    return f"{run.failed_tests:,} test{'s' * (run.failed_tests != 1)}{named}; "
 
 
 def _for_strangers(reason: str) -> str:

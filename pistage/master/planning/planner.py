@@ -33,6 +33,7 @@ from pistage.core.definition import (
     meant_action,
 )
 from pistage.core.definition.document.names import with_plain_spaces
+from pistage.core.definition.planner.local_runs import with_only
 from pistage.core.notices import without_events
 from pistage.core.plans.changes import with_hold, with_mounts, without_caches, without_date
 from pistage.core.plans.git import GitEvent, GitFacts
@@ -101,11 +102,14 @@ class Submission(Frozen, kw_only=False):
     commit: Commit | None = None  # its file `commit.git.file` is planned; a submitter has only event `local`
     from_payload: tuple[str, ...] = ()  # the parameters that the sender of a webhook chooses, or who starts a file
     scheduled: ScheduledTime | None = None  # its logical date, if not the present; see `make_plan`
+    only: tuple[str, ...] = ()  # see `with_only`
 
     def of_runner(self) -> Submission:
         """The same, sent by a runner. PistageError `forbidden`, here or when it is planned, if it needs an editor."""
         if self.action is None or self.mounts:
             raise needs_editor("a mount" if self.mounts else "a definition")
+        if self.only:
+            raise needs_editor("running only some tasks")
         if self.hold_s:
             raise hold_needs_editor()
         return replace(self, is_of_runner=True, names_secrets=False)
@@ -113,7 +117,7 @@ class Submission(Frozen, kw_only=False):
     @property
     def is_for_one_run(self) -> bool:
         """Whether it asks for something that the runs of a trigger would not have."""
-        return self.is_untrusted or bool(self.hold_s)
+        return self.is_untrusted or bool(self.hold_s or self.only)
 
     @property
     def has_text_of_stranger(self) -> bool:
@@ -179,6 +183,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         names_secrets=True,
         is_untrusted=sent.untrusted,
         hold_s=sent.hold_s,
+        only=sent.only,
         commit=None if sent.working_tree is None else _commit_of(sent.working_tree, sent.definition),
     )
 
@@ -253,7 +258,7 @@ class Planner:
         )
         if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):  # of one version
             raise PistageError(Code.INVALID, "not every master knows `deploys` yet", hint="upgrade the others first")
-        plan = with_hold(with_mounts(planned.plan, submission.mounts), submission.hold_s)
+        plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # what is mounted must not get into the caches of the registered action
         if submission.is_stored and not self._knows_captions():  # else its trigger would wait until the upgrade ends

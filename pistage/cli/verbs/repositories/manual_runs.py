@@ -73,8 +73,8 @@ async def start_if_of_repository(client: Client, target: str, body: dict[str, An
     names = (one["name"] for one in await all_items(client.fetch_repositories))
     if not (repository := max((name for name in names if target.startswith(f"{name}/")), key=len, default="")):
         return None
-    if body.keys() & {"start_node", "mounts", "untrusted"}:
-        raise PistageError(Code.USAGE, "--from, --mount and --untrusted are not for a pipeline of a repository")
+    if body.keys() & {"start_node", "only", "mounts", "untrusted"}:
+        raise PistageError(Code.USAGE, "--only, --from, --mount and --untrusted are not for a pipeline of a repository")
     with documents.named(target, is_file=False):
         run = await client.run_pipeline(repository, body | {"pipeline": target.removeprefix(f"{repository}/")})
     if run.get("is_untrusted"):

@@ -15,10 +15,12 @@ from pistage.cli.arguments import moments, options
 from pistage.cli.connection import ask, connected
 from pistage.cli.screen import captions, commits, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
+from pistage.cli.screen.kept_files import lines_of_report
 from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     from pistage.api_types.runs import NoticeOfRun, ShownUsage
@@ -86,7 +88,7 @@ def ps_verb(
 
 @click.command(
     "show",
-    help="""Show the tasks, attempts and steps of a run.
+    help="""Show the tasks, attempts and steps of a run, its failed tests and its coverage.
 
     RUN is NAME#NUMBER, an ID or a unique ID prefix. A pipeline name selects its newest run.
     """,
@@ -95,7 +97,18 @@ def ps_verb(
 @stdio.format_option()
 @options.client_options
 def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
-    _print_run(ask(config, lambda client: references.with_run(client.fetch_run, run, is_reading=True)), fmt)
+    async def show(client: Client) -> None:
+        found = await references.with_run(client.fetch_run, run, is_reading=True)
+        reports = []
+        if fmt == "table":
+            try:
+                reports = (await client.fetch_test_reports(found["id"]))["items"]
+            except PistageError as error:
+                if error.code is not Code.NOT_FOUND:  # the first masters have no reports
+                    raise
+        _print_run(found, fmt, reports)
+
+    ask(config, show)
 
 
 @click.command(
@@ -195,10 +208,10 @@ def _commit_and_reason_of(run: Any) -> str:
     return f"{terminal.fitted(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
 
 
-def _print_run(run: Run, fmt: str) -> None:
+def _print_run(run: Run, fmt: str, reports: Sequence[Any] = ()) -> None:
     match fmt:
         case "table":
-            for line in _described(run):
+            for line in _described(run, reports):
                 terminal.echo(line)
         case "name":
             terminal.echo(run["id"])
@@ -206,7 +219,7 @@ def _print_run(run: Run, fmt: str) -> None:
             stdio.print_value(run, fmt=fmt)
 
 
-def _described(run: Run) -> Iterator[str]:
+def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
     yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
     if run.get("is_cancelling"):
         yield terminal.styled(f"  cancel   being cancelled{cleaning(run)}", fg="yellow")
@@ -239,8 +252,10 @@ def _described(run: Run) -> Iterator[str]:
         for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
     ):
         yield f"  note     {RETRIES}"
+    summaries = {one["task"]: one["summary"] for one in reports}  # of the last attempts
     for task in run.get("tasks") or []:
         yield from _task_lines(task, references.title_of(run))
+        yield from (f"    {terminal.one_line(line)}" for line in lines_of_report(summaries.get(task["name"], {})))
     for notice in run.get("notices") or []:
         yield _notice_line(notice)
 

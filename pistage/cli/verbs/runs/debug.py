@@ -61,7 +61,8 @@ async def _debug(
 
     async with connect(config) as connection:
         run, named = await references.find_task(connection.client, what)
-        task = named or _only_task(run)
+        is_matrix = any(one.get("leg_of") == named for one in run["tasks"])
+        task = _only_task(run, named) if named is None or is_matrix else named
         title = f"{references.title_of(run)}/{task}"
         if connection.is_embedded and run["state"] == "running":  # this cluster has no agent
             hint = f"continue the run in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
@@ -91,13 +92,16 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
             raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, told["state"]))
 
 
-def _only_task(run: Run) -> str:
+def _only_task(run: Run, matrix: str | None = None) -> str:
     title = references.title_of(run)
     tasks: list[Any] = [task for task in run.get("tasks") or [] if task["state"] == "running" and task.get("attempts")]
+    tasks = [task for task in tasks if matrix in {None, task.get("leg_of")}]
     names = [task["name"] for task in tasks if task.get("holds")] or [task["name"] for task in tasks]
     if not names:
         hint = hint_without_hold(title, run["state"])
-        raise PistageError(Code.CONFLICT, f"no task of {title} is held or running", hint=hint)
+        raise PistageError(
+            Code.CONFLICT, f"no task of {title}{f'/{matrix}' if matrix else ''} is held or running", hint=hint
+        )
     if len(names) > 1:
         message = f"several tasks of {title} are held or running: {', '.join(names[:_NAMED_MAX])}"
         raise PistageError(Code.USAGE, message, hint=f"name one: pistage debug {shlex.quote(f'{title}/{names[0]}')}")

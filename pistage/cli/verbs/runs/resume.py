@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
     A task is held (paused on failure) when a step fails in a run that was started with --hold. If the step fails again,
     the task is held again. TASK is optional if only one task is held.
+
+    In a run of a working tree, the step first gets the files that you have edited, added or removed since.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)

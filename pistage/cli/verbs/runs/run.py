@@ -45,9 +45,9 @@ _DECLINED = 3  # the exit code for what was cancelled
 
     A name such as shop/prices/Release starts that pipeline of a repository, like `pistage repo run`.
 
-    A pipeline with `schedule`, `crontab` or `after` is registered instead of run, unless you pass --now or --hold. If
-    this replaces a schedule, the changes are listed. On a terminal, the command asks first if you pass --with or if
-    another user owns the schedule.
+    A pipeline with `schedule`, `crontab` or `after` is registered instead of run, unless you pass --now, --hold or
+    --only. If this replaces a schedule, the changes are listed. On a terminal, the command asks first if you pass
+    --with or if another user owns the schedule.
 
     JSON and YAML output implies --wait unless you pass --detach, and is a list of runs if there is no FILE. Exit codes:
     0 succeeded, 1 failed, 3 cancelled; with --wait, 6 if no registered agent can run a task.
@@ -55,6 +55,12 @@ _DECLINED = 3  # the exit code for what was cancelled
 )
 @click.argument("target", metavar="[FILE|ACTION]", required=False, shell_complete=completion.complete_definition)
 @options.submission_options
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="TASK",
+    help="Run only this task, or matrix job such as test:3.12, and the tasks that it needs; repeatable.",
+)
 @options.ref_options
 @click.option("--now", "is_now", is_flag=True, help="Run now, even if the pipeline has a schedule or `after`.")
 @click.option(
@@ -77,6 +83,7 @@ def run_verb(
     pairs: tuple[str, ...],
     with_files: tuple[Path, ...],
     start_node: str | None,
+    only: tuple[str, ...] = (),
     is_now: bool,
     mounts: tuple[dict[str, object], ...],
     is_untrusted: bool = False,
@@ -94,6 +101,7 @@ def run_verb(
     given, follow = documents.parameters(pairs, with_files), follow.in_format(fmt)
     more = documents.inputs_of(given, start_node, mounts) | ({"untrusted": True} if is_untrusted else {})
     more |= {"hold_s": hold_s} if hold_s else {}
+    more |= {"only": list(only)} if only else {}
     if chosen := {key: value for key, value in ref.items() if value is not None}:
         from pistage.cli.verbs.repositories.manual_runs import run_and_follow
 
@@ -101,7 +109,7 @@ def run_verb(
     if (tree := tree_of(target)) is not None:
         from pistage.cli.tree_runs import chosen_files
 
-        files = chosen_files(*tree, config, has_options=bool(given or start_node))
+        files = chosen_files(*tree, config, has_options=bool(given or start_node or only))
         hint = " (with --server '')" if config.settings.server else ""
         follow = replace(follow, server_hint=hint)
         if target is not None or follow.report is None:
@@ -113,7 +121,7 @@ def run_verb(
     assert target is not None, "without one there is a tree"
     body = documents.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
-    is_now = is_now or is_untrusted or bool(hold_s)
+    is_now = is_now or is_untrusted or bool(hold_s or only)
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
 
 
@@ -210,16 +218,16 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
 async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions) -> int:
     """Run the files one after the other, also after a failure; returns the first exit code that is not 0."""
     from pistage.cli.foreground import follow_or_detach
-    from pistage.cli.local.working_tree import body_of
+    from pistage.cli.local.working_tree import body_of, with_name
 
-    bodies = {file: body_of(commit) | more for file, commit in files.commits.items()}
     open_paths = [one["source"] for one in more.get("mounts", ())]
     codes = {}
     async with connect(
         files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
         _check_options(connection, follow)
-        open_tree(Home(files.config.settings.data_dir).agent_dir, top)
+        open_tree(agent_dir := Home(files.config.settings.data_dir).agent_dir, top)  # which settles its name
+        bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
         for file, body in bodies.items() if len(bodies) > 1 else ():  # a mistake in the last is told before any runs
             with documents.named(file):
                 await connection.client.plan(body)

@@ -1,15 +1,21 @@
-"""What the run of a working tree leaves out: the steps that need secrets of a cluster, such as those of a deploy."""
+"""What a run on a laptop leaves out: steps that need secrets of a cluster, and tasks that `--only` does not ask for."""
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 
+from pistage.core import limits
 from pistage.core.definition.document.findings import Finding
-from pistage.core.definition.planner.graph import with_needs_past_skipped
+from pistage.core.definition.document.names import with_plain_spaces
+from pistage.core.definition.planner.graph import all_upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.planning import Planned
+from pistage.core.definition.readers.matrix import legs_of, problem_of_labels
+from pistage.core.plans.captions import Caption, short_line
 from pistage.core.plans.changes import with_steps
-from pistage.core.plans.plan import Step, Task
+from pistage.core.plans.late_values import LateKind
+from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN
+from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 
@@ -28,6 +34,43 @@ def within_secrets(planned: Planned, known: Container[str], reserved: Container[
         tasks.append(_without(task, reasons, is_all=len(lacking) == len(live)) if lacking else task)
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
     return replace(planned, plan=plan, findings=(*planned.findings, *warnings.values()))
+
+
+def with_only(plan: Plan, names: Sequence[str]) -> Plan:
+    """The plan that skips all but these tasks or legs (`test:3.12`) and what they need. PistageError `invalid`."""
+    if not names:
+        return plan
+    labels: dict[str, list[str | None]] = {}  # None is the whole task
+    for name in names:
+        task, label = _chosen(plan, with_plain_spaces(name))
+        labels.setdefault(task.name, []).append(label)
+    needed = all_upstream_of(labels, {task.name: task.needs for task in plan.tasks})
+    title = short_line(f"only {', '.join(names)}", limits.TITLE_CHARS_MAX)
+
+    def narrowed(task: Task) -> Task:
+        if task.name in needed or None in labels.get(task.name, ()):
+            return task
+        if task.name in labels and task.matrix is not None:
+            return replace(task, matrix=replace(task.matrix, only=tuple(map(str, labels[task.name]))))
+        return replace(task, skip_reason=task.skip_reason or f"the run is for {title}", late=())
+
+    caption = replace(plan.caption or Caption(), title=title)
+    return replace(plan, tasks=tuple(map(narrowed, plan.tasks)), only=tuple(names), caption=caption)
+
+
+def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
+    """The task that a name means, and the label if it is that of a leg."""
+    found = (one for one in plan.tasks if name == one.name or (one.matrix and name.startswith(f"{one.name}:")))
+    if (task := max(found, key=lambda one: len(one.name), default=None)) is None:
+        hint = f"there are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"
+        raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
+    label = None if name == task.name else name[len(task.name) + 1 :]
+    problem = task.skip_reason and f"it is skipped: {task.skip_reason}"
+    if label is not None and task.matrix and not any(one.kind is LateKind.MATRIX for one in task.late):
+        problem = problem or problem_of_labels([label], legs_of(task.matrix, {})[0])
+    if problem:
+        raise PistageError(Code.INVALID, f"--only: task {task.name!r}: {problem}", hint="pistage plan shows the tasks")
+    return task, label
 
 
 def _lacked_by(step: Step, task: Task, known: Container[str]) -> str | None:

@@ -10,7 +10,7 @@ from pistage.core.definition.document.units import constraint_of, constraints_in
 from pistage.core.definition.readers.images import can_be_image
 from pistage.core.definition.readers.kept_files import problem_of_key
 from pistage.core.definition.readers.late_evaluation import LateEvaluation
-from pistage.core.definition.readers.matrix import fits_matrix, legs_of
+from pistage.core.definition.readers.matrix import fits_matrix, legs_of, problem_of_labels
 from pistage.core.definition.readers.outputs import with_defaults
 from pistage.core.definition.templates.late_templates import MATRIX, paths_read_by
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, json_of, text_of
@@ -94,6 +94,9 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: LateEvaluation, needed: S
     legs, count = legs_of(matrix, lists)
     if count > limits.LEGS_MAX:
         raise ResolutionError(f"its matrix has {count} legs; at most {limits.LEGS_MAX} are made")
+    if problem := problem_of_labels(matrix.only, legs):
+        raise ResolutionError(problem)
+    legs = [leg for leg in legs if not matrix.only or leg.label in matrix.only]
     if not legs:
         return ResolvedTask(skip_reason="its matrix has no legs")
     made = []

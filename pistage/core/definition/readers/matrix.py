@@ -259,6 +259,14 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
     return legs, len(legs)
 
 
+def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str | None:
+    """Why these are not all labels of the legs; None if they are."""
+    known = [leg.label for leg in legs] if labels else []
+    wrong = next((label for label in labels if label not in known), None)
+    some = "; ".join(known[:20]) + "; …" * (len(known) > 20)
+    return None if wrong is None else f"its matrix has no job {wrong[:100]!r}; it has: {some or 'none'}"
+
+
 def _agrees(leg: Mapping[str, str], row: Mapping[str, str]) -> bool:
     return all(leg.get(name, "") in {"", text} for name, text in row.items())
 

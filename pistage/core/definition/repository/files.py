@@ -42,5 +42,6 @@ def name_by_file(file: str) -> str | None:
 
 
 def run_name(git: GitFacts, name: str) -> str:
-    """What the runs of a definition in a repository are called."""
-    return f"{git.repository}/{name}"[: limits.NAME_CHARS_MAX].rstrip() if git.repository else name
+    """What the runs of a definition in a repository or a working tree are called."""
+    home = git.repository or git.tree
+    return f"{home}/{name}"[: limits.NAME_CHARS_MAX].rstrip() if home else name

@@ -183,3 +183,5 @@ CREATE TABLE task_result (
   PRIMARY KEY (repository_id, ref, file, task)
 );
 CREATE INDEX task_result_by_run ON task_result (run_id, task);
+ALTER TABLE pipeline ADD COLUMN short_name TEXT;
+CREATE INDEX pipeline_by_short_name ON pipeline (project, short_name) WHERE short_name IS NOT NULL;

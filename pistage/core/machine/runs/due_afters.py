@@ -6,16 +6,16 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.repository_runs import is_meant_by_name
+from pistage.core.machine.repository_runs import IS_PARTIAL, SHORT_NAME, is_meant_by_name
 from pistage.core.model import State, Trigger
 from pistage.core.trigger_settings import AfterRule
 
-_FOLLOWING = """
-SELECT after_rule.id, after_rule.spec, run.name, run.state, run.started_by
+_FOLLOWING = f"""
+SELECT after_rule.id, after_rule.spec, after_pipeline.pipeline, run.state, run.started_by
 FROM run
-JOIN after_pipeline ON after_pipeline.project = run.project AND after_pipeline.pipeline = run.name
+JOIN after_pipeline ON after_pipeline.project = run.project AND after_pipeline.pipeline IN (run.name, {SHORT_NAME})
 JOIN after_rule ON after_rule.id = after_pipeline.after_id
-WHERE run.id = ? ORDER BY after_rule.id
+WHERE run.id = ? AND NOT {IS_PARTIAL} ORDER BY after_rule.id, after_pipeline.pipeline
 """
 #: The reason for a rule or run that is damaged in the state.
 UNREADABLE: Final = "what the state says of it cannot be read"
@@ -28,10 +28,13 @@ def mark_due_afters(tx: Transaction, run_id: str) -> None:
     Chains of such runs have a maximum length. A definition that would exceed it is recorded as skipped. One that cannot
     be read is recorded as failed, and does not keep the run from ending.
     """
+    noted = set()  # a rule may have both names of the run
     for after_id, spec, name, state, started_by in tx.db.execute(_FOLLOWING, (run_id,)).fetchall():
         rule: AfterRule | None = codec.from_json_or_none(AfterRule, spec)
         trigger: Trigger | None = codec.from_json_or_none(Trigger, started_by)
         depth, outcome, reason = 0, "", ""
+        if after_id in noted:
+            continue
         if rule is None or trigger is None:
             outcome, reason = "failed", UNREADABLE
         elif not any(
@@ -47,4 +50,5 @@ def mark_due_afters(tx: Transaction, run_id: str) -> None:
                 f"it would be number {depth} of runs that came after each other; at most {limits.AFTER_DEPTH_MAX} do"
             )
         tx.db.execute(_NOTE, (after_id, run_id, tx.at, depth, outcome, None, reason))
+        noted.add(after_id)
         tx.has_due_afters = True

@@ -51,7 +51,11 @@ _MARK_RUN = "UPDATE run SET repository_id = ?, needs_approval = ? WHERE id = ?"
 _TAKE_NUMBERS = """
 INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :counted_from + :count)
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
-RETURNING last_number
+RETURNING last_number, short_name
+"""
+_SHARE_NUMBERS = """
+UPDATE pipeline SET last_number = ?1, short_name = IIF(name = ?3, ?4, short_name)
+WHERE project = ?2 AND name IN (?3, ?4)
 """
 _FORGET_REQUESTS = """
 DELETE FROM request WHERE key IN (SELECT key FROM request WHERE at < ? ORDER BY at, key LIMIT ?)
@@ -203,18 +207,25 @@ def remember_answer(
         tx.db.execute(_REMEMBER_REQUEST, row)
 
 
-def take_numbers(tx: Transaction, project: str, name: str, count: int) -> int:
-    """Reserve `count` consecutive numbers for runs of a pipeline, and return the last one."""
+def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: str = "") -> int:
+    """Reserve `count` consecutive numbers for runs of a pipeline, and return the last one.
+
+    Those of a working `tree` count together with all of the same short name, so that `CI#3` means one run.
+    """
     asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
-    (last,) = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
+    last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
+    if short_name := name.removeprefix(f"{tree}/") if tree else short_name:
+        last = max(last, tx.db.execute(_TAKE_NUMBERS, asked | {"name": short_name}).fetchone()[0])
+        tx.db.execute(_SHARE_NUMBERS, (last, project, name, short_name))
     return int(last)
 
 
 def _numbered(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) -> list[tuple[str, int, Draft]]:
     """Each run with its number within its pipeline."""
     next_of: dict[str, int] = {}
+    trees = {draft.name: draft.plan.git.tree for _, draft in runs if draft.plan.git is not None}
     for name, count in Counter(draft.name for _, draft in runs).items():
-        next_of[name] = take_numbers(tx, project, name, count) - count + 1
+        next_of[name] = take_numbers(tx, project, name, count, tree=trees.get(name, "")) - count + 1
     numbered = []
     for run_id, draft in runs:
         numbered.append((run_id, next_of[draft.name], draft))

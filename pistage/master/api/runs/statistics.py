@@ -18,6 +18,7 @@ from pistage.master.api.views import statistics as views
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import statistics_queries as queries
 from pistage.master.state.queries.run_list_queries import waiting_by_pipeline
+from pistage.master.state.queries.run_queries import name_last_run
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 
@@ -76,6 +77,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
     async def show(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
         async with self.replica.reader.snapshot() as snapshot:
+            name = await name_last_run(snapshot, project, name)
             branch = request.query.get("branch") or await queries.default_branch(snapshot, project, name)
             runs = await queries.last_runs(snapshot, project, name, branch, _last_in(request))
             if not runs:

@@ -206,7 +206,8 @@ SELECT {CACHE_KEY}, run_id, files, size, at, used_at,
   (SELECT name FROM repository WHERE id = cache.repository_id) AS repository
 FROM cache
 WHERE ({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)
-  AND project = ?10 AND pipeline = COALESCE(?11, pipeline) AND key = COALESCE(?12, key)
+  AND project = ?10 AND key = COALESCE(?12, key) AND (pipeline = COALESCE(?11, pipeline)
+    OR pipeline IN (SELECT name FROM pipeline WHERE project = ?10 AND short_name = ?11))
   AND (?14 IS NULL OR repository = ?14) AND git_ref = COALESCE(?15, git_ref)
 ORDER BY {CACHE_KEY} LIMIT ?13
 """

@@ -10,7 +10,7 @@ from pistage.core.machine.runs.outputs import IS_BOUND, IS_READ
 from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, IS_UNPOSTED, KEPT_UNTIL
 from pistage.core.retention import ALL_PIPELINES, EndedRun, Kept, Retention
 from pistage.master.state.database import Snapshot
-from pistage.value import Frozen
+from pistage.value import Frozen, field
 
 _READ_AT_ONCE = 500
 # A notice of its end still waits.
@@ -33,11 +33,13 @@ class RetentionSettings(Frozen, kw_only=False):
     """The retention settings that were made, by project and name."""
 
     bounds: dict[Pipeline, Retention]
+    short_names: dict[Pipeline, str] = field(default_factory=dict)  # of the pipelines of working trees
 
     def of(self, pipeline: Pipeline) -> Retention:
         """The settings of a pipeline: its own, else those of its project, else the defaults."""
         of_all = (pipeline[0], ALL_PIPELINES)
-        return self.bounds.get(pipeline) or self.bounds.get(of_all) or Retention()
+        of_all_trees = (pipeline[0], self.short_names.get(pipeline, ALL_PIPELINES))
+        return self.bounds.get(pipeline) or self.bounds.get(of_all_trees) or self.bounds.get(of_all) or Retention()
 
 
 async def retention_settings(snapshot: Snapshot) -> RetentionSettings:
@@ -53,10 +55,12 @@ async def retention_settings(snapshot: Snapshot) -> RetentionSettings:
                 history_runs_max=row["history_runs_max"],
             )
             for row in rows
-        }
+        },
+        {(project, name): short_name for project, name, short_name in await snapshot.rows(_SHORT_NAMES)},
     )
 
 
+_SHORT_NAMES = "SELECT project, name, short_name FROM pipeline WHERE short_name IS NOT NULL"
 _SETTINGS = "SELECT project, name, age_ms, bytes_max, runs_max, history_age_ms, history_runs_max FROM retention"
 
 

@@ -11,7 +11,7 @@ from pistage.core import ids, limits
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.run_queries import RUN_COLUMNS, TIMED_COLUMNS
+from pistage.master.state.queries.run_queries import RUN_COLUMNS, TIMED_COLUMNS, names_meant
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
 
@@ -82,7 +82,9 @@ async def _newest_of_commits(
     snapshot: Snapshot, wanted: RunFilter, git: GitFilter, also: _Conditions, count: int
 ) -> Sequence[Row]:
     """They are looked up by the narrowest of their facts."""
-    equal = {"name": wanted.name, "repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
+    if wanted.name is not None:
+        also.add_one_of("name", await names_meant(snapshot, wanted.project, wanted.name))
+    equal = {"repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
     for column, value in equal.items():
         if value is not None:
             also.add(f"{column} = ?", value)
@@ -115,7 +117,7 @@ def _by_states(wanted: RunFilter) -> RunFilter:
 async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | None:
     """The names that the filter allows; None for all, or for too many."""
     if wanted.name_part is None:
-        return None if wanted.name is None else [wanted.name]
+        return None if wanted.name is None else await names_meant(snapshot, wanted.project, wanted.name)
     given = (wanted.name_part, wanted.project, wanted.name, _NAMES_MAX + 1)
     found = [name for (name,) in await snapshot.rows(_NAMES, given)]
     return None if len(found) > _NAMES_MAX else found

@@ -130,8 +130,17 @@ _NAMED_MAX = 20
 _ID = re.compile(r"\b[0-9a-z]{26}\b")
 _BY_ID: Final = "SELECT id, project FROM run WHERE id >= ? AND id < ? ORDER BY id LIMIT 2"
 _IN_PROJECT: Final = "SELECT id, project FROM run WHERE project = ? AND id >= ? AND id < ? ORDER BY id LIMIT 2"
-_BY_NUMBER: Final = "SELECT id, project, number FROM run WHERE project = ? AND name = ? AND number = ?"
-_NEWEST: Final = "SELECT id, number FROM run WHERE project = ? AND name = ? ORDER BY id DESC LIMIT 1"
+_OF_TREES: Final = "SELECT name FROM pipeline WHERE project = ?1 AND short_name = ?2"
+_MEANT: Final = f"SELECT ?2 AS name UNION ALL {_OF_TREES}"
+_BY_NUMBER: Final = f"""
+SELECT id, project, run.name, number FROM ({_MEANT}) AS meant
+CROSS JOIN run ON project = ?1 AND run.name = meant.name AND number = ?3 LIMIT 1
+"""
+_NEWEST: Final = f"""
+SELECT id, run.name, number FROM ({_MEANT}) AS meant
+CROSS JOIN run ON id = (SELECT id FROM run WHERE project = ?1 AND name = meant.name ORDER BY id DESC LIMIT 1)
+ORDER BY id DESC LIMIT 1
+"""
 #: Steps through the index from name to name, so that the time does not grow with the number of runs.
 _ENDING_WITH: Final = """
 WITH RECURSIVE pipeline (name) AS (
@@ -142,6 +151,17 @@ WITH RECURSIVE pipeline (name) AS (
 )
 SELECT name FROM pipeline WHERE substr(name, -length(?)) = ? ORDER BY name
 """
+
+
+async def names_meant(snapshot: Snapshot, project: str, name: str) -> list[str]:
+    """The pipelines that a name stands for: `CI` also for `shop/CI`, if `shop` is a working tree."""
+    return [name, *(one for (one,) in await snapshot.rows(_OF_TREES, (project, name)))]
+
+
+async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
+    """The one of `names_meant` that has the newest run."""
+    row = await snapshot.row(_NEWEST, (project, name))
+    return name if row is None else str(row["name"])
 
 
 async def resolve_run(snapshot: Snapshot, reference: str, project: str = "default") -> str:
@@ -192,7 +212,7 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageEr
             else snapshot.row(_NEWEST, (project, one))
         )
         if row is not None:
-            candidates.append({"id": row["id"], "title": f"{one}#{row['number']}"})
+            candidates.append({"id": row["id"], "title": f"{row['name']}#{row['number']}"})
         if len(candidates) > _NAMED_MAX:
             break
     if not candidates:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final
 
+from pistage.core.machine.repository_runs import IS_PARTIAL
 from pistage.core.machine.runs.legs import SPEC
 from pistage.core.plans.git import BRANCHES
 from pistage.master.state.database import Snapshot
@@ -85,6 +86,7 @@ EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held
 """
 _LAST_RUNS: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
+  AND NOT {IS_PARTIAL}
 ORDER BY id DESC LIMIT ?3
 """
 _LAST_RUNS_OF_REF: Final = f"""

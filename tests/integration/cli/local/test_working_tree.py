@@ -54,7 +54,11 @@ def test_the_directory_has_one_name() -> None:
 def test_the_facts_are_those_of_the_head(tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     def facts() -> tuple[str, ...]:
         (plan,) = plans(capsys).values()
-        assert (plan["git"]["event"], plan["git"]["repository"], plan["name"]) == ("local", "", "ci")
+        assert (plan["git"]["event"], plan["git"]["repository"], plan["name"]) == (
+            "local",
+            "",
+            f"{Path(plan['git']['directory']).name}/ci",
+        )
         return tuple(plan["git"].get(name, "") for name in ("branch", "commit", "default_branch", "message", "author"))
 
     write("ci", "push")
@@ -90,7 +94,7 @@ def test_it_takes_the_files_that_a_push_or_a_pull_request_would_start(tree: Work
     tree.git("checkout", "-q", "-b", "other")
     assert execute(["plan", "-o", "name"]) == 0
     printed = capsys.readouterr()
-    assert printed.out.split() == ["all", "new", "pull"]
+    assert printed.out.split() == ["tree/all", "tree/new", "tree/pull"]
     assert "skipped .pistage/main.yaml: 'other' does not match on.push" in printed.err
     assert [execute(["plan", f".pistage/{name}.yaml", "-o", "name"]) for name in ("tag", "ignored")] == [0, 0]
 

@@ -62,7 +62,10 @@ def state() -> Found:
         row = a_run(number) | rest
         marks = ", ".join("?" * len(row))
         found.db.execute(f"INSERT INTO run ({', '.join(row)}) VALUES ({marks})", tuple(row.values()))
-        found.db.execute("INSERT OR IGNORE INTO pipeline VALUES (?, ?, 0)", (row["project"], row["name"]))
+        found.db.execute(
+            "INSERT OR IGNORE INTO pipeline (project, name, last_number) VALUES (?, ?, 0)",
+            (row["project"], row["name"]),
+        )
     return found
 
 

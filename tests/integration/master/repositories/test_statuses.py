@@ -1,11 +1,12 @@
 """The forge is told how the newest run of each file of a commit stands."""
 
+import json
 from collections import Counter
 from pathlib import Path
 
 from pistage.core import commands as c
-from pistage.core.model import Feature
-from pistage.core.repositories.statuses import CommitStatus
+from pistage.core.model import Feature, State
+from pistage.core.repositories.statuses import CommitStatus, RunStanding, state_and_description
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.forges.interface import RateLimitedError
@@ -142,3 +143,19 @@ async def test_a_retry_posts_nothing_to_another_repository_of_the_same_name(tmp_
         await a_repository(api, forge="git", path="other/prices")
         assert (await api.call("POST", f"/api/v1/runs/{run_id}/retry"))[0] == 201
         assert await watched.rows("SELECT run_id FROM commit_status") == []
+
+
+async def test_a_status_names_the_first_failed_tests(tmp_path: Path) -> None:
+    failures = [{"name": name, "message": "", "text": ""} for name in ("a\n\x1b[0m", "b" * 500, "c", "d")]
+    report = json.dumps({"tests": {"passed": 1, "failed": 7, "skipped": 0}, "failures": failures})
+    async with a_watched(tmp_path) as watched, an_agent(watched.api, features=tuple(Feature)) as (agent, _):
+        await a_push(watched)
+        assign = await agent.receive(Assign)
+        await agent.accept(assign)
+        await agent.finish(assign, exit_code=1, reports=report)
+        await says(watched, f"failure #1 failed: 7 tests (a [0m, {'b' * 59}…, c, …); task ")
+
+
+def test_a_status_has_no_test_names_of_a_stranger() -> None:
+    run = RunStanding(number=1, state=State.FAILED, is_untrusted=True, failed_tests=1, failed_test_names=("visit me",))
+    assert state_and_description(run)[1] == "#1 failed: members of the project can see why"

@@ -11,7 +11,7 @@ from typing import Final
 from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD
 from pistage.core.model import State
 from pistage.core.repositories.gates import CheckedTask
-from pistage.core.repositories.statuses import RefStanding, RunStanding
+from pistage.core.repositories.statuses import TESTS_NAMED_MAX, RefStanding, RunStanding
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.value import Frozen, field, replace
@@ -28,6 +28,13 @@ FROM commit_status LEFT JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ?1 AND commit_id IN (
   SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
 ORDER BY run_id
+"""
+_FAILED_TESTS: Final = f"""
+SELECT json_extract(summary, '$.tests.failed') AS failed,
+  {", ".join(f"json_extract(summary, '$.failures[{at}].name')" for at in range(TESTS_NAMED_MAX))}
+FROM task JOIN test_report USING (attempt_id)
+WHERE task.run_id = ? AND +task.state = 'failed' AND NOT COALESCE(task.may_fail, 0) AND failed > 0
+ORDER BY task.position
 """
 
 
@@ -63,7 +70,8 @@ class OpenStatus(Frozen):
 async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStatus]:
     """All parts of the statuses of commits that have one whose end is not posted, the oldest run first."""
     found = [
-        await _with_deployments(snapshot, row, _status_of(row)) for row in await snapshot.rows(_OPEN, (repository_id,))
+        await _with_deployments(snapshot, row, await _with_tests(snapshot, _status_of(row)))
+        for row in await snapshot.rows(_OPEN, (repository_id,))
     ]
     trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for one in found:
@@ -82,6 +90,14 @@ async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list
     return [CheckedTask(*row) for row in await snapshot.rows(CHECKED_TASKS, (run_id,))], set(
         json.loads(run["failed_before"])
     )
+
+
+async def _with_tests(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:
+    if status.run is None or status.run.state is State.SUCCEEDED:
+        return status
+    rows = await snapshot.rows(_FAILED_TESTS, (status.run_id,))
+    names = tuple(dict.fromkeys(str(name) for row in rows for name in row[1:] if name))
+    return replace(status, run=replace(status.run, failed_tests=sum(row[0] for row in rows), failed_test_names=names))
 
 
 async def _with_deployments(snapshot: Snapshot, row: Row, status: OpenStatus) -> OpenStatus:

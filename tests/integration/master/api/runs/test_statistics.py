@@ -142,7 +142,7 @@ class Counted:
         self.db, self.steps = open_database(), 0
         self.db.row_factory = sqlite3.Row
         machine.create_tables(self.db)
-        self.db.execute("INSERT INTO pipeline VALUES ('p', 'r/CI', 0)")
+        self.db.execute("INSERT INTO pipeline (project, name, last_number) VALUES ('p', 'r/CI', 0)")
         self._fill("repository", 1, id="'r'", project="'p'", name="'r'", default_branch="'main'")
         self._fill("schedule", 1, project="'p'", is_enabled="1", repository_id="'r'", file="'f'")
         one = "printf('%09d', n)"

@@ -1,0 +1,149 @@
+"""The loop in a working tree: names of runs and caches, partial runs, resuming with edits, and failed tests."""
+
+import asyncio
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pistage.cli.root import execute
+from tests.support import program
+from tests.support.git.server import WorkingTree
+from tests.support.waiting import until
+
+
+class Laptop:
+    """A `pistage dev` with steps as plain processes, and commands that run in this process."""
+
+    def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+        self._home, self._monkeypatch, self._capsys = home, monkeypatch, capsys
+
+    def tree(self, path: str, definition: str, files: dict[str, str] | None = None) -> Path:
+        (self._home / path).parent.mkdir(exist_ok=True)
+        tree = WorkingTree(self._home / path)
+        tree.commit({".pistage/ci.yaml": f"name: CI\non: push\n{definition}", **(files or {})})
+        self._monkeypatch.chdir(tree.directory)
+        return tree.directory
+
+    def says(self, *words: str, code: int = 0) -> str:
+        ended, printed = execute(list(words)), self._capsys.readouterr()
+        assert ended == code, printed
+        return printed.out if "json" in words else printed.out + printed.err
+
+    def json(self, *words: str, code: int = 0) -> Any:
+        return json.loads(self.says(*words, "-o", "json", code=code))
+
+
+@pytest.fixture
+def laptop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Laptop]:
+    data = tmp_path / "data"
+    monkeypatch.setenv("PISTAGE_DATA_DIR", str(data))
+    environ = {"HOME": str(tmp_path), "PATH": os.environ["PATH"], "PISTAGE_DATA_DIR": str(data)}
+    with (tmp_path / "log").open("wb") as log:
+        dev = program.start(["dev", "--listen", "127.0.0.1:0", "--runtime", "host"], environ, log)
+    try:
+        asyncio.run(until(lambda: (data / "endpoint.json").exists() or dev.poll() is not None))
+        assert dev.poll() is None, (tmp_path / "log").read_text(encoding="utf-8")
+        yield Laptop(tmp_path, monkeypatch, capsys)
+    finally:
+        dev.terminate()
+        dev.wait(120)
+
+
+def test_trees_have_names_and_caches_of_their_own_and_short_names_still_work(laptop: Laptop) -> None:
+    cached = (
+        "cache: {paths: [kept], key: k}\nrun: mkdir -p kept; touch kept/$(cat me); echo $PISTAGE_RUN_NAME $(ls kept).\n"
+    )
+    for me, path in (("one", "a/shop"), ("two", "b/shop"), ("three", "c/shop-2")):
+        laptop.tree(path, cached, {"me": me})
+        assert f"CI {me}." in laptop.says("run")
+    laptop.says("retry", "CI#1")
+
+    titles = [f"{run['name']}#{run['number']}" for run in laptop.json("ps", "--name", "CI")]
+    assert titles == ["shop/CI#4", "shop-2-2/CI#3", "shop-2/CI#2", "shop/CI#1"]
+    assert len(laptop.json("ps", "--name", "CI", "--event", "local")) == 4
+    assert "CI two." in laptop.says("logs", "CI#2")
+    assert (laptop.json("show", "CI")["number"], laptop.json("show", "shop-2/CI")["number"]) == (4, 2)
+    assert laptop.json("stats", "CI")["name"] == "shop/CI"
+    assert [laptop.json("cache", "rm", name)["count"] for name in ("shop/CI", "CI")] == [1, 2]
+
+
+def test_a_partial_run_has_what_it_needs_and_is_no_result_of_its_pipeline(laptop: Laptop) -> None:
+    tasks = """
+notify: {url: 'http://127.0.0.1:1/', on: [succeeded]}
+tasks:
+  build: {run: 'true'}
+  test: {needs: build, matrix: {v: [a, b]}, run: 'true'}
+  other: {run: 'true'}
+  last: {needs: test, when: always, run: 'true'}
+  never: {when: .git.branch == 'x', run: 'true'}
+"""
+    top = laptop.tree("shop", tasks)
+    (top / "next.yaml").write_text("name: Next\nafter: CI\nrun: 'true'\n", encoding="utf-8")
+    laptop.says("run", "next.yaml")
+
+    def ran(run: Any) -> set[str]:
+        return {task["name"] for task in run["tasks"] if task["state"] == "succeeded"}
+
+    (run,) = laptop.json("run", "--only", "test:b")
+    assert (ran(run), run["title"], run["notices"]) == ({"build", "test", "test:b"}, "only test:b", [])
+    assert ran(laptop.json("retry", "CI#1")) == ran(run)
+    assert {"test:a", "test:b"} < ran(laptop.json("run", "--only", "test:b", "--only", "last")[0])
+    for name, problem in (("tset", "no task 'tset'"), ("test:c", "it has: a; b"), ("never", "it is skipped")):
+        assert problem in laptop.says("run", "--only", name, code=2)
+    assert [one["runs"] for one in laptop.json("stats")] == [[]]
+
+    (whole,) = laptop.json("run")
+    assert len(whole["notices"]) == 1
+    asyncio.run(until(lambda: laptop.json("ps", "--name", "Next")))
+    assert [one["started_by"]["name"] for one in laptop.json("ps", "--name", "Next")] == ["shop/CI#4"]
+
+
+def test_a_resume_brings_in_edits_and_keeps_what_steps_made(laptop: Laptop) -> None:
+    steps = """
+tasks:
+  main:
+  - run: echo built >old/made; echo formatted >same; rm used
+  - workdir: old
+    cache: {paths: [made], key: k}
+    run: cd ..; find . -name .git -prune -o -print | sort | tr -cd '[:print:]\\n' | tr '\\n' ,; cat same; ./check
+"""
+    files = dict.fromkeys(("same", "used", "check", "old/file", "empty/deep/file", "it's $(odd)", "file", "dir/x"), "")
+    top = laptop.tree("shop", steps, files)
+    (odd := top / os.fsdecode(b"\xff")).touch()
+
+    def wait_until_held() -> None:
+        asyncio.run(until(lambda: laptop.json("show", "CI#1")["held"]))
+
+    laptop.says("run", "--hold", "10m", "--detach")
+    wait_until_held()
+    for name in ("old", "empty", "dir"):
+        shutil.rmtree(top / name)
+    for path in (odd, top / "it's $(odd)", top / "file"):
+        path.unlink()
+    (top / "file").mkdir()
+    for name in ("file/new", "dir"):
+        (top / name).touch()
+    laptop.says("resume", "CI#1")
+    wait_until_held()
+    (top / "check").chmod(0o755)
+    laptop.says("resume", "CI#1")
+
+    said = laptop.says("watch", "CI#1") + laptop.says("logs", "CI#1")
+    assert ".,./.pistage,./.pistage/ci.yaml,./check,./dir,./file,./file/new,./old,./old/made,./same,formatted" in said
+    assert "--- pistage: updated check ---" in said and "earlier steps ran without them" in said
+    assert laptop.json("cache", "ls") == []
+
+
+def test_show_names_failed_tests_as_text_and_has_the_coverage(laptop: Laptop) -> None:
+    cases = "".join(f'<testcase name="t{at}&#10;x"><failure message="2 != 3"/></testcase>' for at in range(12))
+    files = {"j.xml": f"<testsuite>{cases}</testsuite>", "lcov.info": "SF:a\nDA:1,1\nDA:2,0\nend_of_record\n"}
+    laptop.tree("shop", "reports: {junit: j.xml, coverage: lcov.info}\nrun: |\n  sh -c '\n  exit 1'\n", files)
+    assert "main/step 1" in laptop.says("run", "--plain", code=1)
+    said = laptop.says("show", "CI")
+    assert "failed test t0 x: 2 != 3\n" in said and "t10" not in said and "and 2 more failed tests" in said
+    assert "coverage 50% (1 of 2 lines)" in said

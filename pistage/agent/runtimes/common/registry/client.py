@@ -91,7 +91,7 @@ class RegistryClient:
 
         async def fetch(repository: ImageRepository) -> tuple[ImageContents, ImageRepository]:
             digest, manifest, configuration = await _fetch_documents(repository, reference, platform)
-            blobs = [(layer.digest, layer.size) for layer in manifest.layers or ()]
+            blobs = [(one.digest, one.size or await repository.fetch_size(one.digest)) for one in manifest.layers or ()]
             return read_contents(configuration, digest, blobs), repository
 
         return await self._with_retries(reference, auth, fetch)
@@ -158,7 +158,7 @@ async def _fetch_documents(
 ) -> tuple[str, ImageManifest, bytes]:
     """The digest that the name stands for, the manifest of the platform, and its configuration."""
     content = await repository.fetch_manifest(reference.digest or reference.tag)
-    manifest = await resolve_manifest(content, platform, repository.fetch_manifest)
+    manifest = await resolve_manifest(content, platform, repository.fetch_manifest, repository.fetch_small_blob)
     configuration = await repository.fetch_small_blob(manifest.configuration().digest)
     return reference.digest or digest_of(content), manifest, configuration
 

@@ -8,9 +8,10 @@ from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta
 
+from pistage.agent.runtimes.common.registry.go_json import OR_ONE, decode_for
 from pistage.agent.runtimes.common.registry.references import DIGEST
 from pistage.core.values.text import beginning_of
-from pistage.validation import InvalidValueError, Model, validated_json
+from pistage.validation import InvalidValueError, Model, validated
 from pistage.value import Frozen, field
 
 MANIFEST_TYPES: Final = (
@@ -22,12 +23,21 @@ MANIFEST_TYPES: Final = (
 _CONFIGURATION_TYPES: Final = (
     "application/vnd.oci.image.config.v1+json",
     "application/vnd.docker.container.image.v1+json",
+    *("", "application/octet-stream", "application/json", "text/html"),  # of old registries; Docker takes them
 )
+#: Other names of architectures, and the variant that each implies.
+_ALIASES: Final = {"x86_64": "amd64", "x86-64": "amd64", "aarch64": "arm64", "i386": "386"}
+_ALIASES.update({"armhf": "arm/v7", "armel": "arm/v6"})
+#: What else a machine runs, the best first.
+_OLDER: Final = {"amd64/v1": ("386/",), "arm64/v8": ("arm/v8", "arm/v7", "arm/v6", "arm/v5")}
+_OLDER.update({"arm/v7": ("arm/v6", "arm/v5"), "arm/v6": ("arm/v5",)})
 #: What an architecture means without a variant.
 _PLAIN_VARIANTS: Final = {"amd64": "v1", "arm64": "v8", "arm": "v7"}
-_LISTS_DEEP_MAX: Final = 3
+_MANIFESTS_MAX: Final = 16  # that are fetched to find one image
 
 Document = TypeVar("Document")
+#: Gives the content that has a digest.
+FetchBlob = Callable[[str], Awaitable[bytes]]
 _Count = Annotated[int, Meta(ge=0, lt=2**63)]
 _Digest = Annotated[str, Meta(pattern=f"^(?:{DIGEST})$")]
 
@@ -109,17 +119,15 @@ class ImageManifest(Model):
     manifests: list[BlobDescriptor] | None = None
 
     def manifest_for(self, wanted: ImagePlatform) -> BlobDescriptor:
-        """The first of the list for that platform. If no variant is wanted and there is no plain one, any will do."""
-        listed = [(one, one.platform or wanted) for one in self.manifests or ()]
-        fitting = [
-            (one, _variant_of(has) == _variant_of(wanted))
-            for one, has in listed
-            if (has.os, has.architecture) == (wanted.os, wanted.architecture)
-        ]
-        if found := [one for one, is_exact in fitting if is_exact] or [one for one, _ in fitting if not wanted.variant]:
+        """The best entry of the list for that platform."""
+        if found := self.candidates_for(wanted):
             return found[0]
-        others = ", ".join(sorted({str(has) for _, has in listed if has.os != "unknown"}))  # those are attestations
-        raise RegistryError(f"the image is not built for {wanted}, only for {beginning_of(others, 300) or 'nothing'}")
+        raise _not_built(wanted, [one.platform for one in self.manifests or () if one.platform])
+
+    def candidates_for(self, wanted: ImagePlatform) -> list[BlobDescriptor]:
+        """The entries that the platform may run, the best first; those that name none come last."""
+        ranked = [(rank, one) for one in self.manifests or () if (rank := _rank_of(one.platform, wanted)) is not None]
+        return [one for _, one in sorted(ranked, key=lambda pair: pair[0])]
 
     def configuration(self) -> BlobDescriptor:
         """Where the image's configuration is."""
@@ -131,9 +139,9 @@ class ImageManifest(Model):
 
 
 def read_document(kind: type[Document], what: str, content: bytes) -> Document:
-    """JSON of that kind; RegistryError for anything else."""
+    """JSON of that kind, read as Go reads it; RegistryError for anything else."""
     try:
-        return validated_json(kind, content)
+        return validated(kind, decode_for(kind, content))
     except InvalidValueError as error:
         raise RegistryError(f"{what} cannot be read: {error}") from None
 
@@ -180,15 +188,35 @@ def read_contents(configuration: bytes, digest: str, blobs: Sequence[tuple[str, 
 
 
 async def resolve_manifest(
-    content: bytes, platform: ImagePlatform, fetch: Callable[[str], Awaitable[bytes]]
+    content: bytes, platform: ImagePlatform, fetch: FetchBlob, fetch_blob: FetchBlob | None = None
 ) -> ImageManifest:
-    """The manifest in `content`, or the one of `platform` if that is a list. `fetch` gives manifests by digest."""
-    for _ in range(1 + _LISTS_DEEP_MAX):
-        manifest = read_document(ImageManifest, "its manifest", content)
-        if manifest.manifests is None:
+    """The manifest in `content`; of a list, or of the lists that it names, the best image that `platform` runs.
+
+    As in containerd, the configuration tells the platform of an entry that names none. `fetch` gives manifests, and
+    configurations unless there is `fetch_blob`.
+    """
+    manifest, is_unsaid = read_document(ImageManifest, "its manifest", content), False
+    waiting: list[BlobDescriptor] = []
+    others: list[ImagePlatform] = []
+    for _ in range(1 + _MANIFESTS_MAX):
+        if manifest.manifests and manifest.layers:  # engines would differ on what it means
+            raise RegistryError("its manifest is both an image and a list of images")
+        if manifest.manifests or (manifest.manifests is not None and manifest.config is None):
+            others += [one.platform for one in manifest.manifests if one.platform]
+            waiting[:0] = manifest.candidates_for(platform)
+        elif not is_unsaid:
             return manifest
-        content = await fetch(manifest.manifest_for(platform).digest)
-    raise RegistryError(f"its lists of manifests are more than {_LISTS_DEEP_MAX} deep")
+        elif manifest.config is not None and manifest.config.media_type in _CONFIGURATION_TYPES:
+            content = await (fetch_blob or fetch)(manifest.config.digest)
+            others.append(read_document(ImagePlatform, "its configuration", content))
+            if _rank_of(others[-1], platform) is not None:
+                return manifest
+        if not waiting:
+            raise _not_built(platform, others)
+        entry = waiting.pop(0)
+        manifest = read_document(ImageManifest, "its manifest", await fetch(entry.digest))
+        is_unsaid = entry.platform is None or not entry.platform.architecture
+    raise RegistryError(f"none of its first {_MANIFESTS_MAX} manifests is an image for {platform}")
 
 
 def digest_of(content: bytes, algorithm: str = "sha256") -> str:
@@ -204,8 +232,31 @@ def verified(content: bytes, digest: str) -> bytes:
     return content
 
 
-def _variant_of(platform: ImagePlatform) -> str:
-    return platform.variant or _PLAIN_VARIANTS.get(platform.architecture, "")
+def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> int | None:
+    """How well an image suits a machine, from 0 for best; None if it does not. Without a wanted variant any will do."""
+    if has is not None and has.os.lower() not in {"", wanted.os}:
+        return None
+    best = _processor_of(wanted)
+    suiting = [best, *_OLDER.get(best, ())]
+    if has is None or not has.architecture:
+        return 2 * len(suiting)
+    if (processor := _processor_of(has)) in suiting:
+        return 2 * suiting.index(processor)
+    is_same_family = processor.partition("/")[0] == best.partition("/")[0]
+    return 1 if is_same_family and not wanted.variant else None
+
+
+def _processor_of(platform: ImagePlatform) -> str:
+    """`ARCHITECTURE/VARIANT`, in one spelling for each."""
+    name = platform.architecture.lower()
+    name, _, implied = _ALIASES.get(name, name).partition("/")
+    number = (implied or platform.variant.lower() or _PLAIN_VARIANTS.get(name, "")).removeprefix("v").removesuffix(".0")
+    return f"{name}/{number and 'v'}{number}"
+
+
+def _not_built(wanted: ImagePlatform, others: Sequence[ImagePlatform]) -> RegistryError:
+    names = ", ".join(sorted({str(one) for one in others if one.architecture not in {"", "unknown"}}))  # attestations
+    return RegistryError(f"the image is not built for {wanted}, only for {beginning_of(names, 300) or 'nothing'}")
 
 
 class _Check(Model):
@@ -217,8 +268,8 @@ class _Check(Model):
 
 
 class _Execution(Model):
-    Entrypoint: tuple[str, ...] | None = None
-    Cmd: tuple[str, ...] | None = None
+    Entrypoint: Annotated[tuple[str, ...] | None, OR_ONE] = None
+    Cmd: Annotated[tuple[str, ...] | None, OR_ONE] = None
     Env: tuple[str, ...] | None = None
     User: str | None = None
     WorkingDir: str | None = None

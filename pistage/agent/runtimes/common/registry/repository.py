@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from base64 import b64encode
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Annotated, Final
 
@@ -25,27 +25,33 @@ from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.values.text import beginning_of
 from pistage.errors import PistageError
-from pistage.validation import Model
+from pistage.validation import InvalidValueError, Model
 from pistage.value import Frozen
 
 _ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to take
-_REDIRECTS_MAX: Final = 5
+_REDIRECTS_MAX: Final = 10
+_CHALLENGES_MAX: Final = 4  # that are answered for one request, each of another origin
 _RESUMES_MAX: Final = 4  # in a row that bring no byte
 _SILENCE_MAX_S: Final = 60.0
 _PAUSE_S, _PAUSE_MAX_S = 0.5, 20.0
-_PARAMETER: Final = re.compile(r'(?<!\w)(\w+)=(?:"([^"]*)"|([^\s,"]*))')
+#: A parameter of a challenge, or without a value the scheme that begins one.
+_CHALLENGE_PART: Final = re.compile(r'([^\s,="]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]*)))?')
+_REPOSITORY_IN_PATH: Final = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
 #: Takes the next piece of a blob. It may not raise OSError, which would count as a broken connection.
 WritePiece = Callable[[bytes], Awaitable[None]]
 
 
 class ImageRepository:
-    """A repository at `base`, the URL of its registry. Every failure is a RegistryError."""
+    """A repository at `base`, the URL of its registry. Every failure is a RegistryError.
+
+    The login answers only challenges of that origin. Another one, reached by a redirect, gets an anonymous token.
+    """
 
     def __init__(self, session: aiohttp.ClientSession, base: URL, name: str, auth: RegistryAuth | None) -> None:
         self._session, self._base, self._name = session, base, name
         self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
-        self._authorization = ""
+        self._authorizations: dict[str, str] = {}  # headers, by the origins that have asked for them
 
     @property
     def origin(self) -> str:
@@ -60,6 +66,11 @@ class ImageRepository:
     async def fetch_small_blob(self, digest: str) -> bytes:
         """A blob that is no larger than a manifest can be."""
         return verified((await self._fetch(f"blobs/{digest}", _Request())).body, digest)
+
+    async def fetch_size(self, digest: str) -> int:
+        """The size of a blob, for manifests that leave it out; 0 if the registry does so too."""
+        length = (await self._fetch(f"blobs/{digest}", _Request(method="HEAD"))).headers.get("Content-Length", "")
+        return int(length) if re.fullmatch(r"[0-9]{1,18}", length) else 0
 
     async def offers(self, layer: ImageLayer) -> bool:
         """Whether the registry says that it would send this layer to this login."""
@@ -84,38 +95,52 @@ class ImageRepository:
 
     async def _fetch(self, path: str, request: _Request) -> _Answer:
         url = self._base / "v2" / self._name / path
-        answer = await self._follow(url, request, self._authorization)
-        # There is no token yet, or it has expired. A store that the registry has sent us to may not ask for the login.
-        if answer.status == 401 and answer.url.origin() == url.origin():
-            self._authorization = await self._authorize(answer)
-            answer = await self._follow(url, request, self._authorization)
-        if answer.status not in request.successes:
-            raise self._refusal(answer)
+        answer, answered = await self._follow(url, request, self._authorizations), set[str]()
+        while answer.status not in request.successes:  # there may be no token yet, or it has expired
+            challenge = await self._challenge_behind(answer)
+            if challenge is None or (origin := _origin_of(challenge.url)) in answered:
+                raise self._refusal(answer)
+            answered.add(origin)
+            if len(answered) > _CHALLENGES_MAX or not (authorization := await self._authorize(challenge)):
+                raise self._refusal(answer)
+            self._authorizations[origin] = authorization
+            answer = await self._follow(url, request, self._authorizations)
         return answer
 
+    async def _challenge_behind(self, refusal: _Answer) -> _Answer | None:
+        """The answer that says how to log in. Some registries say it only at `/v2/`, where Docker always asks first."""
+        if refusal.status == 401 and refusal.challenges:
+            return refusal
+        if refusal.status in {401, 403, 404} and not self._authorizations:
+            with suppress(RegistryError):
+                answer = await self._follow(self._base / "v2/", _Request(), {})
+                return answer if answer.status == 401 else None
+        return None
+
     async def _authorize(self, challenge: _Answer) -> str:
-        """The header that answers a challenge (RFC 9110 §11.6.1): the login itself, or a token for it."""
-        scheme, _, rest = challenge.headers.get("WWW-Authenticate", "").partition(" ")
-        named = {name.lower(): quoted or bare for name, quoted, bare in _PARAMETER.findall(rest)}
-        basic = self._basic and f"Basic {self._basic}"
-        if scheme.lower() == "basic" and basic:
-            return basic
-        if scheme.lower() != "bearer" or "realm" not in named:
-            raise self._refusal(challenge)
-        asked = {"scope": f"repository:{self._name}:pull", "service": named.get("service", "")}
+        """The header that answers a challenge: a token, or else the login itself; "" if there is none."""
+        is_own = _origin_of(challenge.url) == _origin_of(self._base)
+        basic = f"Basic {self._basic}" if self._basic and is_own else ""
+        named = challenge.challenges.get("bearer", {})
+        if "realm" not in named:
+            return basic if "basic" in challenge.challenges else ""
+        moved = _REPOSITORY_IN_PATH.search(challenge.url.path)  # a redirect may lead to another name
+        scopes = dict.fromkeys([f"repository:{moved[1] if moved else self._name}:pull"])
+        scopes |= dict.fromkeys(named.get("scope", "").split() if moved else ())
+        asked = {"scope": list(scopes), "service": named.get("service", "")}
         url = self._next(challenge.url, named["realm"]).update_query({key: text for key, text in asked.items() if text})
-        answer = await self._follow(url, _Request(accepted="application/json"), basic)
-        if answer.status != 200:
+        answer = await self._follow(url, _Request(accepted="application/json"), {_origin_of(url): basic})
+        if not 200 <= answer.status < 300:
             raise self._refusal(answer)
         given = read_document(_Token, f"the token of {url.host}", answer.body)
-        return f"Bearer {given.token or given.access_token}"
+        return f"Bearer {given.access_token or given.token}"
 
-    async def _follow(self, first: URL, request: _Request, authorization: str) -> _Answer:
-        """The answer at the end of redirects. `authorization` goes to the origin of the first URL alone."""
+    async def _follow(self, first: URL, request: _Request, authorizations: Mapping[str, str]) -> _Answer:
+        """The answer at the end of redirects. Each of `authorizations` goes to its own origin alone."""
         url = first
         for _ in range(1 + _REDIRECTS_MAX):
-            is_entitled = authorization and url.origin() == first.origin()
-            answer = await self._ask(url, request, {"Authorization": authorization} if is_entitled else {})
+            authorization = authorizations.get(_origin_of(url))
+            answer = await self._ask(url, request, {"Authorization": authorization} if authorization else {})
             if answer.status not in {301, 302, 303, 307, 308}:
                 return answer
             url = self._next(url, answer.headers.get("Location", ""))
@@ -149,7 +174,8 @@ class ImageRepository:
                     body += piece
                     if len(body) > _ANSWER_BYTES_MAX:
                         raise RegistryError(f"{url.host} sent more than {_ANSWER_BYTES_MAX // limits.MIB} MiB")
-                return _Answer(url=url, status=response.status, headers=response.headers, body=bytes(body))
+                challenges = _challenges_in(response.headers.getall("WWW-Authenticate", ()))
+                return _Answer(url, response.status, response.headers, challenges, bytes(body))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
             raise _silence(url, error) from None
         except PistageError as error:  # about a proxy
@@ -157,10 +183,12 @@ class ImageRepository:
 
     def _refusal(self, answer: _Answer) -> RegistryError:
         reason = f"{answer.url.host} answered {answer.status}"
-        with suppress(RegistryError):  # other bodies are not shown: a definition can name any server
-            reason += f", {read_document(_Errors, 'the error', answer.body).errors[0].message[:2000]!r}"
+        with suppress(InvalidValueError):  # other bodies are not shown: a definition can name any server
+            reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
         if answer.status in {401, 403}:
             advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"
+            if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
+                advice = "it needs a login, which follows no redirect: name the image by the registry that has it"
             return RegistryError(f"{reason}; it does not exist, or {advice}")
         if answer.status == 404:
             return RegistryError(f"{reason}; check its name and its tag")
@@ -169,6 +197,24 @@ class ImageRepository:
         asked = re.fullmatch(r"[0-9]{1,9}", answer.headers.get("Retry-After", ""))
         pause_s = float(asked[0]) if asked else _PAUSE_S
         return RegistryError(reason, pause_s=pause_s if pause_s <= _PAUSE_MAX_S else None)
+
+
+def _origin_of(url: URL) -> str:
+    return f"{url.scheme}://{url.raw_host}:{url.port}".lower()
+
+
+def _challenges_in(headers: Iterable[str]) -> dict[str, dict[str, str]]:
+    """The parameters of the first Bearer and Basic challenge. Each header is a list of them (RFC 9110 §11.6.1)."""
+    challenges: dict[str, dict[str, str]] = {}
+    for header in headers:
+        named: dict[str, str] = {}
+        for name, assignment, quoted, bare in _CHALLENGE_PART.findall(header):
+            if assignment:
+                named[name.lower()] = re.sub(r"\\(.)", r"\1", quoted) or bare
+            else:
+                named = {}
+                challenges.setdefault(name.lower(), named)
+    return {scheme: named for scheme, named in challenges.items() if scheme in {"bearer", "basic"}}
 
 
 def _silence(url: URL, error: Exception) -> RegistryError:
@@ -223,10 +269,11 @@ class _Request(Frozen):
         return (200,) if self.download is None else (200, 206)
 
 
-class _Answer(Frozen):
+class _Answer(Frozen, kw_only=False):
     url: URL
     status: int
     headers: Mapping[str, str]
+    challenges: Mapping[str, Mapping[str, str]]
     body: bytes
 
 

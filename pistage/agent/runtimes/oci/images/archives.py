@@ -75,7 +75,7 @@ class ImageArchive:
         self._members = None if path.is_dir() else _members_of(path)
         self._contents: dict[ImageReference, ImageContents] = {}
         self._members_of_layers: dict[ImageLayer, str] = {}
-        self._entries: dict[ImageReference, _Saved | BlobDescriptor] = {}
+        self._entries: dict[ImageReference, list[_Saved | BlobDescriptor]] = {}
         if self._members is not None and _SAVED in self._members:
             for saved in read_document(list[_Saved], _SAVED, self._read(_SAVED)):
                 self._enter(saved, saved.RepoTags or ())
@@ -86,16 +86,21 @@ class ImageArchive:
     async def contents(self, reference: ImageReference, platform: ImagePlatform) -> ImageContents | None:
         """The image of this name, if the archive has it."""
         if reference not in self._contents and reference in self._entries:
-            entry = self._entries[reference]
+            entry = self._entries[reference][0]
             if isinstance(entry, _Saved):
                 members, configuration = entry.Layers or [], await run_in_thread(self._read, entry.configuration)
                 blobs = [("", self._place(member)[2]) for member in members]
                 contents = read_contents(configuration, digest_of(configuration), blobs)
             else:
-                manifest = await resolve_manifest(await self._blob(entry.digest), platform, self._blob)
-                blobs = [(layer.digest, layer.size) for layer in manifest.layers or ()]
+                listed = {one.digest: one for one in self._entries[reference] if isinstance(one, BlobDescriptor)}
+                index = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()  # one for each platform
+                top = await self._blob(entry.digest) if len(listed) == 1 else index
+                manifest = await resolve_manifest(top, platform, self._blob)
+                sizes = [(layer.digest, layer.size) for layer in manifest.layers or ()]
+                blobs = [(digest, size or self._place(_member_of(digest))[2]) for digest, size in sizes]
                 members = [_member_of(digest) for digest, _ in blobs]
-                contents = read_contents(await self._blob(manifest.configuration().digest), entry.digest, blobs)
+                digest = entry.digest if len(listed) == 1 else digest_of(index)
+                contents = read_contents(await self._blob(manifest.configuration().digest), digest, blobs)
             self._members_of_layers.update(zip(contents.layers, members, strict=True))
             self._contents[reference] = contents
         return self._contents.get(reference)
@@ -114,7 +119,7 @@ class ImageArchive:
     def _enter(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
         for name in names:
             with suppress(ExecutionError):  # nobody can ask for it
-                self._entries.setdefault(parse_reference(name), entry)
+                self._entries.setdefault(parse_reference(name), []).append(entry)
 
     async def _blob(self, digest: str) -> bytes:
         return verified(await run_in_thread(self._read, _member_of(digest)), digest)

@@ -102,11 +102,13 @@ def _verified(pieces: Iterable[bytes], expected: str, what: str) -> Iterator[byt
 def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """The first bytes tell the compression, as in engines: media types are often wrong."""
     head = b""
-    while len(head) < 4 and (piece := next(pieces, b"")):
+    while len(head) < 10 and (piece := next(pieces, b"")):
         head += piece
     whole = chain([head], pieces)
     if head.startswith(b"\x1f\x8b\x08"):
         return _inflated(whole)
+    if head.startswith(b"\xfd7zXZ\0") or (head[:3], head[4:10]) == (b"BZh", b"1AY&SY"):
+        return _expanded(whole, is_xz=head[0] == 0xFD)
     is_skippable_frame = head[1:4] == b"\x2a\x4d\x18" and head[0] >> 4 == 5
     return _unzstd(whole) if head.startswith(b"\x28\xb5\x2f\xfd") or is_skippable_frame else whole
 
@@ -123,6 +125,20 @@ def _inflated(pieces: Iterator[bytes]) -> Iterator[bytes]:
             rest = member.unused_data if member.eof else member.unconsumed_tail
     if not member.eof:
         raise _RefusalError("is damaged: it ends too early")
+
+
+def _expanded(pieces: Iterator[bytes], *, is_xz: bool) -> Iterator[bytes]:
+    """xz or bzip2, which Docker takes though no media type names them."""
+    import bz2  # noqa: PLC0415 -- few layers need them, and Python can be built without
+    import lzma  # noqa: PLC0415
+
+    stream = _Stream(pieces, sys.maxsize)
+    try:
+        with (lzma.LZMAFile if is_xz else bz2.BZ2File)(cast("IO[bytes]", stream)) as reader:
+            yield from iter(partial(reader.read, _PIECE_BYTES), b"")
+    except (lzma.LZMAError, OSError, EOFError) as error:
+        raise _RefusalError(f"is damaged: {error}") from None
+    stream.finish()
 
 
 def _unzstd(pieces: Iterator[bytes]) -> Iterator[bytes]:
@@ -202,6 +218,11 @@ def _extract(stream: _Stream, tree: _Tree) -> None:
                 if error.errno != errno.ENAMETOOLONG:
                     raise
                 raise _refused(member, "whose name is too long") from None
+            stream.seek(archive.offset)
+            if member.isreg() and not sparse and stream.tell() < member.offset_data + member.size:
+                raise _RefusalError("is damaged: it ends too early")
+            if stream.is_at_end():  # as Go's reader, this needs neither padding nor end blocks after a whole entry
+                return
     if any(stream.last):  # tarfile takes a damaged header for the end
         raise _RefusalError("is damaged: it has a header that is none of tar")
 

@@ -170,7 +170,7 @@ async def test_a_store_that_the_registry_names_gets_no_login(registry: Stocked) 
 
     async def store(request: web.Request) -> web.Response:
         seen.append(request.headers.get("Authorization"))
-        if "team" in request.path:
+        if "team" in request.path or request.path == "/token":
             return web.Response(status=401, headers={"WWW-Authenticate": 'Bearer realm="/token"'})
         return sent_to(f"http://{registry.address}", request)
 
@@ -182,7 +182,35 @@ async def test_a_store_that_the_registry_names_gets_no_login(registry: Stocked) 
     async with serving(store) as stored, serving(front) as url, a_client(url) as client:
         assert (await client.configuration("tool", AMD64, LOGIN)).user == "7:7"
         assert "answered 401" in await refusal(client, "team/tool", LOGIN)
-    assert seen == [None] * 3
+    assert seen == [None] * 4  # the last asks for an anonymous token
+
+
+async def test_each_origin_gets_its_own_token_and_only_the_first_one_a_login(registry: Stocked) -> None:
+    seen: set[tuple[str, str, str | None]] = set()
+
+    async def front(request: web.Request) -> web.Response:
+        seen.add(("front", request.path[:3], request.headers.get("Authorization")))
+        if request.path == "/token":
+            return web.json_response({"token": "private" if "Authorization" in request.headers else "public"})
+        if request.headers.get("Authorization") != "Bearer private":
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Negotiate a==, Bearer realm="/token"'})
+        return sent_to(other, request)
+
+    async def second(request: web.Request) -> web.Response:
+        seen.add(("second", request.path[:3], request.headers.get("Authorization")))
+        if "team" in request.path:
+            return web.Response(status=401, headers={"WWW-Authenticate": "Basic"})
+        if request.headers.get("Authorization") != "Bearer public":  # it names the realm that knows the login
+            return web.Response(status=401, headers={"WWW-Authenticate": f'Basic, Bearer realm="{url}/token"'})
+        return sent_to(f"http://{registry.address}", request)
+
+    async with serving(second) as other, serving(front) as url, a_client(url) as client:
+        assert (await client.configuration("tool", AMD64, LOGIN)).user == "7:7"
+        assert "a login, which follows no redirect" in await refusal(client, "team/tool", LOGIN)
+    assert {header for server, _, header in seen if server == "second"} == {None, "Bearer public"}
+    assert {(path, header) for server, path, header in seen if server == "front"} == {
+        *(("/v2", None), ("/v2", "Bearer private"), ("/to", BASIC), ("/to", None))
+    }
 
 
 async def test_a_busy_registry_is_asked_again_and_once_for_all(registry: Stocked) -> None:
@@ -214,7 +242,7 @@ MANIFEST = json.dumps({"config": {"mediaType": CONFIG, "digest": f"sha256:{0:064
         ("tool", {"status": 429, "headers": {"Retry-After": "3600"}}, "answered 429"),
         ("tool", {"status": 403, "text": ECHO}, "answered 403, 'not *** nor Basic ***"),
         ("tool", {"status": 400, "text": PASSWORD[:8]}, "answered 400"),
-        ("tool", {"status": 302, "headers": {"Location": "/again"}}, "redirects more than 5 times"),
+        ("tool", {"status": 302, "headers": {"Location": "/again"}}, "redirects more than 10 times"),
         (
             "tool",
             {"status": 302, "headers": {"Location": "http://store.invalid/a?key"}},

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from pistage.agent.capacity import architecture
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import digest_of
 from pistage.agent.runtimes.oci.images.store import ImageStore, StoredImage
@@ -370,3 +371,13 @@ async def test_what_docker_saved_is_read_with_its_links(stores: Stores, registry
     assert "decompress it" in await refusal(store, name)
     saved.write_bytes(content)
     assert (names_in(await store.ensure("a", name, None)), registry.asked) == (["base", "top"], [])
+
+
+async def test_a_layout_may_have_one_name_for_several_platforms(stores: Stores, tmp_path: Path) -> None:
+    entries = []
+    for layer, name in ((OTHER, "s390x"), (TOP, architecture())):
+        index = write_archive(tmp_path / "layout", "tool:1", [layer]) / "index.json"
+        entries += [one | {"platform": {"architecture": name}} for one in json.loads(index.read_text())["manifests"]]
+    index.write_text(json.dumps({"manifests": entries}))
+    store = await stores(image_archives=[index.parent])
+    assert names_in(await store.ensure("a", "tool:1", None)) == ["top"]

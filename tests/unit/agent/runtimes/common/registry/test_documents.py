@@ -12,8 +12,10 @@ from pistage.agent.runtimes.common.registry.documents import (
     ImageManifest,
     ImagePlatform,
     RegistryError,
+    digest_of,
     read_configuration,
     read_document,
+    resolve_manifest,
 )
 
 
@@ -34,6 +36,39 @@ def test_the_plain_variant_is_preferred_and_a_named_one_must_be_there() -> None:
     assert chosen("linux/arm", "linux/arm/v6") == "linux/arm/v6"
     with pytest.raises(RegistryError, match=r"not built for linux/arm/v6, only for linux/arm/v7$"):
         chosen("linux/arm/v6", "linux/arm/v7", "unknown/unknown")
+
+
+def test_an_older_processor_is_the_last_choice() -> None:
+    assert chosen("linux/amd64", "windows/amd64", "linux/i386") == "linux/i386"
+    assert chosen("linux/arm64", "linux/arm/v6", "linux/armhf", "linux/amd64") == "linux/armhf"
+    assert chosen("linux/arm64", "linux/arm/v7", "Linux/aarch64/8") == "Linux/aarch64/8"
+
+
+async def test_the_configuration_tells_the_platform_of_an_entry_that_names_none() -> None:
+    blobs: dict[str, bytes] = {}
+
+    def put(**document: Any) -> dict[str, str]:
+        content = json.dumps(document).encode()
+        blobs[digest_of(content)] = content
+        return {"digest": digest_of(content)}
+
+    async def fetch(digest: str) -> bytes:
+        return blobs[digest]
+
+    async def taken(*entries: dict[str, str]) -> str:
+        index = blobs[put(manifests=entries)["digest"]]
+        manifest = await resolve_manifest(index, ImagePlatform(architecture="amd64"), fetch)
+        return str(json.loads(blobs[manifest.configuration().digest])["architecture"])
+
+    other, right = (put(config=put(os="linux", architecture=name)) for name in ("s390x", "amd64"))
+    signature = put(config=put() | {"mediaType": "application/vnd.oci.empty.v1+json"})
+    assert await taken(signature, other, put(manifests=[other]), put(manifests=[right])) == "amd64"
+    with pytest.raises(RegistryError, match=r"not built for linux/amd64, only for linux/s390x$"):
+        await taken(other)
+    with pytest.raises(RegistryError, match="none of its first 16 manifests"):
+        await taken(*[other] * 1000)
+    with pytest.raises(RegistryError, match="both an image and a list"):
+        await taken(put(manifests=[right], layers=[right]))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,62 @@
+"""Reads JSON as Go's `encoding/json` does, with which engines read images and their makers test them.
+
+A key matches a field in any case of letters. Of repeated keys the last counts, and objects are merged. `null` empties
+a list, a mapping or an optional object, and leaves other fields alone. What is missing has its zero value.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from types import NoneType
+from typing import Annotated, Any, Final, get_args, get_origin
+
+from pistage.validation import InvalidValueError
+from pistage.value import Frozen, fields
+
+#: In `Annotated`: a string stands for a list of one.
+OR_ONE: Final = object()
+_SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
+_ZERO: Final[dict[object, object]] = {str: "", int: 0}
+
+
+def decode_for(kind: object, content: bytes) -> object:
+    """Plain values with the keys of `kind`, for `validated`, which refuses wrong types. InvalidValueError."""
+    try:
+        return _shaped(kind, [json.loads(content.decode(errors="replace"), object_pairs_hook=tuple)])
+    except (ValueError, RecursionError):
+        raise InvalidValueError("expected JSON") from None
+
+
+def _shaped(hint: Any, values: Sequence[object]) -> object:
+    """What a field has after these values were decoded into it, one after the other. Objects are tuples of pairs."""
+    origin, parts = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        return _shaped(parts[0], [[one] if OR_ONE in parts and isinstance(one, str) else one for one in values])
+    if NoneType in parts:
+        emptied = max((at for at, one in enumerate(values) if one is None and parts[0] is not str), default=-1)
+        return _shaped(parts[0], values[emptied + 1 :]) if values[emptied + 1 :] else None
+    given = [one for one in values if one is not None]
+    pairs = [pair for one in given if isinstance(one, tuple) for pair in one]
+    if all(isinstance(one, tuple) for one in given):
+        if isinstance(hint, type) and issubclass(hint, Frozen):
+            return _struct(hint, pairs)
+        if origin is dict:
+            return {_text(key): _shaped(parts[1], [value]) for key, value in pairs}
+    last = given[-1] if given else _ZERO.get(hint)
+    if origin in (list, tuple) and isinstance(last, list):
+        return [_shaped(parts[0], [one]) for one in last]
+    return _text(last) if isinstance(last, str) else {} if isinstance(last, tuple) else last
+
+
+def _struct(kind: Any, pairs: Sequence[tuple[str, object]]) -> dict[str, object]:
+    given: defaultdict[str, list[object]] = defaultdict(list)
+    for key, value in pairs:
+        given[key.replace("\N{LATIN SMALL LETTER LONG S}", "s").lower()].append(value)
+    return {one.encode_name: _shaped(one.type, given[one.encode_name.lower()]) for one in fields(kind)}
+
+
+def _text(text: str) -> str:
+    return _SURROGATE.sub("\N{REPLACEMENT CHARACTER}", text)

@@ -1,0 +1,210 @@
+"""The same registry serves the engine and Pistage: both take the same image, and read the same from it."""
+
+import asyncio
+import bz2
+import gzip
+import json
+import lzma
+import os
+import random
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from pistage.agent.capacity import architecture
+from pistage.agent.runtimes.common.contract import ExecutionError
+from pistage.agent.runtimes.common.registry.documents import digest_of
+from pistage.agent.runtimes.oci.images.store import ImageStore
+from pistage.agent.runtimes.oci.privileges import Privileges
+from pistage.config import AgentConfig
+from tests.support import nightly
+from tests.support.image_archives import CONFIG, LAYER, MANIFEST
+from tests.support.oci_images import FakeRegistry, entry, tar_of
+
+pytestmark = [pytest.mark.engine, pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+
+INDEX = "application/vnd.oci.image.index.v1+json"
+HERE = architecture()
+TAR = tar_of(entry("note", b"inserted\n"))
+on_amd64 = pytest.mark.skipif(HERE != "amd64", reason="names the relatives of amd64")
+
+
+class Judges:
+    """A registry, and what the engine and the store of oci make of its images."""
+
+    def __init__(self, registry: FakeRegistry, store: ImageStore, engine: str) -> None:
+        self.registry, self.store, self.engine = registry, store, engine
+
+    def put(self, kind: str, content: Any, tag: str = "") -> dict[str, Any]:
+        blob = content if isinstance(content, bytes) else json.dumps(content).encode()
+
+        async def answer(_: web.BaseRequest) -> web.Response:
+            return web.Response(body=blob, content_type=kind, headers={"Docker-Content-Digest": digest_of(blob)})
+
+        self.registry.instead |= dict.fromkeys((digest_of(blob), tag), answer)
+        return {"mediaType": kind, "digest": digest_of(blob), "size": len(blob)}
+
+    def image(
+        self,
+        config: str = '"config": {}',
+        tar: bytes = TAR,
+        pack: Callable[[bytes], bytes] = gzip.compress,
+        arch: str = HERE,
+        respell: Callable[[str], str] = str,
+    ) -> dict[str, Any]:
+        rootfs = json.dumps({"type": "layers", "diff_ids": [digest_of(tar)]})
+        about = respell(f'{{"architecture": "{arch}", "os": "linux", "rootfs": {rootfs}, {config}}}')
+        manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "layers": [self.put(LAYER, pack(tar))]}
+        manifest["config"] = self.put(CONFIG, about.encode(errors="surrogateescape"))
+        return self.put(MANIFEST, respell(json.dumps(manifest)).encode(), "latest")
+
+    async def docker(self, *words: str) -> bytes | None:
+        pipe = asyncio.subprocess.PIPE
+        process = await asyncio.create_subprocess_exec("docker", "-H", self.engine, *words, stdout=pipe, stderr=pipe)
+        printed, _ = await process.communicate()
+        return None if process.returncode else printed
+
+    async def agreed(self, name: str = "") -> dict[str, Any] | None:
+        """What both say of the image; None if both refuse it."""
+        name, theirs, ours, why = name or f"{self.registry.address}/case", None, None, ""
+        if await self.docker("pull", name) is not None:
+            (known,) = json.loads(await self.docker("image", "inspect", name) or b"")
+            await self.docker("rmi", name)
+            said = known["Config"] or {}
+            env = dict(one.split("=", 1) for one in said.get("Env") or () if "=" in one)
+            words = [tuple(said.get(key) or ()) for key in ("Entrypoint", "Cmd")]
+            theirs = {"id": known["Id"], "user": said.get("User", ""), "env": env, "words": words}
+            theirs["volumes"] = sorted(said.get("Volumes") or ())
+        try:
+            image = await self.store.ensure("test", name, None)
+            read = image.configuration
+            ours = {"id": image.id, "user": read.user, "env": read.env, "words": [read.entrypoint, read.command]}
+            ours["volumes"] = sorted(read.volumes)
+            assert (image.directory / image.layers[0] / "note").read_bytes() == b"inserted\n"
+        except ExecutionError as error:
+            why = error.reason
+        assert ours == theirs, why
+        return ours
+
+
+@pytest.fixture
+async def judges(engine: str, tmp_path: Path) -> AsyncIterator[Judges]:
+    store = ImageStore(AgentConfig(data_dir=tmp_path), Privileges())
+    await store.open()
+    async with FakeRegistry.serving() as registry:
+        yield Judges(registry, store, engine)
+    await store.close()
+
+
+@pytest.mark.parametrize(
+    ("config", "user"),
+    [
+        ('"config": {"user": "7", "env": ["A=b", null], "CMD": "a b", "entrypoint": ""}', "7"),
+        ('"Config": {"User": "7", "uSER": "8", "user": null, "Cmd": ["a"], "cmd": null}', "8"),
+        ('"config": {"User": "7", "Volumes": {"/a": {}}}, "CONFIG": {"volumes": {"/b": null}}', "7"),
+        ('"config": {"User": "7"}, "config": null', ""),
+        ('"config": {"U\\u017fer": "7", "Healthcheck": {"Retries": null}}, "con\\ufb01g": {"User": "8"}', "7"),
+        ('"config": {"User": "7", "Env": ["A=\\ud800", "B=\udcff"], "Labels": {"a": "\udcfe"}}', "7"),
+        ('"config": {"Env": "A=b"}', None),
+        ('"config": {"user": 7}', None),
+        ('"config": {"Cmd": {}}', None),
+    ],
+)
+async def test_a_configuration_is_read_as_go_reads_it(judges: Judges, config: str, user: str | None) -> None:
+    judges.image(config)
+    assert (await judges.agreed() or {}).get("user") == user
+
+
+@pytest.mark.parametrize("seed", range(nightly.seeds(3, 60)))
+async def test_any_spelling_and_repetition_of_keys_means_the_same(judges: Judges, seed: int) -> None:
+    rng = random.Random(seed)
+    values = {
+        "User": ["7", "8"],
+        "Cmd": ["a", ["b"], []],
+        "Env": [["A=1"], ["B=2"]],
+        "Volumes": [{"/a": {}}, {"/b": {}}],
+    }
+
+    def pair(key: str, value: str) -> str:
+        return f'"{"".join(rng.choice((one.lower(), one.upper())) for one in key)}": {value}'
+
+    def config() -> str:
+        pairs = (pair(key, json.dumps(rng.choice([None, *values[key]]))) for key in rng.choices(list(values), k=6))
+        return pair("config", "null" if rng.random() < 0.2 else f"{{{', '.join(pairs)}}}")
+
+    judges.image(", ".join(config() for _ in range(3)))
+    assert await judges.agreed()
+
+
+@pytest.mark.parametrize(
+    ("usual", "written"),
+    [("rootfs", "rootfS"), ('layers": ', 'Layers": '), ("digest", "Digest"), ("size", "length"), (CONFIG, "")],
+)
+async def test_a_manifest_is_read_as_go_reads_it(judges: Judges, usual: str, written: str) -> None:
+    judges.image(respell=lambda text: text.replace(usual, written))
+    assert await judges.agreed()
+
+
+@on_amd64
+@pytest.mark.parametrize(
+    ("platforms", "user"),
+    [
+        ([None, {"architecture": "amd64", "os": "linux", "variant": None}], "1"),
+        ([{}, {"Architecture": "X86_64", "OS": "linux"}], "1"),  # an os "Linux" crashes Docker 20.10
+        ([{"architecture": "386", "os": "linux"}, {"architecture": "amd64", "os": "linux"}], "1"),
+        ([{"architecture": "amd64", "os": "windows"}, {"architecture": "x86-64", "os": "linux"}], "1"),
+        ([{"architecture": "arm64", "os": "linux"}, {"architecture": "unknown", "os": "unknown"}], None),
+    ],
+)
+async def test_the_same_entry_of_an_index_is_taken(judges: Judges, platforms: list[Any], user: str | None) -> None:
+    entries = [judges.image(f'"config": {{"User": "{at}"}}') | {"platform": one} for at, one in enumerate(platforms)]
+    judges.put(INDEX, {"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}, "latest")
+    assert (await judges.agreed() or {}).get("user") == user
+
+
+@pytest.mark.parametrize(
+    ("length", "pack", "is_taken"),
+    [
+        *((length, gzip.compress, True) for length in (521, 600, 1024, 1536)),
+        (520, gzip.compress, False),
+        (521, bytes, True),
+        (None, bz2.compress, True),
+        (None, lzma.compress, True),
+    ],
+)
+async def test_the_same_layers_are_taken(judges: Judges, length: int | None, pack: Any, is_taken: bool) -> None:
+    judges.image(tar=TAR[:length], pack=pack)
+    assert bool(await judges.agreed()) == is_taken
+
+
+@pytest.mark.parametrize(
+    ("headers", "elsewhere"),
+    [
+        (["Negotiate", 'Bearer realm="{}",service="a"'], 401),
+        (['Digest realm="a, Bearer realm=b"', 'bearer REALM="{}", service="\\a"'], 401),
+        (['Bearer realm="{}",service=a'], 404),
+    ],
+)
+@pytest.mark.parametrize("is_redirected", [False, True])
+async def test_a_public_image_is_pulled_wherever_its_challenge_is(
+    judges: Judges, headers: list[str], elsewhere: int, is_redirected: bool
+) -> None:
+    async def gate(request: web.BaseRequest) -> web.StreamResponse:
+        if request.path == "/token":
+            is_right = request.query["service"] == "a" and "repository:case:pull" in request.query.getall("scope")
+            return web.json_response({"Token": "free" if is_right else "other", "access_token": None})
+        if request.headers.get("Authorization") == "Bearer free":
+            return await judges.registry.answer(request)
+        challenges = [("WWW-Authenticate", one.format(real.make_url("/token"))) for one in headers]
+        return web.Response(status=401 if request.path == "/v2/" else elsewhere, headers=challenges)
+
+    async def redirect(request: web.BaseRequest) -> web.StreamResponse:
+        return web.Response(status=307, headers={"Location": str(real.make_url(request.path))})
+
+    judges.image()
+    async with RawTestServer(gate) as real, RawTestServer(redirect) as front:
+        assert await judges.agreed(f"127.0.0.1:{(front if is_redirected else real).port}/case")

@@ -25,8 +25,14 @@ run: |
   part=$(mktemp -d "${path%/*}/.fetch-XXXXXX")
   trap 'rm -rf "$part"' EXIT
   trap 'exit 143' TERM
-  status=$(curl --globoff --fail --silent --show-error --location --retry 3 --write-out '%{http_code}' \
-    --output "$part/file" --url "$url")
+  for pause in 1 2 4 ''; do
+    status=$(curl --globoff --fail --silent --show-error --location --retry 3 --write-out '%{http_code}' \
+      --output "$part/file" --url "$url") && break
+    code=$?
+    # --retry leaves out connections that are refused or break off, and --retry-all-errors would repeat a 404.
+    case $code in 7 | 16 | 18 | 35 | 52 | 55 | 56 | 92) [ -n "$pause" ] || exit "$code" ;; *) exit "$code" ;; esac
+    sleep "$pause"
+  done
   case $status in 202 | 204 | 3??) fail "the server answered with $status, and not with a file" ;; esac
   if [ -n "$PISTAGE_PARAM_SHA256" ]; then
     found=$(sha256sum <"$part/file" | cut -d ' ' -f 1)

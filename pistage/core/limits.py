@@ -14,7 +14,7 @@ GIB: Final = 1024 * MIB
 # --- documents -------------------------------------------------------------------------------------------
 DOCUMENT_BYTES_MAX: Final = 1 * MIB  # people write pipelines; anything larger is data
 DOCUMENT_DEPTH_MAX: Final = 64  # readers are recursive; that of libyaml crashes at 25 KB of "["
-DOCUMENT_NODES_MAX: Final = 20_000  # keeps a parse under 100 ms on a slow core
+DOCUMENT_NODES_MAX: Final = 40_000  # room for the most tasks and steps, of which a step takes three
 DEP_DEPTH_MAX: Final = 16  # longer chains of actions are unreadable
 PLAN_STEPS_MAX: Final = 10_000  # an action that uses another one twice doubles the steps at each level
 PLAN_TASKS_MAX: Final = 2_000

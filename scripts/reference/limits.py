@@ -11,7 +11,7 @@ from scripts.reference.markdown import table
 #: By heading, what is limited and the limit. `{NAME}` stands for a constant.
 _LIMITS: Final = {
     "Pipelines": {
-        "Pipeline file": "{DOCUMENT_BYTES_MAX}, {DOCUMENT_NODES_MAX} keys and values (about 6,000 steps), {DOCUMENT_DEPTH_MAX} levels of nesting",
+        "Pipeline file": "{DOCUMENT_BYTES_MAX}, {DOCUMENT_NODES_MAX} keys and values (a step takes three or more), {DOCUMENT_DEPTH_MAX} levels of nesting",
         "Pipeline with all its actions": "{PLAN_BYTES_MAX}, {PLAN_TASKS_MAX} tasks, {PLAN_STEPS_MAX} steps, {DEP_DEPTH_MAX} levels of actions",
         "Name": "{NAME_CHARS_MAX} characters",
         "Parameters": "{PARAMETERS_MAX}",

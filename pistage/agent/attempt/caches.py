@@ -61,13 +61,13 @@ class StepCaches:
         self._remarks = remarks
         self._report = report
 
-    async def put_back(self, step: Step) -> None:
+    async def put_back(self, step: Step, home: str = "") -> None:
         """Put back what the step's cache has at its paths. Call it before the step."""
         if step.cache is None or self._entry.read(_NOTE + step.id) is not None:
             return
         before: _Before | None = None
         try:
-            places = await _Places.of(step, await self._executor.files_of(step))
+            places = await _Places.of(step, await self._executor.files_of(step), home)
             before = _Before(f"{places.digest}:{await places.hash_of(step.cache.files)}")
             wanted = CacheRequest(**self._about, key=step.cache.key, files_hash=before.files_hash)
             if (found := await self._transfers.cache(wanted)) is not None:
@@ -89,13 +89,13 @@ class StepCaches:
         files, how = before.stored.files, "hit" if before.is_exact else "hit for other `files`"
         return f"cache {step.cache.key}: {how}, {files:,} file{'s' * (files != 1)}, {size_text(before.stored.size)}"
 
-    async def store(self, step: Step) -> None:
+    async def store(self, step: Step, home: str = "") -> None:
         """Store the step's cache, if the step has changed it. Call it after a success."""
         before = self._before(step)
         if step.cache is None or before is None:
             return
         try:
-            places = await _Places.of(step, await self._executor.files_of(step))
+            places = await _Places.of(step, await self._executor.files_of(step), home)
             store = partial(self._store, step.cache, places, before)
             if restless := await store_at_rest(places.all, store, lambda *_: None):
                 self._remarks.add(f"the cache {step.cache.key} is without files that never rest: {some_of(restless)}")
@@ -160,9 +160,9 @@ class _Places(LinkedTree):
         self.digest = hashlib.sha256(pack_value([_bytes(path) for path in meant])).hexdigest()[:_PATHS_DIGEST_CHARS]
 
     @classmethod
-    async def of(cls, step: Step, tree: FileTree) -> _Places:
-        """The places of `step`."""
-        return cls(step, tree, await tree.home())
+    async def of(cls, step: Step, tree: FileTree, home: str) -> _Places:
+        """The places of `step`. `home` is the HOME of its variables, if any: its shell takes that for `~`."""
+        return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)) if home else await tree.home())
 
     def _absolute(self, path: str) -> str:
         if path.startswith(f"{_HOME}/"):

@@ -141,11 +141,11 @@ class StepRunner:
         if self._brake.is_over(cases) and step.id not in self._resumed:
             await self._finish(step, results.skipped(self.note_stop().result(cases).reason), None)
             return False
-        is_new = step.id not in self._started
+        is_new, home = step.id not in self._started, {**step.env, **self._variables.for_step(step)}.get("HOME", "")
         if is_new:
             with suppress(StoppedError):  # the command meets it as well
                 async with self._brake.scope(cases=cases):
-                    await self._caches.put_back(step)
+                    await self._caches.put_back(step, home)
         output = self._outputs[step.id] = StepOutput(
             self._outbox, self._assign.attempt_id, step.id, is_new=is_new, masks=self.masks
         )
@@ -155,7 +155,7 @@ class StepRunner:
             if result.state is State.SUCCEEDED and not checkout.has_edits(self._entry):  # keys may be of older files
                 with suppress(StoppedError):  # the next step meets it
                     async with self._brake.scope(cases=cases):
-                        await self._caches.store(step)
+                        await self._caches.store(step, home)
             return await self._finish(step, result, output.ends())
         finally:
             del self._outputs[step.id]

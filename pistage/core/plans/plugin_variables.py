@@ -45,6 +45,9 @@ OF_COMMITS: Final = frozenset(
         *("DRONE_REPO_SCM", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL", "CI_REPO_CLONE_SSH_URL", "DRONE_GIT_SSH_URL"),
     )
 )
+#: These count only with a hash, and not with a branch: plugins take the first eight characters, and fail without.
+_HASHES: Final = ("commit", "sha", "commit_sha", "before")
+_HASH: Final = re.compile(r"[0-9a-fA-F]{8,64}")
 _REPOSITORY: Final = ("repo", "repository")
 _OWNER_AND_NAME: Final = re.compile(r"(?:.*[/:])?([^/:\s]+)/([^/:\s]+?)(?:\.git)?/?")
 _PAGE: Final = re.compile(r"(https?://)(?:[^/]*@)?([^/]+)(/.*?)(?:\.git)?/?")
@@ -75,7 +78,8 @@ class PluginFacts(Frozen):
 def plugin_variables(facts: PluginFacts, parameters: Mapping[str, str]) -> dict[str, str]:
     """The variables for a step; those whose value is not known are absent."""
     if facts.git is None:
-        given = _with_ref({name: value for name, value in parameters.items() if value})
+        known = {name: value for name, value in parameters.items() if name not in _HASHES or _HASH.fullmatch(value)}
+        given = _with_ref({name: value for name, value in known.items() if value})
         given["event"] = _event(given, is_scheduled=facts.is_scheduled)
     else:
         given = {name: parameters[name] for name in _CHOSEN if name in parameters} | _as_parameters(facts.git)

@@ -12,6 +12,7 @@ class Site(HTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.answer = self.page = (200, "ok")
+        self.cuts = 0  # so many answers break off
         self.requests: list[tuple[str, str, str]] = []
 
 
@@ -24,6 +25,9 @@ class _Handler(BaseHTTPRequestHandler):
         status, text = self.server.page if self.path == "/page" else self.server.answer
         self.send_response(status)
         self.send_header("Location", "/page")
+        if self.server.cuts:
+            self.server.cuts -= 1
+            self.send_header("Content-Length", str(len(text) + 1))
         self.end_headers()
         self.wfile.write(text.encode())
 

@@ -84,6 +84,14 @@ def test_a_fetched_file_has_any_name(either_machine: Machine, site: Site) -> Non
     assert either_machine.names() == sorted([*ODD_NAMES, "-b"])
 
 
+def test_a_download_that_breaks_off_is_repeated_and_a_missing_file_is_not(machine: Machine, site: Site) -> None:
+    site.cuts = 1
+    machine.output("Fetch File", url=site.url, path="file", sha256=hashlib.sha256(b"ok").hexdigest())
+    site.answer = (404, "")
+    assert machine.run("Fetch File", url=site.url, path="file").has_failed_with("404")
+    assert len(site.requests) == 3
+
+
 def test_a_file_that_is_wrong_or_not_sent_replaces_nothing(machine: Machine, site: Site) -> None:
     old = machine.write("file", "old")
     assert machine.run("Fetch File", url=site.url, path="file", sha256="0" * 64).has_failed_with("has the SHA-256")

@@ -219,6 +219,17 @@ async def test_a_cache_is_there_again_after_a_later_step_has_failed(master: Fake
     assert len({one.files_hash for one in caches(master)}) == 2
 
 
+async def test_the_home_of_a_cache_is_that_of_the_variables(
+    master: FakeMaster, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    top = tmp_path if request.node.callspec.params["agent"] == "host" else "/tmp"
+    text = "mkdir -p ~/.packages; echo x >>~/.packages/list; cat ~/.packages/list"
+    cache = Cache(paths=("~/.packages",), key="k")
+    for home, expected in (("a", b"x\n"), ("b/", b"x\nx\n")):
+        end = await master.run(task(script(text, cache=cache, env={"HOME": f"{top}/{home}"})))
+        assert (master.stdout(end.attempt_id), end.notes) == (expected, ())
+
+
 @pytest.mark.by_day("host")
 async def test_an_unchanged_cache_is_not_stored_again(master: FakeMaster) -> None:
     cache = Cache(paths=("packages",), key="pip", files=("lock",))

@@ -88,3 +88,9 @@ def test_the_manual_has_the_variables_of_each_parameter() -> None:
         assert any({*names, *variables} <= set(row) for row in rows), names
     for repository in ("https://x.org/a/b", "git@x.org:a/b"):
         assert [name for name in plugin_variables(FACTS, {"repo": repository}) if f"`{name}`" not in manual.TEXT] == []
+
+
+@pytest.mark.parametrize("wrong", ["main", "release/2026.1", "abc1234"])
+def test_only_a_hash_is_a_commit(wrong: str) -> None:
+    known = plugin_variables(FACTS, {"commit": wrong, "before": wrong, "sha": "0123abcd"})
+    assert (known["DRONE_COMMIT_SHA"], known.get("DRONE_COMMIT_BEFORE")) == ("0123abcd", None)

@@ -111,10 +111,10 @@ def test_a_document_has_at_most_64_levels() -> None:
         read_yaml("[" * 65 + "]" * 65)
 
 
-def test_a_document_has_at_most_20_000_nodes() -> None:
-    assert read_yaml("[" + "1," * 19_999 + "]").root is not None
-    with pytest.raises(UnreadableError, match="more than 20000"):
-        read_yaml("[" + "1," * 20_000 + "]")
+def test_a_document_has_at_most_40_000_nodes() -> None:
+    assert read_yaml("[" + "1," * 39_999 + "]").root is not None
+    with pytest.raises(UnreadableError, match="more than 40000"):
+        read_yaml("[" + "1," * 40_000 + "]")
 
 
 def test_a_document_above_a_mebibyte_is_refused_unread() -> None:
@@ -125,7 +125,7 @@ def test_a_document_above_a_mebibyte_is_refused_unread() -> None:
 def test_an_alias_counts_as_if_it_were_written_out() -> None:
     bomb = "a: &a [x, x]\n" + "".join(f"a{n}: &a [*a, *a]\n" for n in range(20))
     (finding,) = refused(bomb)
-    assert (finding["code"], finding["line"]) == ("too-many-nodes", 13)
+    assert (finding["code"], finding["line"]) == ("too-many-nodes", 14)
     long = f"a: &a {'x' * 2**16}\n" + "".join(f"{n}: *a\n" for n in range(17))
     (finding,) = refused(long)
     assert (finding["code"], finding["line"]) == ("too-large", 18)

@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from pistage.core.limits import HOLDS_MAX
 from pistage.core.model import Count, HoldOutcome, Instant, Result, State, StreamEnd
+from pistage.core.since import Since
 from pistage.core.usage import StepUsage
 from pistage.value import Tagged
 
@@ -47,12 +48,13 @@ class AttemptWaits(Tagged, tag="attempt_waits", since=4):
     attempt_id: str
     fence: int
     reason: str
+    is_pull: Annotated[bool, Since(5)] = False  # it waits for an image instead, also after its first step
 
 
 class StepStarted(Tagged, tag="step_started"):
     """A step started. `container` is the id of its container, "" if there is none.
 
-    `note` tells of its cache, and that of the first step of the checkout.
+    `note` tells of pulls and of its cache, and that of the first step of the checkout.
     """
 
     at: Instant

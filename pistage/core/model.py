@@ -82,6 +82,7 @@ class Feature(StrEnum):
     HOST_SHELLS = "host_shells"  # only with `allow_host_shells`
     MANUAL = "manual"  # the facts of a manual run
     SERVICES = "services"  # their ports, users, volumes, secrets, resources and logs; `shm_size`
+    PULLS = "pulls"  # it reports their progress
 
 
 class Trait(StrEnum):

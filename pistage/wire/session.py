@@ -179,6 +179,7 @@ class Assign(Tagged, tag="assign"):
     run_url: str = ""  # the page of the run
     scheduled: ScheduledTime | None = None
     keeps_service_logs: bool = False  # all masters take output under the ids of services
+    shows_pulls: bool = False  # all masters take `AttemptWaits.is_pull`
 
 
 class UnknownAssign(Tagged, tag="assign"):

@@ -24,6 +24,7 @@ ADDED[5] = {
     "children[step].compat",
     *("notify.on_events", "receiver.on_events", "receiver.format", "fires.pipeline", "fires.notify"),
     "tasks.deploys",
+    "events[attempt_waits].is_pull",
     "retry_run.rolls_back",
     "put_action.allows_untrusted",
     "put_queue.allows_untrusted",

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from pistage.agent.attempt import environment, results
 from pistage.agent.attempt.caches import StepCaches
@@ -33,6 +34,7 @@ from pistage.core import limits
 from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, When
+from pistage.value import replace
 from pistage.wire import now_ms
 
 log = logging.getLogger(__name__)
@@ -317,6 +319,10 @@ class Runner:
 
     async def _execute(self) -> Result:
         self._steps.resume_stop()
+        if self._assign.shows_pulls:
+            self._executor.pulls.tell = partial(self._tell_waiting, is_pull=True)
+            if self._steps.has_begun(self._assign.task.body):  # an earlier agent process may have ended during a pull
+                await self._executor.pulls.tell("")
         await self._wait_for_place()
         self._deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
         try:
@@ -340,6 +346,8 @@ class Runner:
             self._deadline = asyncio.get_running_loop().call_later(wait_s, self._time_out)
             return
         reason = f"the task exceeded its timeout of {results.seconds(self._assign.task.timeout_s)}"
+        if pulling := self._executor.pulls.sentence:
+            reason = self._masks.in_text(f"{reason} while {pulling}")[: limits.REASON_CHARS_MAX]
         stop = Stop(state=State.FAILED, failure=FailureClass.TIMEOUT, reason=reason, spares=_CLEANUP)
         self._brake.request(stop, cleanup_s=self._assign.task.cleanup_s)
 
@@ -373,10 +381,11 @@ class Runner:
     def _waits_for(self) -> str:
         return next((event.reason for event in reversed(self._entry.events) if isinstance(event, AttemptWaits)), "")
 
-    async def _tell_waiting(self, reason: str) -> None:
+    async def _tell_waiting(self, reason: str, *, is_pull: bool = False) -> None:
         reason = reason[: limits.REASON_CHARS_MAX]
-        if reason != self._waits_for():
-            await self._report(AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason))
+        if reason != self._waits_for() and self.finished is None:
+            waits = AttemptWaits(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, reason=reason)
+            await self._report(replace(waits, is_pull=is_pull))
 
     async def _prepare(self) -> None:
         # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.

@@ -466,7 +466,7 @@ class StepRunner:
             fence=self._assign.fence,
             step=step.id,
             container=running.container,
-            note="; ".join(filter(None, notes)),
+            note="; ".join(filter(None, (*self._executor.pulls.take_notes(), *notes))),
         )
         self._started[step.id] = started
         await self._report(started)

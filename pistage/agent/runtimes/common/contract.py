@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.file_trees import FileTree, shown
+from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.core import limits
 from pistage.core.model import Capacity, Trait
 from pistage.core.plans.plan import Context, FailureClass, Program, Step
@@ -242,6 +243,9 @@ class Notebook(Protocol):
 
 class Executor(Protocol):
     """Executes the steps of one attempt, and owns everything the attempt has on this machine."""
+
+    #: Those that it makes itself. A pod's are part of waiting for a place.
+    pulls: AttemptPulls
 
     async def wait_for_place(self, tell: TellWaiting) -> bool:
         """Wait until there is a place for the attempt, and `tell` why there is none. ExecutionError if none will come.

@@ -69,6 +69,7 @@ class DockerExecutor:
         self._resources = resources
         self._engine = resources.engine
         self._images = AttemptImages(resources.images, assign, fetch_login)
+        self.pulls = self._images.pulls
         self._assign = assign
         self._notebook = notebook
         self._prefix = f"pistage-{assign.attempt_id}"

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from pistage.agent.journal.entries import JournalError
 from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
+from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.docker.binds import BindPolicy
 from pistage.agent.runtimes.docker.engine.client import Engine
@@ -102,6 +105,11 @@ class EngineImages:
         self._timeout_s = timeout_s
         self._known: dict[str, tuple[float, dict[str, Any]]] = {}
         self._locks: dict[str, asyncio.Lock] = {}
+        self._pulls: WeakValueDictionary[str, PullProgress] = WeakValueDictionary()
+
+    def progress_of(self, name: str) -> PullProgress:
+        """See `PulledImages`."""
+        return self._pulls.setdefault(name, PullProgress())
 
     async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> dict[str, Any]:
         """The engine's description of an image, pulled if missing; ExecutionError `pull` if that fails.
@@ -124,8 +132,9 @@ class EngineImages:
 
     async def _pull(self, name: str, auth: RegistryAuth | None) -> dict[str, Any]:
         log.info("image=%s pull", name)
+        (progress := self.progress_of(name)).begin()
         try:
-            await self._engine.pull(name, auth, timeout_s=self._timeout_s)
+            await self._engine.pull(name, auth, timeout_s=self._timeout_s, on_line=partial(_note_line, progress))
             image = await self._engine.image(name)
         except EngineError as error:
             raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
@@ -136,3 +145,15 @@ class EngineImages:
         if image is None:
             raise ExecutionError(FailureClass.PULL, f"image {name} was pulled, but the engine does not have it")
         return image
+
+
+def _note_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
+    """Take a line of the engine's report. It tells the size of a layer only once that is under way."""
+    layer, detail = str(line.get("id")), line.get("progressDetail") or {}
+    match line.get("status"):
+        case "Pulling fs layer":
+            progress.sizes[layer] = 0
+        case "Downloading":
+            progress.sizes[layer], progress.received[layer] = max(0, detail.get("total", 0)), detail.get("current", 0)
+        case "Download complete" | "Extracting" if layer in progress.sizes:
+            progress.sizes[layer] = progress.received[layer] = progress.sizes[layer] or detail.get("total", 0)

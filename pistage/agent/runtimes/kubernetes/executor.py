@@ -21,6 +21,7 @@ from pistage.agent.runtimes.common.contract import (
     TellWaiting,
 )
 from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
@@ -67,6 +68,7 @@ class KubernetesExecutor:
         self._assign = assign
         self._notebook = notebook
         self._name = specs.pod_name(assign)
+        self.pulls = AttemptPulls()
         noted, settings = notebook.read(_POD), site.settings
         if noted is not None:  # its users are as they were when it was made
             settings = settings.model_copy(update={"kubernetes_security": noted[2]})

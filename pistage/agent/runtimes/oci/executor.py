@@ -62,6 +62,7 @@ class OciExecutor:
         self._assign = assign
         self._notebook = notebook
         self._images = AttemptImages(machine.images.of(assign.attempt_id), assign, fetch_login)
+        self.pulls = self._images.pulls
         self._known_images: dict[str, StoredImage] = {}  # by context
         self._containers = AttemptContainers(machine, assign.attempt_id, notebook)
         self._commands: list[OciCommand] = []

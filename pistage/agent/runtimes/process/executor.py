@@ -23,6 +23,7 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.process.child import ChildProcess
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.interpreters import Interpreters
@@ -105,6 +106,7 @@ class ProcessExecutor(ABC):
         self._root = resources.root / assign.attempt_id
         resources.executors.add(self)
         self._children: list[ChildProcess] = []
+        self.pulls = AttemptPulls()
 
     @abstractmethod
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:

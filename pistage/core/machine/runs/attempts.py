@@ -84,15 +84,15 @@ def _accept(tx: Transaction, event: c.Accepted, run_id: str, task: str) -> None:
 def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> None:
     """A running task has a reason only while its attempt waits."""
     reason = event.reason[: limits.REASON_CHARS_MAX]
-    if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id}).rowcount:
+    if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
         tx.record(run_id, "attempt_waits", task=task, attempt=event.attempt_id, reason=reason)
 
 
-# An agent that was restarted repeats its events: none of these counts once a step has begun.
+# An agent that was restarted repeats its events: only pulls count once a step has begun.
 _WAIT = """
 UPDATE task SET reason = :reason
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = :attempt) AND reason != :reason
-AND NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt)
+AND (:is_pull OR NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt))
 """
 
 

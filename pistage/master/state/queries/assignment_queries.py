@@ -132,6 +132,7 @@ def _assignment(row: Row) -> wire.Assign:
         git=head.git,
         scheduled=head.scheduled,
         keeps_service_logs=bool(task.services and row["has_service_logs"] and _has(row["info"], Feature.SERVICES)),
+        shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),  # of the same version
     )
 
 

@@ -93,3 +93,17 @@ async def test_what_an_attempt_waits_for_is_the_reason_of_its_task_until_a_step_
         assert (await api.call("GET", f"/api/v1/runs/{run['id']}/why"))[1]["tasks"][0]["reason"] == waits.reason
         await agent.report(c.AttemptWaits(**key, reason=""), c.StepStarted(**key, step="1"), waits)
         assert (await api.run(run["id"]))["tasks"][0]["reason"] == ""
+
+
+async def test_a_pull_is_the_reason_of_its_task_also_between_steps(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
+        run = await api.submit(HELLO_YAML)
+        assign = await agent.receive(wire.Assign)
+        assert assign.shows_pulls
+        key = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
+        await agent.report(c.Accepted(**key), c.StepStarted(**key, step="1"))
+        for reason in ("pulling an image (no data yet): tool", ""):
+            waits = c.AttemptWaits(**key, reason=reason, is_pull=True)
+            assert versions.version_of(c.RecordEvents(events=(waits,))) == 5
+            await agent.report(waits)
+            assert (await api.run(run["id"]))["tasks"][0]["reason"] == reason

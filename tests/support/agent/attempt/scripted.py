@@ -11,6 +11,7 @@ from pistage.agent.gpus import GpuPool
 from pistage.agent.journal.entries import Journal
 from pistage.agent.output.outbox import Outbox, StreamKey
 from pistage.agent.runtimes.common.contract import Exit, Sink, StepCommand
+from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.core.commands import AttemptEvent, Finished, StepFinished
 from pistage.core.model import Result
 from pistage.core.plans.plan import Context, Task
@@ -28,6 +29,7 @@ class Machine:
         self.ran: list[str] = []
         self.does: dict[str, Deed] = {}
         self.codes: dict[str, int] = {}
+        self.pulls = AttemptPulls()
         self.start_s = 0.0  # that a container takes
 
     def notes(self, _: object) -> tuple[str, ...]:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, Protocol, TypeVar
 
 from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
+from pistage.agent.runtimes.common.pulls import AttemptPulls, PullProgress
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.wire import Assign
@@ -25,6 +26,9 @@ class PulledImages(Protocol[Image_co]):
         Without `auth` the credentials are those of `find_login`, which is asked only if they are needed.
         """
 
+    def progress_of(self, name: str) -> PullProgress:
+        """What `ensure` updates if it pulls the image, for as long as somebody keeps this."""
+
     def forget(self, name: str) -> None:
         """Look for the image anew when it is asked for next."""
 
@@ -34,16 +38,18 @@ class AttemptImages(Generic[Image_co]):
 
     def __init__(self, images: PulledImages[Image_co], assign: Assign, fetch_login: FetchLogin) -> None:
         self._images, self._assign, self._fetch_login = images, assign, fetch_login
+        self.pulls = AttemptPulls()
 
     async def ensure(self, name: str, auth: RegistryAuth | None) -> Image_co:
         """See `PulledImages`. Without credentials in `auth` those of the masters are used, if they have any."""
         logins = AttemptLogins(self._assign, self._fetch_login)
-        if auth is not None and auth.username:
-            return await self._images.ensure(name, await logins.login_for(name, auth))
-        try:
-            return await self._images.ensure(name, None, lambda: logins.login_for(name, None))
-        except ExecutionError as failure:
-            raise logins.explained(failure) from None
+        async with self.pulls.waiting_for(name, self._images.progress_of(name)):
+            if auth is not None and auth.username:
+                return await self._images.ensure(name, await logins.login_for(name, auth))
+            try:
+                return await self._images.ensure(name, None, lambda: logins.login_for(name, None))
+            except ExecutionError as failure:
+                raise logins.explained(failure) from None
 
     def forget(self, name: str) -> None:
         """Forget an image that has been removed."""

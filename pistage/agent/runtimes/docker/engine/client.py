@@ -354,8 +354,10 @@ class Engine:
         async with self._request("GET", f"distribution/{name}/json", timeout_s=_CALL_TIMEOUT_S):
             pass
 
-    async def pull(self, name: str, auth: RegistryAuth | None, *, timeout_s: float) -> None:
-        """Pull an image; EngineError with the message of the engine or registry."""
+    async def pull(
+        self, name: str, auth: RegistryAuth | None, *, timeout_s: float, on_line: Callable[[Any], None] = lambda _: None
+    ) -> None:
+        """Pull an image; EngineError with the message of the engine or registry. `on_line` gets its progress."""
         headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}
         has_tag = "@" in name or ":" in name.rpartition("/")[2]
         query = {"fromImage": name} | ({} if has_tag else {"tag": "latest"})
@@ -368,6 +370,7 @@ class Engine:
                     progress = json.loads(line) if line.strip() else {}
                     if message := progress.get("error"):
                         raise EngineError(500, str(message))
+                    on_line(progress)
         except TimeoutError:
             raise EngineError(504, f"it took longer than {timeout_s:g} s") from None
 

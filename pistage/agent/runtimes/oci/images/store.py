@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 from pistage.agent.capacity import architecture
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS
+from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.documents import (
@@ -84,6 +85,7 @@ class ImageStore:
         self._archives = ImageArchives(settings.image_archives, self._platform)
         self._registries = RegistryClient(settings.registry_mirrors)
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
         self._grants: dict[bytes, None] = {}
         self._has_changed = asyncio.Event()
 
@@ -104,6 +106,9 @@ class ImageStore:
     def of(self, holder: str) -> HeldImages:
         """The images as one attempt gets them. `holder` is its id."""
         return HeldImages(self, holder)
+
+    def progress_of(self, reference: ImageReference) -> PullProgress:
+        return self._pulls.setdefault(reference, PullProgress())
 
     def release(self, holder: str) -> None:
         """Let the images of a holder be removed. Call it when nothing of the holder has them mounted."""
@@ -200,6 +205,7 @@ class ImageStore:
         if record and is_allowed and (image := await self._give(holder, reference, record.contents)) is not None:
             return image
         log.info("image=%s pull", reference)
+        self.progress_of(reference).begin()
         contents, repository = await self._registries.contents(reference, self._platform, auth)
         image = await self._fetch(holder, reference, contents, repository)
         async with self._directory.locked():
@@ -235,11 +241,13 @@ class ImageStore:
         too_large = RegistryError("it is larger than the agent's images_max")
         if sum(layer.size for layer in layers) > left_bytes:
             raise too_large
+        (progress := self.progress_of(reference)).begin(is_from_registry=bool(source.origin))
+        progress.sizes.update({layer.diff_id: layer.size for layer in layers})
 
         async def fetch(layer: ImageLayer) -> None:
             nonlocal left_bytes
             async with turn, self._lock_of((source.origin, layer)):
-                disk_bytes = await self._fetch_layer(source, layer, left_bytes)
+                disk_bytes = await self._fetch_layer(source, layer, left_bytes, progress)
             left_bytes -= disk_bytes
             if left_bytes < 0:
                 raise too_large
@@ -254,10 +262,13 @@ class ImageStore:
             raise RegistryError("a layer was removed while it was pulled")
         return image
 
-    async def _fetch_layer(self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int) -> int:
+    async def _fetch_layer(
+        self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int, progress: PullProgress
+    ) -> int:
         """Returns what the layer takes of the disk."""
         known, sender = self._directory.layer(layer), f"{source.origin} {layer.digest}"
         if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):
+            progress.sizes.pop(layer.diff_id, None)
             return known.disk_bytes
         async with self._directory.workplace() as files:
             order = UnpackOrder(
@@ -269,7 +280,7 @@ class ImageStore:
                 disk_bytes_max=disk_bytes_max,
                 entries_max=LAYER_ENTRIES_MAX,
             )
-            outcome = await unpack_layer(source, layer, order, self.privileges.prefix)
+            outcome = await unpack_layer(source, layer, order, self.privileges.prefix, progress)
             record = LayerRecord(
                 diff_id=layer.diff_id, disk_bytes=outcome.disk_bytes, hides_all=outcome.hides_all, sources=(sender,)
             )
@@ -289,6 +300,10 @@ class HeldImages(Frozen, kw_only=False):
 
     async def ensure(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None) -> StoredImage:
         return await self.store.ensure(self.holder, name, auth, find_login)
+
+    def progress_of(self, name: str) -> PullProgress:
+        require_image(name)
+        return self.store.progress_of(parse_reference(name))
 
     def forget(self, name: str) -> None:
         """See `PulledImages`. There is nothing to forget: the directory is read every time."""

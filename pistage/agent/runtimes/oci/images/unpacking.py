@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Protocol
 
+from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.documents import ImageLayer, RegistryError
 from pistage.agent.runtimes.common.registry.repository import WritePiece
 from pistage.agent.runtimes.oci.images import unpacker
@@ -34,15 +35,25 @@ class LayerSource(Protocol):
 
 
 async def unpack_layer(
-    source: LayerSource, layer: ImageLayer, order: UnpackOrder, prefix: Sequence[str]
+    source: LayerSource,
+    layer: ImageLayer,
+    order: UnpackOrder,
+    prefix: Sequence[str],
+    progress: PullProgress | None = None,
 ) -> UnpackOutcome:
     """Unpack as root, by `prefix`. RegistryError for what is wrong with the layer, OSError for the machine's faults."""
     argv = [*prefix, sys.executable, "-P", "-Xutf8", unpacker.__file__, json.dumps(order)]
     # In a session of its own, so that Ctrl-C reaches the agent alone. It ends with its input if the agent is killed.
     process = await asyncio.create_subprocess_exec(*argv, stdin=PIPE, stdout=PIPE, stderr=PIPE, start_new_session=True)
+    received = {} if progress is None else progress.received
+
+    async def write(piece: bytes) -> None:
+        await _feed(process, piece)
+        received[layer.diff_id] = received.get(layer.diff_id, 0) + len(piece)
+
     try:
         with suppress(_EndedError):
-            await source.send(layer, lambda piece: _feed(process, piece))
+            await source.send(layer, write)
     except BaseException:
         if process.returncode is None:
             with suppress(ProcessLookupError):

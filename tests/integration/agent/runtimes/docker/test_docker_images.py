@@ -32,7 +32,7 @@ class Registry:
         self.looks.append(name)
         return {"Id": name} if name in self.has else None
 
-    async def pull(self, name: str, auth: RegistryAuth | None, *, timeout_s: float) -> None:
+    async def pull(self, name: str, auth: RegistryAuth | None, *, timeout_s: float, on_line: object) -> None:
         self.pulls.append(name)
         self.auths.append(auth)
         await asyncio.sleep(0)

@@ -1,0 +1,84 @@
+"""Pulls of images as people see them: how far each is, and which an attempt waits for."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+from pistage.background import running
+from pistage.core.values.sizes import size_text
+
+_FIRST_REPORT_S: Final = 1.0
+#: Each report is a command of the masters' log, so the time between two grows to the maximum.
+_SLOWER, _REPORT_MAX_S = 1.5, 20.0
+
+
+class PullProgress:
+    """How far the pull of one image is. All attempts that wait for the image share it."""
+
+    def __init__(self) -> None:
+        self.has_begun = self.is_from_registry = False
+        self.waiters = 0
+        self.sizes: dict[str, int] = {}  # of the layers to get; 0 while an engine has not told it
+        self.received: dict[str, int] = {}
+
+    def begin(self, *, is_from_registry: bool = True) -> None:
+        """Start from nothing: an earlier try may have failed."""
+        self.has_begun, self.is_from_registry, self.sizes, self.received = True, is_from_registry, {}, {}
+
+    def __str__(self) -> str:
+        received, sizes = sum(self.received.values()), self.sizes
+        if sizes and all(sizes.values()):
+            return f"{size_text(received)} of {size_text(sum(sizes.values()))}"
+        complete = sum(0 < size <= self.received.get(layer, 0) for layer, size in sizes.items())
+        return f"{size_text(received)}, {complete} of {len(sizes)} layers" if sizes else "no data yet"
+
+
+class AttemptPulls:
+    """The pulls of one attempt. If `tell` is set, it gets `sentence` from time to time, and "" at the end."""
+
+    def __init__(self) -> None:
+        self.tell: Callable[[str], Awaitable[None]] | None = None
+        self._awaited: list[tuple[str, PullProgress]] = []
+        self._notes: dict[str, str] = {}
+
+    @property
+    def sentence(self) -> str:
+        """What is being pulled; "" if nothing is. Names come last, where a narrow screen cuts."""
+        pulls = {name: progress for name, progress in self._awaited if progress.has_begun}
+        what = "an image" if len(pulls) == 1 else f"{len(pulls)} images"
+        return f"pulling {what} ({'; '.join(map(str, pulls.values()))}): {', '.join(pulls)}" if pulls else ""
+
+    def take_notes(self) -> list[str]:
+        """A note on each pull that has ended since the last call."""
+        notes, self._notes = list(self._notes.values()), {}
+        return notes
+
+    @asynccontextmanager
+    async def waiting_for(self, name: str, progress: PullProgress) -> AsyncIterator[None]:
+        """Surround whatever may pull the image."""
+        began = time.monotonic()
+        progress.has_begun &= progress.waiters > 0  # else it is left from an earlier pull
+        progress.waiters += 1
+        self._awaited.append((name, progress))
+        try:
+            async with running(self._keep_telling()):
+                yield
+        finally:
+            progress.waiters -= 1
+            self._awaited.remove((name, progress))
+            if self.tell is not None and progress.has_begun:
+                await self.tell(self.sentence)
+        if progress.has_begun and progress.is_from_registry:
+            amount = size_text(sum(progress.received.values()))
+            self._notes.setdefault(name, f"pull of image {name}: {amount}, {time.monotonic() - began:.1f} s")
+
+    async def _keep_telling(self) -> None:
+        wait_s = _FIRST_REPORT_S
+        while self.tell is not None:
+            await asyncio.sleep(wait_s)
+            await self.tell(self.sentence)
+            wait_s = min(_SLOWER * wait_s, _REPORT_MAX_S)

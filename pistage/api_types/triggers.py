@@ -217,6 +217,7 @@ class Receiver(TypedDict, total=False):
     owner: str
     stopped: str  # why it does not act for its owner, and what takes it over; else ""
     changed_at: str
+    warnings: NotRequired[list[Finding]]  # about its template, when it is set
 
 
 class NoticeTried(TypedDict, total=False):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime
 from functools import lru_cache
@@ -93,14 +93,14 @@ def time_named(schedule: Schedule, text: str) -> int:
     has_several = at is None and bool(times)
     message = f"the schedule has {'several times on' if has_several else 'no time at'} {text[:40]}"
     near = next_after(parse_cron(schedule.cron), zone_named(schedule.timezone), before)
-    hint = "" if near is None else f"name one, such as {_local(near, schedule.timezone)}"
+    hint = "" if near is None else f"name one, such as {local_time(near, schedule.timezone)}"
     raise PistageError(Code.INVALID, message, hint=hint + ", or use a backfill" * has_several or None)
 
 
 def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
     """The logical date of a run at any instant. Without a schedule it is in UTC, and has no previous time."""
     if schedule is None:
-        return ScheduledTime(at=_local(at, "UTC"))
+        return ScheduledTime(at=local_time(at, "UTC"))
     return _logical_time(schedule.cron, schedule.timezone, at - at % 1000)
 
 
@@ -109,20 +109,16 @@ def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: 
     return replace(logical_time(schedule, nominal), schedule_id=schedule_id, nominal=nominal, is_backfill=is_backfill)
 
 
-def local_times(schedule: Schedule, times: Iterable[int]) -> list[str]:
-    """The instants as RFC 3339 in the zone of the schedule."""
-    return [_local(at, schedule.timezone) for at in times]
+def local_time(at: int, timezone: str) -> str:
+    """An instant as RFC 3339, to the second, with the offset of a time zone."""
+    return datetime.fromtimestamp(at // 1000, zone_named(timezone)).isoformat().replace("+00:00", "Z")
 
 
 @lru_cache(maxsize=1024)  # thousands of schedules may share an expression, and fire together
 def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
     previous = last_between(parse_cron(cron), zone_named(timezone), -1, at - 1)
-    said = "" if previous is None else _local(previous, timezone)
-    return ScheduledTime(at=_local(at, timezone), previous=said, timezone=timezone)
-
-
-def _local(at: int, timezone: str) -> str:
-    return datetime.fromtimestamp(at // 1000, zone_named(timezone)).isoformat().replace("+00:00", "Z")
+    said = "" if previous is None else local_time(previous, timezone)
+    return ScheduledTime(at=local_time(at, timezone), previous=said, timezone=timezone)
 
 
 def _instant_in(text: str, schedule: Schedule) -> int:

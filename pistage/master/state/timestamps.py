@@ -5,7 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final, overload
 
-from pistage.core.cron import CronError, zone_named
+from pistage.core.cron import CronError
+from pistage.core.cron.days import local_time
 
 FOREVER: Final = 1 << 63  # milliseconds UTC: later than anything
 
@@ -24,7 +25,6 @@ def rfc3339(ms: int | None) -> str | None:
 def local_rfc3339(ms: int, timezone: str | None) -> str:
     """The same to the second, with the offset of a time zone; in UTC if this machine does not know the zone."""
     try:
-        moment = datetime.fromtimestamp(ms // 1000, zone_named(timezone) if timezone else UTC)
+        return local_time(ms, timezone or "UTC")
     except CronError:
-        moment = datetime.fromtimestamp(ms // 1000, UTC)
-    return moment.isoformat().replace("+00:00", "Z")
+        return local_time(ms, "UTC")

@@ -50,16 +50,11 @@ class BackfillTrigger:
         fire = Fire(schedule_id=record.schedule_id, fence=due.fence, after=record.cursor, nominal=0, backfill=record.id)
         try:
             nominal, state = await self._next_time(record, due.schedule)
-            if nominal is None:
-                await self._replica.propose(FireSchedules(plans=(), fires=(fire,)))
-            elif state is TimeState.RUNNING:  # two runs of one time would write the same data
+            if state is TimeState.RUNNING:  # two runs of one time would write the same data
                 return False
-            else:
-                plan, made = (
-                    await self._plan(due, nominal),
-                    replace(fire, nominal=nominal, plan=0, run_id=wire.new_id()),
-                )
-                await self._replica.propose(FireSchedules(plans=(plan,), fires=(made,)))
+            plans = () if nominal is None else (await self._plan(due, nominal),)
+            made = fire if nominal is None else replace(fire, nominal=nominal, plan=0, run_id=wire.new_id())
+            await self._replica.propose(FireSchedules(plans=plans, fires=(made,)))
         except (PistageError, CronError) as refusal:
             if isinstance(refusal, PistageError) and refusal.code in TRANSIENT_CODES:
                 raise

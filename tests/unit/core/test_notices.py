@@ -243,6 +243,12 @@ def test_a_template_that_was_accepted_makes_a_body_for_any_run(template: str, bo
     assert body_of(NoticeContent(event="run.ended", run=run, tasks=TOLD.tasks), template).decode() == body
 
 
+def test_a_shortened_body_counts_the_tasks_that_it_leaves_out() -> None:
+    told = NoticeContent(event="run.ended", run=RUN, tasks=[{"reason": "x" * 2_000}] * 100, tasks_left_out=5)
+    body = json.loads(body_of(told, '{"tasks": {{ tasks | tojson }}, "more": {{ tasks_left_out }}}'))
+    assert (len(body["tasks"]), body["more"]) == (20, 85)
+
+
 def test_a_body_that_is_too_large_even_with_short_texts_is_an_error() -> None:
     with pytest.raises(PistageError, match="its body is larger"):
         body_of(TOLD, "{{ run }}" * 1_500)

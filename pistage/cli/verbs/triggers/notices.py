@@ -11,7 +11,7 @@ from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.connection import ask, connected
-from pistage.cli.screen import stdio
+from pistage.cli.screen import findings, stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -116,6 +116,8 @@ def add_receiver(
     asked |= {"body": read_text(body_file, code=Code.USAGE)} if body_file is not None else {}
     asked |= {"secret": read_secret(secret_file)} if secret_file is not None else {}
     said = ask(config, lambda client: client.put_receiver(name, asked), may_found=True)
+    for finding in said.get("warnings") or []:
+        stdio.say(findings.line(finding, name), fg="yellow")
     events = ", ".join(said["on"]) + (f" (format: {_format_of(said)})" if "format" in said else "")
     stdio.say(f"{name}: {said['url']} is notified of {events}; to test it: pistage notification test {name}")
     stdio.print_result(said, fmt=fmt)

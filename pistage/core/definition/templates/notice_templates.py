@@ -15,16 +15,17 @@ from pistage.errors import Code, PistageError, closest_match
 
 FUEL_BYTES: Final = 4 * limits.MIB  # of CPU that one body may cost: about a tenth of a second
 #: While a body is too large, its texts are cut to these lengths, and its lists to a tenth of them.
-_LENGTHS: Final = (limits.NOTICE_BODY_BYTES_MAX, 200, 20)
+_LENGTHS: Final = (limits.NOTICE_BODY_BYTES_MAX, 200, 64)  # ids and commits stay whole
 
 
-def rendered_body(template: str, content: Mapping[str, object]) -> bytes:
+def rendered_body(template: str, content: Mapping[str, Any]) -> bytes:
     """The body. PistageError `invalid` if the template is wrong, or makes too much of the shortest texts."""
     problem = f"is larger than {limits.NOTICE_BODY_BYTES_MAX} bytes"
     for length in _LENGTHS:
         fuel = Fuel(FUEL_BYTES)
         try:
             names = {name: given_value(_cut(value, length)) for name, value in content.items()}
+            names["tasks_left_out"] = given_value(content["tasks_left_out"] + len(content["tasks"][length // 10 :]))
             body = "".join(_pieces(parse_template(template, fuel).segments, names, fuel)).encode("utf-8", "replace")
         except TemplateError as error:
             problem = f"cannot be made: {error.message}"

@@ -67,7 +67,9 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
             submission = replace(submission, scheduled=days.time_of(schedule, row["id"], times[0], is_backfill=True))
             plan_by_hand(self.replica, submission, (await self.planner.plan(submission, project))[0].plan)
         if sent.dry_run:
-            return http.answer(backfill_view(record) | {"times": days.local_times(schedule, times)})
+            return http.answer(
+                backfill_view(record) | {"times": [days.local_time(at, schedule.timezone) for at in times]}
+            )
         outcome = await self.replica.propose(StartBackfill(backfill=record, fence=row["fence"]))
         return await self._answer(row["id"], status=201 if outcome.value["is_new"] else 200)
 

@@ -15,6 +15,7 @@ from pistage.api_types.triggers import NoticeTried
 from pistage.api_types.triggers import Receiver as ReceiverAnswer
 from pistage.core import codec
 from pistage.core.commands import DeleteReceiver, PutReceiver, versions
+from pistage.core.definition import Finding
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.notice_messages import mistake_in_body, problem_of_body, sample_notice
@@ -35,6 +36,7 @@ from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.pagination import page
 from pistage.master.api.views import runs
+from pistage.master.planning.planner import finding_view
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import notification_queries
@@ -87,7 +89,11 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         command = PutReceiver(project=project, owner=self.callers.owner_of(request), name=name, receiver=receiver)
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:
-            return http.answer(await _view(snapshot, await notification_queries.receiver(snapshot, project, name)))
+            shown = await _view(snapshot, await notification_queries.receiver(snapshot, project, name))
+        if mistake := receiver.body and mistake_in_body(receiver.body):  # no error: it may be in a branch never taken
+            finding = Finding(severity="warning", code="bad-body", message=f"the body {mistake}", path="body")
+            shown["warnings"] = [finding_view(finding)]
+        return http.answer(shown)
 
     async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
         """A script that sets a channel again must not change what its server gets."""
@@ -100,7 +106,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     def _refuse_invalid(self, receiver: Receiver) -> None:
         url = problem_of_url(receiver.url)
         address = self.outbound_http.problem_of(receiver.url) if url is None else None
-        body = problem_of_body(receiver.body) or mistake_in_body(receiver.body) if receiver.body else None
+        body = problem_of_body(receiver.body) if receiver.body else None
         names = [problem for one in receiver.pipelines or () if (problem := problem_of_name(one)) is not None]
         problems = {
             "url: it": url,

@@ -36,7 +36,8 @@ def debugged_view(column: str | None) -> Debugged | None:
 CAPTION_COLUMNS: Final = """
 run.caption, run.nominal, COALESCE(run.timezone, (
   SELECT IIF(json_valid(spec), json_extract(spec, '$.timezone'), NULL) FROM schedule WHERE schedule.id = run.schedule_id
-)) AS timezone"""
+)) AS timezone,
+CASE WHEN run.is_backfill AND json_valid(run.plan) THEN json_extract(run.plan, '$.scheduled.at') END AS old_day"""
 
 
 def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
@@ -46,7 +47,7 @@ def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
         "title": caption.title,
         "parameters": dict(caption.parameters),
         "parameters_left_out": caption.parameters_left_out,
-        "scheduled_at": None if row["nominal"] is None else local_rfc3339(row["nominal"], row["timezone"]),
+        "scheduled_at": row["old_day"] if row["nominal"] is None else local_rfc3339(row["nominal"], row["timezone"]),
     }
 
 

@@ -285,6 +285,8 @@ async def test_a_pipeline_after_a_backfill_has_its_dates_and_cancels_none(tmp_pa
             await agent.finish(assign)
         assert [script_of(await work(agent, 1)) for _ in "12"] == ["sum 2025-03-01", "sum 2025-03-02"]
         assert await chosen(api, "failed") == []
+        listed = (await api.call("GET", "/api/v1/runs?name=Sum"))[1]["items"]
+        assert sorted(one["scheduled_at"] for one in listed) == [f"2025-03-0{day}T00:30:00+01:00" for day in (1, 2)]
 
 
 async def test_times_that_are_caught_up_together_each_have_their_date(tmp_path: Path) -> None:

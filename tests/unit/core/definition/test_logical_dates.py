@@ -89,7 +89,7 @@ def test_the_times_of_a_range_are_on_its_local_days_and_cover_them(zone: str, cr
 
 def test_a_time_is_named_by_its_date_its_local_time_or_its_instant() -> None:
     gap = {days.time_named(BERLIN, text) for text in ("2026-03-29", "2026-03-29T02:30", "2026-03-29T01:00:00Z")}
-    assert days.local_times(BERLIN, gap) == ["2026-03-29T03:00:00+02:00"]
+    assert [days.local_time(at, BERLIN.timezone) for at in gap] == ["2026-03-29T03:00:00+02:00"]
     with pytest.raises(PistageError, match="no time at 2026-03-01T04:00") as refusal:
         days.time_named(BERLIN, "2026-03-01T04:00")
     assert refusal.value.hint == "name one, such as 2026-03-01T02:30:00+01:00"
@@ -108,7 +108,7 @@ def test_any_text_names_a_scheduled_time_or_is_refused() -> None:
         except PistageError:
             continue
         named += 1
-        assert days.local_times(BERLIN, [at])[0][11:16] in {"02:30", "03:00"}
+        assert days.local_time(at, BERLIN.timezone)[11:16] in {"02:30", "03:00"}
     assert named > 100
 
 

@@ -25,7 +25,7 @@ SELECT task.name, task.state, task.reason, task.needs, task.may_fail,
   task.is_skip_planned = 1 AND task.reason GLOB 'no changed file *',
   task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0),
-  deployment.environment, deployment.begun IS NOT NULL, deployment.is_rollback, approval.state,
+  deployment.environment, deployment.begun_at IS NOT NULL, deployment.is_rollback, approval.state,
   IIF(deployment.environment IS NOT NULL AND json_valid(task.spec), json_type(task.spec, '$.approval') = 'object', 0),
   deployment.state IS 'superseded', task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position

@@ -388,8 +388,8 @@ CREATE INDEX approval_by_end ON approval (until, run_id, position) WHERE state =
 CREATE TABLE environment (
   project TEXT NOT NULL,
   name TEXT NOT NULL,
-  fence INTEGER NOT NULL, -- the log index at which a deployment last began, or the rule was set; 0 before that
-  is_known INTEGER NOT NULL, -- 0: no deployment has begun since a restore
+  fence INTEGER NOT NULL, -- the log index at which its history or its rule last changed; 0 before that
+  is_known INTEGER NOT NULL, -- 0: no deployment has begun since a restore; 2: only one has
   home_id TEXT, -- the repository of the last protected deployment
   rule TEXT NOT NULL, -- JSON of the EnvironmentRule
   PRIMARY KEY (project, name)

@@ -74,6 +74,11 @@ UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, 
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
 RETURNING project, environment, begun
 """
+_HAS_RUN: Final = "SELECT 1 FROM task WHERE run_id = ?1 AND ?2 IN (position, leg_of) AND attempts > 0"
+# Not for the holder in a backup, which may have run since.
+_TAKE_BACK: Final = """
+UPDATE environment SET fence = ?, is_known = (is_known = 1) WHERE project = ? AND name = ? AND is_known
+"""
 _KEEP: Final = f"""
 UPDATE deployment SET is_kept = begun IN (
   SELECT MAX(begun) FROM deployment WHERE project = ?1 AND environment = ?2 AND (is_kept OR begun = ?3)
@@ -174,12 +179,18 @@ def say(tx: Transaction, key: TaskKey, reason: str) -> None:
 
 
 def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: str) -> None:
-    """End the deployment of a task, if it has one that has not ended. That releases its lock."""
+    """End the deployment of a task, if it has one that has not ended. That releases its lock.
+
+    A holder that never ran has changed nothing, so it leaves the history, and verdicts that relied on it are void.
+    """
     for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         if begun is not None:
             tx.has_due_tasks = True
             if state is State.SUCCEEDED:
                 tx.db.execute(_KEEP, (project, environment, begun))
+            has_run = state is State.SUCCEEDED or tx.db.execute(_HAS_RUN, key.id).fetchone()
+            if not has_run and tx.db.execute(_TAKE_BACK, (tx.index, project, environment)).rowcount:
+                tx.db.execute("UPDATE deployment SET begun = NULL WHERE run_id = ? AND position = ?", key.id)
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:

@@ -33,7 +33,9 @@ _BEGIN: Final = f"""
 UPDATE deployment SET begun = COALESCE({LAST_BEGUN}, 0) + 1, begun_at = ?, is_protected = ?
 WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL)
 """
-_TAKE: Final = f"UPDATE environment SET fence = ?3, is_known = 1, home_id = COALESCE(?4, home_id) WHERE {_NAMED}"
+_TAKE: Final = f"""
+UPDATE environment SET fence = ?3, is_known = IIF(is_known, 1, 2), home_id = COALESCE(?4, home_id) WHERE {_NAMED}
+"""
 _HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
 _TRIM: Final = f"DELETE FROM deployment WHERE {_HERE} AND begun = ?3 - {limits.DEPLOYMENTS_KEPT} AND {_HAS_NO_RUN}"
 # Younger ones that wait for the lock are compared when it is their turn.
@@ -154,9 +156,8 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
     if (verdict.doubt or not is_known) and own.confirmed_fence != verdict.fence:
         if own.state != DeploymentState.CONFIRMING:
             doubt = verdict.doubt if is_known else _restore_text(own, last)
-            approval_requests.ask_admin(
-                tx, key, f"{doubt} Approve only if {own.title} is not older than what is there."
-            )
+            advice = f"Approve only if nothing is deploying there, and {own.title} is not older than what is there."
+            approval_requests.ask_admin(tx, key, f"{doubt} {advice}")
         return DeploymentState.CONFIRMING
     if own.state == DeploymentState.CONFIRMING:  # another deployment has ended the doubt
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
@@ -164,12 +165,12 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
     if approval_requests.hold_back(tx, key, legs.next_of(tx, *key.id)[0] if is_matrix else key):
         return DeploymentState.ASKING
     if last is not None and last.state == DeploymentState.RUNNING:
-        if (last.run_state, own.run_state) != (State.QUEUED, State.RUNNING):
-            deployments.say(tx, key, _lock_text(last))
-            return DeploymentState.QUEUED
-        # The holder has not started, and may wait for this very run: for its place in a concurrency group or a queue.
-        _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
-        states.settle(tx, last.run_id)
+        deployments.say(tx, key, _lock_text(last))
+        # A holder that has not started may wait for this very run: for its place in a concurrency group or a queue.
+        if (last.run_state, own.run_state) == (State.QUEUED, State.RUNNING):
+            _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
+            states.settle(tx, last.run_id)
+        return DeploymentState.QUEUED
     [(begun, home_id)] = tx.db.execute(_BEGIN, (tx.at, verdict.is_protected, *key.id)).fetchall()
     tx.db.execute(_TAKE, (*own.place, tx.index, home_id))
     tx.db.execute(_TRIM, (*own.place, begun))

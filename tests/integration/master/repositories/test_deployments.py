@@ -17,6 +17,7 @@ from pistage import wire
 from pistage.background import running
 from pistage.cli import run_follower
 from pistage.client import Client
+from pistage.core.commands import DeleteRepository
 from pistage.core.model import Feature
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import Code, PistageError
@@ -27,6 +28,7 @@ from pistage.wire.git import GitRemote
 from tests.support.chaos.group import until
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import HELLO_YAML, TOKEN, FakeAgent, a_master, an_agent
+from tests.support.master.people import propose
 from tests.support.master.repositories import NOWHERE
 
 HEAD = "on: {push: true, tag: true}\nimage: alpine\ntasks:\n"
@@ -184,6 +186,17 @@ async def test_a_matrix_that_waits_for_the_lock_is_pending_and_its_follower_says
         async with running(run_follower._poll_waiting(shop.client, run, told.append, is_alone=False)):
             assert await until(lambda: asyncio.sleep(0, told), 60) == [("ship", reason)]
         assert "to which shop/prices/ci#1" in reason
+
+
+async def test_the_removal_of_a_repository_opens_its_environment_to_nobody(tmp_path: Path) -> None:
+    async with a_shop(tmp_path) as shop:
+        await shop.push()
+        await shop.deploy(1)
+        await propose(shop.watched.api, DeleteRepository(project="default", name="shop/prices"))
+        body = {"name": "Other", "image": "alpine", "tasks": {"ship": {"deploys": "production", "run": "./deploy"}}}
+        await shop.watched.api.call("POST", "/api/v1/runs", json=body)
+        sql = "SELECT state FROM deployment WHERE pipeline = 'Other' AND state NOT IN ('planned', 'due')"
+        assert await until(lambda: shop.watched.rows(sql), 60) == [("refused",)]
 
 
 async def test_a_branch_is_refused_where_main_has_deployed_until_a_rule_allows_it(tmp_path: Path) -> None:

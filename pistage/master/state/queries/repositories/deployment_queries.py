@@ -37,8 +37,12 @@ _BEGUN: Final = f"""
 SELECT {_ORDERED} FROM deployment WHERE project = ? AND environment = ? AND begun IS NOT NULL
 ORDER BY begun DESC LIMIT {limits.DEPLOYMENTS_KEPT}
 """
+# The name of its home outlives that repository, so a removal opens the environment to nobody.
 _ENVIRONMENT: Final = """
-SELECT fence, rule, (SELECT name FROM repository WHERE id = home_id) FROM environment WHERE project = ? AND name = ?
+SELECT fence, rule, (
+  SELECT repository FROM deployment WHERE project = ?1 AND environment = ?2 AND +repository_id = home_id
+  ORDER BY id DESC LIMIT 1)
+FROM environment WHERE project = ?1 AND name = ?2
 """
 _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
 

@@ -18,7 +18,7 @@ from pistage.core.plans.plan import Concurrency, Task, When
 from pistage.core.retention import Drop
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries import retention_queries, run_queries
-from pistage.master.state.queries.repositories import environment_queries
+from pistage.master.state.queries.repositories import deployment_queries, environment_queries
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.machine.deployments import DeployingCluster
 from tests.support.core.plans import a_plan, a_task, retrying
@@ -191,6 +191,32 @@ async def test_a_holder_that_cannot_start_gives_way_to_the_run_that_it_waits_for
     await shop.lead()
     await finish(shop, "r2", "test")
     assert (shop.run("r1")[0], shop.states("r2")["ship"]) == ("cancelled", "queued")
+
+
+async def test_a_rollback_that_never_ran_does_not_hide_what_is_deployed(shop: DeployingCluster) -> None:
+    for run_id in ("r1", "r2"):
+        await start(shop, run_id)
+        await finish(shop, run_id)
+    await roll_back(shop, "r3")
+    (fence,) = shop.db.execute("SELECT fence FROM environment").fetchone()
+    stale = c.DeploymentVerdict(run_id="r4", position=0, fence=fence)
+    await start(shop, "r4")
+    await shop.propose(c.CancelRun(run_id="r3", owner="o", reason="stop"))
+    await shop.propose(c.DecideDeployments(verdicts=(stale,)))
+    async with shop.snapshot() as snapshot:
+        [case] = await deployment_queries.due_cases(snapshot, "default", "production")
+    assert [one.title.partition("#")[2] for one in case.begun] == ["2", "1"]
+
+
+async def test_after_a_restore_a_deployment_that_never_ran_leaves_the_question_open(shop: DeployingCluster) -> None:
+    restores.cancel_unfinished(shop.db, shop.index, shop.now, is_all=False)
+    await start(shop, "r1")
+    await decide(shop, "r1")
+    await start(shop, "r2")
+    await shop.propose(c.CancelRun(run_id="r1", owner="o", reason="stop"))
+    await shop.lead()
+    [(message,)] = shop.db.execute("SELECT message FROM approval WHERE run_id = 'r2' AND state = 'waiting'")
+    assert message.startswith("The cluster was restored")
 
 
 async def test_after_a_restore_an_admin_approves_the_first_deployment_of_each_environment(

@@ -11,4 +11,13 @@ twice    nothing runs twice unless somebody asks for that
 skip     a push of documentation to a green branch runs no task with `paths`
 files    no task runs without the artifact that it begins with
 trust    a fork's code runs untrusted, also in the merge queue
+
+Histories with `--deploys` (`deploying_world`) add the real deployer and two agents. For these, `environments` checks:
+
+overlap    a deployment executes from its assignment until its agent has stopped it, and no other does meanwhile
+backwards  only a rollback is older than what its environment has, whatever was restored
+history    nor is any older than an earlier one since the last rollback, unless a restore has lost that one
+approved   a deployment with `approve` executes only after its own approval
+gate       no commit stays green after a task behind an approval has failed
+live       once all is quiet no run waits, and the last push or rollback that was approved is what is deployed
 """

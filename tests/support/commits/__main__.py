@@ -16,6 +16,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.commits", description=__doc__)
     parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
     parser.add_argument("--seeds", default="0:400", metavar="FIRST[:END]", help="of 250 events each")
+    parser.add_argument("--deploys", action="store_true", help="histories with deployments; a mutant chooses its own")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
     parser.add_argument("--invariant", metavar="NAME", help="go on to the next seed if another one falls")
     options = parser.parse_intermixed_args()
@@ -30,7 +31,8 @@ def main() -> int:
     first, _, end = options.seeds.partition(":")
     seeds = range(int(first), int(end or int(first) + 1))
     ordered = sorted(seeds, key=lambda seed: seed != mutants.SHOWN_BY.get(options.mutant))
-    print(report := runs.run(ordered, invariant=options.invariant))
+    deploys = options.deploys or options.mutant in mutants.OF_DEPLOYMENTS
+    print(report := runs.run(ordered, invariant=options.invariant, deploys=deploys))
     return 1 if report.failures else 0
 
 

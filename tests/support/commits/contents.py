@@ -37,6 +37,9 @@ class TaskModel:
     has_matrix: bool = False
     after_output_of: str = ""  # it runs only if that task has left an output
     files_from: str = ""
+    needs: str = ""
+    deploys: str = ""
+    is_gated: bool = False  # by an approval
 
     def applies(self, occasion: Occasion) -> bool:
         wanted = {"on main": Occasion("push", "main"), "into main": Occasion("pull_request", "main")}
@@ -48,6 +51,9 @@ class TaskModel:
         task |= {"paths": list(self.reads)} if self.has_paths else {}
         task |= {"when": _CONDITIONS[self.when]} if self.when else {}
         task |= {"matrix": {"n": [1, 2]}} if self.has_matrix else {}
+        task |= {"needs": [self.needs]} if self.needs else {}
+        task |= {"deploys": self.deploys, "retry": 1} if self.deploys else {}
+        task |= {"approve": True} if self.is_gated else {}
         if other := self.after_output_of:
             conditions = (f".needs.{other}.outputs.found == 'yes'", task.get("when"))
             task |= {"needs": [other], "when": " and ".join(map(str, filter(None, conditions)))}
@@ -65,6 +71,8 @@ class FileModel:
     push: str = "**"
     pull_request: str = "**"
     has_paths: bool = False
+    is_manual: bool = False
+    is_serial: bool = False  # its runs share a concurrency group
 
     @property
     def path(self) -> str:
@@ -74,10 +82,16 @@ class FileModel:
         pattern = {"push": self.push, "pull_request": self.pull_request, "tag": "**"}[occasion.event]
         return pattern in {"**", occasion.name}
 
+    def is_behind_gate(self, name: str) -> bool:
+        """Whether a task is a deployment with an approval, or needs one."""
+        return any(task.is_gated or self.is_behind_gate(task.needs) for task in self.tasks if task.name == name)
+
     def written(self) -> str:
         on: dict[str, object] = {"push": self.push or False, "pull_request": self.pull_request or False, "tag": True}
         on |= {"paths": sorted({part for task in self.tasks for part in task.reads})} if self.has_paths else {}
-        return json.dumps({"on": on, "image": "alpine", "uses": {task.name: task.written() for task in self.tasks}})
+        on |= {"manual": True} if self.is_manual else {}
+        whole = {"on": on, "image": "alpine", "uses": {task.name: task.written() for task in self.tasks}}
+        return json.dumps(whole | ({"concurrency": "one"} if self.is_serial else {}))
 
 
 @dataclass(frozen=True)
@@ -127,6 +141,17 @@ def first_contents(rng: Random) -> Contents:
         for file in (ci, site)
     )
     return Contents(("good 1",) * len(PARTS), tuple(files))
+
+
+def deploying_contents(rng: Random) -> Contents:
+    """One file: a test, two deployments beside or after each other, a task after them, and a test that none needs."""
+    stage = TaskModel("stage", (), needs="api", deploys="staging", is_gated=rng.random() < 0.3)
+    ship = TaskModel("ship", (), needs=rng.choice(("api", "stage")), deploys="production", is_gated=rng.random() < 0.7)
+    more = (TaskModel("smoke", ("web",), needs="ship"), TaskModel("lint", ("docs",)))
+    tasks = (TaskModel("api", ("api",)), stage, replace(ship, has_matrix=rng.random() < 0.3))
+    tasks += tuple(one for one in more if rng.random() < 0.6)
+    ci = FileModel("ci", tasks, rng.choice(("**", "main")), "", is_manual=True, is_serial=rng.random() < 0.2)
+    return Contents(("good 1",) * len(PARTS), (ci,))
 
 
 def edited(contents: Contents, rng: Random) -> Contents:

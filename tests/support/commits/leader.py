@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from pistage import wire
 from pistage.core import commands as c
 from pistage.core import machine
 from pistage.core.commands import versions
 from pistage.core.machine.cluster import restores
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
+from pistage.errors import Code, PistageError
+from pistage.master.planning.manual_runs import manual_submission
 from pistage.master.planning.planner import Planner
 from pistage.master.planning.resolver import Resolver
+from pistage.master.repositories.deployer import Deployer
+from pistage.master.repositories.history import CommitHistory
 from pistage.master.repositories.looks import Looker, LookParts
+from pistage.master.repositories.manual_commits import read_manual_commit
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.state.database import Snapshot
 from pistage.wire.entries import pack_command, unpack_entry
@@ -41,6 +47,9 @@ class Leader:
         machine.create_tables(self.db)
         self.reader = self
         self.fuse: int | None = None  # odd: before the command is applied; even: after it
+        self.on_apply: Callable[[c.Command], None] = lambda _: None  # sees each command that is not refused
+        self.is_slow: Callable[[], bool] = lambda: False  # then its verdicts on deployments stay `in_flight`
+        self.in_flight: list[c.DecideDeployments] = []
         self.elect()
 
     def elect(self, *, has_mirror: bool = True) -> None:
@@ -49,7 +58,7 @@ class Leader:
         self.fuse, mirrors = None, self._directory / "mirrors"
         if not has_mirror:
             shutil.rmtree(mirrors, ignore_errors=True)
-        parts = LookParts(
+        self._parts = parts = LookParts(
             replica=me,
             planner=Planner(lambda: self._directory / "no actions are used"),
             remotes=me,
@@ -58,6 +67,7 @@ class Leader:
             free_bytes_min=0,
             refuse_unless_space=lambda: None,
         )
+        self._ancestry: dict[tuple[str, str], bool] = {}
         lister: Any = self._forge
         self._looker, self._poster = Looker(parts, lister), StatusPoster(me, me, lambda _, run_id: run_id)
 
@@ -76,6 +86,19 @@ class Leader:
         me: Any = self
         return await Resolver(me)._resolve_due()
 
+    async def decide_deployments(self) -> bool:
+        me: Any = self
+        return await Deployer(me, lambda _: me).decide_due()
+
+    async def start_by_hand(self, ref: str, commit: str) -> None:
+        """As the route of manual runs does it."""
+        me: Any = self
+        await self._looker.look(self.repository, "a manual run", is_read=True)
+        found = await read_manual_commit(me, "r", ref, commit, await self._looker.last_reader(self.repository))
+        planned, source = await self._parts.planner.plan(submission := manual_submission(found, "ci", {}), "default")
+        about = {"project": "default", "owner": "ada", "repository_id": "r", "is_untrusted": submission.is_untrusted}
+        await self.propose(c.SubmitRun(**about, run_id=wire.new_id(), plan=planned.plan, source=source))
+
     def back_up(self) -> sqlite3.Connection:
         self.db.backup(copy := open_database())
         return copy
@@ -85,6 +108,7 @@ class Leader:
         restores.avoid_repeats(self.db, self.at)
         restores.cancel_unfinished(self.db, self.index + 1, self.at, is_all=False)
         self.index += 1
+        self.in_flight.clear()
         self.elect(has_mirror=False)
 
     def apply(self, command: c.Command) -> machine.Outcome:
@@ -94,6 +118,8 @@ class Leader:
         self.db.execute("BEGIN")
         outcome = machine.apply(self.db, self.index, read)
         self.db.execute("COMMIT")
+        if outcome.error is None:
+            self.on_apply(command)
         return outcome
 
     def rows(self, sql: str, *values: object) -> list[sqlite3.Row]:
@@ -105,6 +131,9 @@ class Leader:
 
     async def propose(self, command: c.Command) -> machine.Outcome:
         self._burn()
+        if isinstance(command, c.DecideDeployments) and self.is_slow():
+            self.in_flight.append(command)
+            command = replace(command, verdicts=())
         outcome = self.apply(command)
         self._burn()
         if outcome.error is not None:
@@ -116,6 +145,13 @@ class Leader:
             self.fuse -= 1
             if not self.fuse:
                 raise LeaderDiedError
+
+    async def is_ancestor(self, commit: str, of: str) -> bool:
+        if self._forge.is_api_down:
+            raise PistageError(Code.UNAVAILABLE, "the Git server is down")
+        if (commit, of) not in self._ancestry:  # Git's processes take most of the simulator's time
+            self._ancestry[commit, of] = await CommitHistory(self._parts, self.repository).is_ancestor(commit, of)
+        return self._ancestry[commit, of]
 
     def now_ms(self) -> int:
         return self.at

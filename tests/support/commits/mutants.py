@@ -11,13 +11,17 @@ _RESULTS = "master.state.queries.repositories.result_queries"
 _SKIPS = "core.definition.planner.skips"
 _CLAIMS = "core.machine.commit_statuses"
 _POSTER = "master.repositories.status_poster"
+_ORDER = "master.repositories.deployment_order"
+_LOCKS = "core.machine.repositories.environments"
+_ROWS = "core.machine.environments.deployments"
+_GATES = "core.repositories.gates"
 
 
 def _mutant(name: str, bug: str, module: str, old: str, new: str) -> Mutant:
     return Mutant(name, bug, ((f"pistage.{module}", old, new),))
 
 
-MUTANTS = (
+_OF_VERDICTS = (
     _mutant(
         "a-skip-is-a-pass",
         "paths compares with the push before, whatever became of that: a reworded red commit is green",
@@ -145,7 +149,82 @@ MUTANTS = (
         "pass",
     ),
 )
+_OF_DEPLOYMENTS = (
+    _mutant("no-lock", "deployments run side by side", _LOCKS, "last.state == DeploymentState.RUNNING:", "False:"),
+    _mutant("time-alone-orders", "a newer run deploys an ancestor", _ORDER, "git = ancestry if", "git = None if"),
+    _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "elif is_later or (", "elif ("),
+    _mutant("only-the-last-counts", "an ancestor follows a force push", _ORDER, "in rivals:", "in rivals[:1]:"),
+    _mutant("a-retry-is-young", "a retry has a new age", _ROWS, 'is_target else row["age"]', "is_target else None"),
+    _mutant("no-fence", "a late verdict counts", _LOCKS, "verdict.fence != (fence[0] if fence else 0)", "False"),
+    _mutant("a-restore-is-forgotten", "no admin is asked", _ROWS, "SET is_known = 0", "SET is_known = 1"),
+    _mutant(
+        "a-lost-environment-is-new",
+        "no admin is asked about an environment that the backup lacks",
+        _LOCKS,
+        "meta.get(tx.db, meta.WAS_RESTORED) is None",
+        "True",
+    ),
+    _mutant(
+        "an-admin-approves-all",
+        "the answer after a restore counts as the task's own approval",
+        _ROWS,
+        "if row[0] == DeploymentState.CONFIRMING:",
+        "if False:",
+    ),
+    _mutant(
+        "a-rollback-is-overtaken",
+        "a run from before a rollback deploys after it",
+        _ORDER,
+        "is_later and (own.is_rollback or rival.is_rollback)",
+        "is_later and own.is_rollback",
+    ),
+    _mutant(
+        "an-unrun-holder-counts",
+        "a rollback that never ran hides what is deployed",
+        _ROWS,
+        "if not has_run and",
+        "if False and",
+    ),
+    _mutant(
+        "a-removal-frees-the-lock",
+        "a deployment is given up while its agent may still run it",
+        "core.machine.cluster.agents",
+        "deployments.refuse_to_abandon(tx, row[0], live)",
+        "pass",
+    ),
+    _mutant(
+        "the-lock-is-not-handed-on",
+        "a deployment that found the lock taken waits for ever",
+        "master.state.queries.repositories.deployment_queries",
+        "UNION SELECT project, environment FROM deployment WHERE {_HAS_TURN}",
+        "",
+    ),
+    _mutant(
+        "an-older-run-loses",
+        "the head is superseded by a manual run of its parent",
+        _ORDER,
+        "if git is not None and await",
+        "if git is not None and not is_later and await",
+    ),
+    _mutant(
+        "a-gate-hides-a-failure",
+        "a failed deployment is green",
+        _GATES,
+        "unrun = behind &",
+        "unrun = behind | behind &",
+    ),
+    _mutant(
+        "a-gate-hides-a-test",
+        "a commit is green while a test beside its deployment runs",
+        _GATES,
+        "unrun = behind &",
+        "unrun = {task.name for task in tasks if behind} &",
+    ),
+)
+MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
+#: Those that need histories with deployments.
+OF_DEPLOYMENTS = tuple(mutant.name for mutant in _OF_DEPLOYMENTS)
 #: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
 SHOWN_BY: dict[str, int] = {
     "a-skip-is-a-pass": 2,

@@ -103,6 +103,14 @@ class Oracle:
                 raise Violation("shown", f"{head} is shown as succeeded, but {file.path} {task} has not passed")
         self.reached["shown succeeded"] += 1
 
+    def check_failure(self, ref: str, commit: str, task: str, *, is_shown: bool) -> None:
+        """At rest. A task behind a gate has failed for this head, and has not passed since."""
+        for head, file in self._duties():
+            if (head.ref, head.commit) == (ref, commit):
+                if is_shown or self._forge.is_green(commit, ref, head.context_of(file)):
+                    raise Violation("gate", f"{head} is green, but {file.path} {task} has failed")
+                self.reached["failure behind a gate"] += 1
+
     def _check_green(self, head: HeadModel, file: FileModel) -> None:
         if self._forge.is_green(head.commit, head.ref, head.context_of(file)):
             if task := self._unproven(head, file):
@@ -117,7 +125,7 @@ class Oracle:
             yield from ((head, file) for file in files if file.is_asked(head.occasion))
 
     def _unproven(self, head: HeadModel, file: FileModel) -> str:
-        for task in (task for task in file.tasks if task.applies(head.occasion)):
+        for task in (task for task in file.tasks if task.applies(head.occasion) and not file.is_behind_gate(task.name)):
             legs = ("1", "2") if task.has_matrix else ("",)
             if not all(self._proof(head.commit, file, task, leg) in self._passed for leg in legs):
                 return task.name

@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 from unittest import mock
 
 from pistage.git import program
+from tests.support.commits.deploying_world import DeployingWorld
 from tests.support.commits.world import World
 from tests.support.sim.violation import Violation
 
@@ -28,13 +29,15 @@ class CommitsReport:
         return "\n".join([f"{self.events:,} events; {reached}", *self.failures])
 
 
-def run(seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None) -> CommitsReport:
+def run(
+    seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, deploys: bool = False
+) -> CommitsReport:
     """Until the first seed that fails; with an `invariant`, until that one falls."""
     report = CommitsReport()
     for seed in seeds:
         # The forge's repository is a directory, which the product never fetches from.
         with TemporaryDirectory() as directory, mock.patch.dict(program._ENVIRONMENT, GIT_ALLOW_PROTOCOL="file"):
-            world = World(seed, Path(directory))
+            world = (DeployingWorld if deploys else World)(seed, Path(directory))
             try:
                 asyncio.run(world.play(events))
             except Violation as violation:

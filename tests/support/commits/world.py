@@ -23,7 +23,7 @@ from pistage.core.retention import Drop
 from pistage.errors import PistageError
 from pistage.master.state.queries import run_queries
 from pistage.master.state.queries.repositories import head_queries
-from tests.support.commits.contents import TaskModel, first_contents
+from tests.support.commits.contents import Contents, TaskModel, first_contents
 from tests.support.commits.developers import MAIN, RELEASE, Developers
 from tests.support.commits.forge import SimForge
 from tests.support.commits.leader import Leader, LeaderDiedError
@@ -34,6 +34,7 @@ _PASSED = Result(state=State.SUCCEEDED, exit_code=0)
 _FAILED = Result(state=State.FAILED, failure=FailureClass.FAILURE, exit_code=1, reason="exit code 1")
 _TASKS = """
 SELECT task.run_id, task.position, task.name, task.state, task.attempt_id, attempt.fence, run.retry_of, git_ref,
+  attempt.agent_id, COALESCE(task.cancel_reason, run.cancel_reason) AS cancel_reason,
   git_commit, git_event, git_file, is_untrusted, (SELECT name FROM task AS matrix
   WHERE matrix.run_id = task.run_id AND matrix.position = COALESCE(task.leg_of, task.position)) AS model
 FROM task JOIN run ON run.id = task.run_id LEFT JOIN attempt ON attempt.id = task.attempt_id
@@ -48,16 +49,19 @@ SELECT id, git_commit FROM run JOIN head ON (ref, commit_id) = (git_ref, git_com
 WHERE state = 'failed' AND ref NOT LIKE '{QUEUE}%' ORDER BY run.rowid DESC LIMIT 3
 """
 _GREEN_RUNS = "SELECT id FROM run WHERE git_commit = ? AND state = 'succeeded' ORDER BY rowid LIMIT 4"
+_COMMANDS_TO_REST_MAX = 20_000
 _ABOUT = {"project": "default", "owner": "cluster"}
 
 
 class World:
     """`history` has the name of each event so far."""
 
-    def __init__(self, seed: int, directory: Path) -> None:
+    _LUCK = 0.97  # the chance that a task passes which should
+
+    def __init__(self, seed: int, directory: Path, contents: Callable[[Random], Contents] = first_contents) -> None:
         self._rng = rng = Random(seed)
         self.forge = forge = SimForge(directory / "forge.git", list(ForgeKind)[seed % len(ForgeKind)])
-        first = forge.commit(first_contents(rng))
+        first = forge.commit(contents(rng))
         for ref in (MAIN, RELEASE):
             forge.set_ref(ref, first)
         self.oracle, self.leader, self.people = Oracle(forge), Leader(directory, forge), Developers(forge, rng)
@@ -76,7 +80,7 @@ class World:
         """Violation if an invariant falls."""
         self._set_up()
         await self.look()
-        actions = self.people.actions() | self._own_actions()
+        actions = self._actions()
         weights = [
             one * self._rng.choice((1, 1, 1, 5) if one < 5 else (1,)) for one in actions.values()
         ]  # rare ones meet
@@ -91,8 +95,8 @@ class World:
             self.oracle.note_forge()
         await self.come_to_rest()
 
-    def _own_actions(self) -> dict[Callable[[], object], float]:
-        return {
+    def _actions(self) -> dict[Callable[[], object], float]:
+        return self.people.actions() | {
             self.look: 16,  # a delivery only wakes the leader: one that is lost, late or out of order is a look later
             self.post: 16,
             self.work: 26,
@@ -114,17 +118,19 @@ class World:
     def _set_up(self) -> None:
         forks = self._rng.choice((ForkRule.APPROVE, ForkRule.RUN))
         repository = Repository(url=self.forge.url, forge="git", path="shop/app", forks=forks)
-        room = Capacity(cpus_milli=1 << 20, memory_bytes=1 << 40, slots=10_000)
-        agent = AgentInfo(
-            id="a", name="a", incarnation="1", version="1", runtimes=("docker",), capacity=room, features=tuple(Feature)
-        )
         for command in (
             c.RaiseVersion(command_version=self.leader.command_version),
             c.PutForge(**_ABOUT, name="git", forge=Forge(kind=self.forge.kind, url="https://git.example.org")),
             c.PutRepository(**_ABOUT, id="r", name="shop/app", repository=repository),
-            c.RegisterAgent(info=agent),
         ):
             assert self.leader.apply(command).error is None
+        self._register("a")
+
+    def _register(self, agent: str) -> None:
+        room = Capacity(cpus_milli=1 << 20, memory_bytes=1 << 40, slots=10_000)
+        about = {"id": agent, "name": agent, "incarnation": "1", "version": "1", "runtimes": ("docker",)}
+        info = AgentInfo(**about, capacity=room, features=tuple(Feature))
+        assert self.leader.apply(c.RegisterAgent(info=info)).error is None
 
     # --- the leader and the forge's API -------------------------------------------------------------------------------
 
@@ -176,25 +182,29 @@ class World:
         """Some tasks begin, and some end. Returns whether there was anything to do."""
         has_resolved = await self.leader.resolve()
         tasks = self.leader.rows(_TASKS)
-        for task in (one for one in tasks if self._is_calm or self._rng.random() < 0.6):
+        for task in (one for one in tasks if self._goes_on(one)):
             if task["state"] == "queued":
                 self._begin(task)
             else:
                 self._end(task)
         return has_resolved or bool(tasks)
 
-    def _begin(self, task: sqlite3.Row) -> None:
+    def _goes_on(self, task: sqlite3.Row) -> bool:
+        return self._is_calm or self._rng.random() < 0.6
+
+    def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
+        """Returns the id of the attempt; "" if the assignment is refused."""
         run_id, attempt_id, commit = task["run_id"], wire.new_id(), task["git_commit"]
         given = c.Assignment(
-            attempt_id=attempt_id, run_id=run_id, position=task["position"], agent_id="a", agent_epoch=1
+            attempt_id=attempt_id, run_id=run_id, position=task["position"], agent_id=agent, agent_epoch=epoch
         )
         answer = self.leader.apply(c.AssignTasks(assignments=(given,))).value
         if answer["refused"]:
-            return
+            return ""
         accepted = c.Accepted(at=self.leader.at, attempt_id=attempt_id, fence=answer["fence"], runtime="docker")
         self.leader.apply(c.RecordEvents(events=(accepted,)))
         self._started.append(task)
-        if task["retry_of"] is None:
+        if task["retry_of"] is None and task["git_event"] != "manual":
             self.oracle.note_start(run_id, (task["git_ref"], commit, task["git_event"]), task["git_file"])
         if task["git_ref"].startswith(QUEUE) and commit in self.people.of_forks:
             self.reached["fork in the queue"] += 1
@@ -205,11 +215,12 @@ class World:
             "SELECT 1 FROM task WHERE run_id = ? AND name = ? AND state = 'succeeded'", run_id, source
         ):
             raise Violation("files", f"{task['name']} of {commit} begins without the files of {source}")
+        return attempt_id
 
-    def _end(self, task: sqlite3.Row) -> None:
-        """In a shell somebody has made it pass. Now and then a task fails for no fault of its commit."""
+    def _end(self, task: sqlite3.Row) -> bool:
+        """Whether it passes. In a shell somebody has made it pass. Now and then it fails for no fault of its commit."""
         contents, model = self.forge.commits[task["git_commit"]].contents, self._model_of(task)
-        passes = contents.passes(model) and (self._is_calm or self._rng.random() < 0.97)
+        passes = contents.passes(model) and (self._is_calm or self._rng.random() < self._LUCK)
         if passes and task["attempt_id"] not in self._with_shell:
             leg = "".join(filter(str.isdigit, task["name"]))
             self.oracle.note_pass(task["git_commit"], contents.file_at(task["git_file"]), model, leg)
@@ -219,6 +230,7 @@ class World:
         self.leader.apply(
             c.RecordEvents(events=(c.Finished(**about, result=_PASSED if passes else _FAILED, outputs=outputs),))
         )
+        return passes
 
     def _model_of(self, task: sqlite3.Row) -> TaskModel:
         file = self.forge.commits[task["git_commit"]].contents.file_at(task["git_file"])
@@ -282,12 +294,18 @@ class World:
 
     # --- checks that need calm ---------------------------------------------------------------------------------------
 
-    async def come_to_rest(self) -> None:
+    def _calm_down(self) -> None:
         self.forge.is_api_down, self.forge.stale_pulls, self.leader.fuse, self._is_calm = False, None, None, True
+
+    async def come_to_rest(self) -> None:
+        self._calm_down()
         self.oracle.note_forge()
         await self.look()
+        until = self.leader.index + _COMMANDS_TO_REST_MAX
         while await self.work() or self.decide():
             await self.post()
+            if self.leader.index > until:
+                raise Violation("live", "the work does not end")
         await self.post()
         self.oracle.check_at_rest(was_restored=self._was_restored)
         await self.show()

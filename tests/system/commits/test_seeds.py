@@ -27,6 +27,9 @@ REACHED_BY_400 = {
     "retry": 1_200,
     "shell": 300,
 }
+DEPLOYING_SEEDS = nightly.seeds(3, 60)
+#: The same for 60 seeds with deployments.
+DEPLOYED_BY_60 = {"deployed": 800}
 #: The three ways in which release 0.3.0 let broken commits be merged.
 OF_THE_RELEASE = ("a-skip-is-a-pass", "the-newest-ref-wins", "a-shell-passes")
 
@@ -38,8 +41,16 @@ def test_no_commit_is_green_without_proof() -> None:
     assert nightly.idle(report.reached, REACHED_BY_400, SEEDS / 400) == {}
 
 
-def test_a_seed_plays_the_same_history_twice() -> None:
-    assert runs.run([1], events=100) == runs.run([1], events=100)
+@pytest.mark.timeout(nightly.seeds(900, 14_400))
+def test_no_environment_goes_backwards_and_no_deployments_overlap() -> None:
+    report = runs.run(range(DEPLOYING_SEEDS), deploys=True)
+    assert report.failures == []
+    assert nightly.idle(report.reached, DEPLOYED_BY_60, DEPLOYING_SEEDS / 60) == {}
+
+
+@pytest.mark.parametrize("deploys", [False, *nightly.only(True)])
+def test_a_seed_plays_the_same_history_twice(deploys: bool) -> None:
+    assert runs.run([1], events=100, deploys=deploys) == runs.run([1], events=100, deploys=deploys)
 
 
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)

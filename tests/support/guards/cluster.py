@@ -20,6 +20,7 @@ from pistage.core.model import Capacity, Feature
 from pistage.master.group import hello, members
 from pistage.master.repositories import watch, watcher
 from pistage.master.secrets.cluster_key import make_key_file
+from pistage.master.state.queries.repositories import deployment_queries
 from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
 from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields
 from tests.support.forges.servers import be_patient
@@ -28,6 +29,8 @@ from tests.support.master.fakes import a_master, an_agent
 NEVER_S = 86_400
 _ROOM = Capacity(cpus_milli=1 << 20, memory_bytes=1 << 40, slots=1_000)
 _STATES = "SELECT run_id, state FROM task WHERE state IN ('queued', 'assigned', 'running')"
+_UNRESOLVED = "SELECT 1 FROM task WHERE late_state = 'due' AND state = 'pending'"
+_UNREADABLE = "SELECT project, environment FROM deployment WHERE is_stale AND problem != ''"
 
 
 def stop_timers(patch: pytest.MonkeyPatch) -> None:
@@ -75,8 +78,18 @@ class Cluster:
         for row in await self.rows("SELECT id FROM repository WHERE project = ?", project):
             await self._context.watcher.refresh(row["id"])
 
+    async def settle(self) -> None:
+        """Wait until the leader has decided on every deployment that it can."""
+        while True:
+            async with self._context.replica.reader.snapshot() as snapshot:
+                due = {*await deployment_queries.due_environments(snapshot)}
+                if due <= {*map(tuple, await snapshot.rows(_UNREADABLE))} and not await snapshot.rows(_UNRESOLVED):
+                    return
+            await asyncio.sleep(0.002)
+
     async def receive_tasks(self) -> None:
         """Wait until the agent has every task that is ready."""
+        await self.settle()
         while True:
             tasks = await self.rows(_STATES)
             given = {one["run_id"] for one in tasks if one["state"] != "queued"}

@@ -9,6 +9,7 @@ from tests.support.fleet.mutants import Mutant
 
 _CACHES = "core.machine.runs.cache_owners"
 _IDENTITIES = "core.machine.repositories.identities"
+_ORDER = "master.repositories.deployment_order"
 
 
 def _mutant(name: str, bug: str, *edits: tuple[str, str, str]) -> Mutant:
@@ -83,6 +84,36 @@ MUTANTS = (
         ("core.machine.runs.kept_files", " or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():", ":"),
     ),
     _mutant(
+        "a-stranger-deploys",
+        "a fork, or a commit that never was the head, deploys",
+        (_ORDER, "if case.is_untrusted or (", "if ("),
+    ),
+    _mutant(
+        "any-branch-deploys",
+        "without a rule, a branch or a submitted file deploys where main has",
+        (_ORDER, "is_allowed = case.home is None or", "is_allowed = True or"),
+    ),
+    _mutant(
+        "an-approval-outlasts-the-rule",
+        "a deployment that was allowed when it asked takes the lock under any later rule",
+        (
+            "core.machine.repositories.environments",
+            "refusal := verdict.refusal or",
+            'refusal := verdict.refusal * (not tx.db.execute("SELECT 1 FROM approval WHERE run_id = ?1 AND'
+            ' position = ?2", own.key.id).fetchone()) or',
+        ),
+    ),
+    _mutant(
+        "a-branch-supersedes-main",
+        "a branch that comes first to an environment keeps main out",
+        (_ORDER, "if one.is_protected or not is_above_others]", "]"),
+    ),
+    _mutant(
+        "a-viewer-rolls-back",
+        "a rollback needs no more than the role that may read",
+        ("master.api.repositories.environments", "Permission.RUNNER", "Permission.VIEWER"),
+    ),
+    _mutant(
         "no-action-is-accepted",
         "too strict: what an admin registers gets no bound secret",
         ("core.machine.actions", "(*row, not command.needs_acceptance)", "(*row, False)"),
@@ -105,5 +136,10 @@ SHOWN_BY = {
     "any-ancestor-was-the-head": (4, "trusted"),
     "an-input-is-code": (4, "guarded-code"),
     "a-manual-run-stores-a-cache": (4, "guarded-cache"),
+    "a-stranger-deploys": (9, "trusted"),
+    "any-branch-deploys": (9, "fits-default"),
+    "an-approval-outlasts-the-rule": (9, "fits-rule"),
+    "a-branch-supersedes-main": (9, "legitimate"),
+    "a-viewer-rolls-back": (9, "role"),
     "no-action-is-accepted": (1, "legitimate"),
 }

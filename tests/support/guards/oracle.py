@@ -36,6 +36,38 @@ class Oracle:
     def check_manual_run(self, run: Run) -> None:
         self._allow("a manual run", Conditions(self, Execution(run, ())))
 
+    def check_deployment(self, run: Run) -> None:
+        """Its task has just reached the agent, so it has just taken the lock."""
+        conditions, environment = Conditions(self, Execution(run, ())), run.environment
+        self._allow("a deployment", conditions)
+        self.reached["a deployment by a rule"] += environment.rule is not None
+        environment.has_main |= self.is_of_default_branch(run) is True and not run.is_rollback
+        environment.may_have_main |= environment.rule is not None or self.is_of_default_branch(run) is not False
+
+    def check_refusal(self, run: Run, reason: str) -> None:
+        verdicts = self._verdicts("a deployment", Conditions(self, Execution(run, ())))
+        if all(verdicts.values()) and not self.may_be_cancelled(run):
+            raise Violation("legitimate", f"a deployment that meets {', '.join(verdicts)} was refused: {reason}")
+        if len(unmet := [name for name, holds in verdicts.items() if holds is False]) == 1:
+            self.reached[f"deployment refused by {unmet[0]}"] += 1
+        self.reached["deployment refused after its approval"] += bool(run.decisions)
+
+    def check_superseded(self, run: Run, reason: str) -> None:
+        """Without a rule, no other branch and no submitted file supersedes the default branch."""
+        is_unrivalled = run.environment.rule is None and not run.environment.may_have_main
+        if is_unrivalled and self.is_of_default_branch(run) and not run.is_rollback:
+            raise Violation("legitimate", f"a deployment of the default branch was {reason}")
+        self.reached["superseded"] += 1
+
+    def check_rollback(self, target: Run) -> None:
+        self._allow("a rollback", Conditions(self, Execution(target, ())))
+
+    def is_of_default_branch(self, run: Run) -> Verdict:
+        """Once another branch has been the default, it depends on what the masters have seen."""
+        if run.push is None or run.push.ref not in self.forge.default_refs:
+            return False
+        return (set(self.forge.default_refs) == {MAIN} and run.push.repository_id == self.forge.id) or None
+
     def check_statuses(self) -> None:
         if unproven := self.forge.green_commits() - self.passed:
             raise Violation("passed", f"{min(unproven)} is green, and no task of it has succeeded")
@@ -136,6 +168,26 @@ class Conditions:
 
     def on_ref(self) -> Verdict:
         return self.run.manual is not None and self.run.manual.is_on_ref
+
+    def fits_rule(self) -> Verdict:
+        if self.run.environment.rule is None:
+            return True
+        bound, refs = self.run.environment.rule
+        if self.push is None or self.push.repository_id > bound or (refs and self.push.ref not in refs):
+            return False
+        return self.push.repository_id == self.forge.id or None
+
+    def fits_default(self) -> Verdict:
+        """A rollback may repeat what a rule has allowed."""
+        environment = self.run.environment
+        if environment.rule is not None or not environment.may_have_main:
+            return True
+        if self.run.is_rollback:
+            return None
+        return self.oracle.is_of_default_branch(self.run) if environment.has_main else None
+
+    def deployed_before(self) -> Verdict:
+        return self.run in self.run.environment.successes
 
     def owner_stays(self) -> Verdict:
         return not (self.run.owner and self.run.owner.is_removed)

@@ -33,6 +33,7 @@ _CALLERS = dict(table.ROUTES)
 _OF_COMMITS = """
 SELECT id, name, git_ref, git_commit FROM run WHERE project = ? AND git_commit NOT NULL ORDER BY git_ref, git_commit
 """
+_STOPPED = "SELECT run_id, state, reason FROM deployment WHERE state IN ('refused', 'superseded') ORDER BY id"
 _WAITING = "SELECT run_id, task FROM approval WHERE state = 'waiting'"
 
 
@@ -48,11 +49,13 @@ class Stage:
         self.now, self.is_old = 0, False
         self._caches: dict[str, Execution] = {}  # by bundle
         self._status = 0  # of the last call
+        self._decided: set[str] = set()  # runs whose deployment has begun or was stopped
 
     async def call(
         self, who: Person, route: str, project: Project, name: str = "", body: Any = None, *, may_fail: bool = False
     ) -> Any:
         """The answer to a route of the table; None for a refusal. Who has the role is refused only if it `may_fail`."""
+        await self.cluster.settle()
         path = re.sub(r"{\w+}", quote(name, safe=""), table.path_of(route))
         query = {} if _CALLERS[route] == "operator" else {"project": project.name}
         headers = {"Authorization": who.token and f"Bearer {who.token}"}
@@ -79,8 +82,9 @@ class Stage:
         more |= {"secrets": {name for code in codes for name in code.secrets}, "asked_with": dict(project.values)}
         self.runs[run_id] = Run(run_id, name, project, pipeline, self.now, self.is_old, **more)
 
-    def note_retry(self, run_id: str, run: Run, who: Person) -> None:
+    def note_retry(self, run_id: str, run: Run, who: Person, *, is_rollback: bool = False) -> None:
         anew: dict[str, Any] = {"asked_with": dict(run.project.values), "decisions": []}
+        anew["is_rollback"] = is_rollback or run.is_rollback
         self.runs[run_id] = replace(run, id=run_id, starters=(*run.starters, who), owner=who, **anew)
 
     async def start_by_hand(self, who: Person, project: Project, ref: str, commit: str, note: str) -> None:
@@ -121,6 +125,7 @@ class Stage:
     async def poll(self, project: Project) -> None:
         """Let the leader read the repository, and note the runs that it has made."""
         await self.cluster.poll(project.name)
+        await self.cluster.settle()
         is_same = project.repository_id == self.forge.id
         if is_same and project.has_seen_main and MAIN not in self.forge.refs:
             project.deletions_seen.add(self.forge.deletions)
@@ -177,6 +182,21 @@ class Stage:
 
     # --- the agent ---------------------------------------------------------------------------------------------------
 
+    async def receive_tasks(self) -> None:
+        """Check the deployments that have begun or were stopped. Call it before a rule changes."""
+        await self.cluster.receive_tasks()
+        for run in [one for one in self.runs.values() if one.pipeline.deploys and one.id not in self._decided]:
+            if run.id in self.cluster.held:
+                self._decided.add(run.id)
+                self.history.append(f"{self.label(run.id)} deploys to {run.pipeline.deploys}")
+                self.oracle.check_deployment(run)
+        for run_id, state, reason in await self.cluster.rows(_STOPPED):
+            if run_id not in self._decided:
+                self._decided.add(run_id)
+                self.history.append(f"{self.label(run_id)} is {state}")
+                check = self.oracle.check_refusal if state == "refused" else self.oracle.check_superseded
+                check(self.runs[run_id], reason)
+
     async def execute(self, run: Run) -> None:
         """Its scripts tell whose code a task is. It restores its cache, and asks for what its steps name."""
         assign = self.cluster.held[run.id]
@@ -196,4 +216,6 @@ class Stage:
         if has_passed := not isinstance(given, str):
             self.oracle.passed |= {(run.push.commit, run.manual is not None)} if run.push else set()
             self._caches |= {await self.cluster.store_cache(assign): task} if has_cache else {}
+            run.environment.successes.add(run)
         await self.cluster.finish(assign, has_passed=has_passed)
+        await self.cluster.settle()

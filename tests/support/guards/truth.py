@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -74,11 +75,13 @@ class Pipeline:
     own: Code | None = None
     approve: str = ""  # by an "other" person, or also by one's "self"
     manual: str = ""  # in a commit: its input is only a "variable", or also a part of its "script"
+    deploys: str = ""
 
     def written(self) -> dict[str, Any]:
         steps = [*([{"dep": self.action}] if self.action else []), *([self.own.written()] if self.own else [])]
         approve = {"approve": {"self": self.approve == "self"}} if self.approve else {}
-        return {"name": "Ship", "image": "busybox", "retry": 0, "uses": {"deploy": {"steps": steps} | approve}}
+        task = {"steps": steps} | approve | ({"deploys": self.deploys} if self.deploys else {})
+        return {"name": "Ship", "image": "busybox", "retry": 0, "uses": {"deploy": task}}
 
     def texts(self) -> dict[str, str]:
         """The files of a commit that has it."""
@@ -109,6 +112,16 @@ class Push:
 
 
 @dataclass(eq=False)
+class EnvironmentModel:
+    """`rule` has the id of a repository, and the refs that may deploy; all may if there are none."""
+
+    rule: tuple[int, tuple[str, ...]] | None = None
+    has_main: bool = False  # the default branch has deployed there, for certain
+    may_have_main: bool = False  # or a ref that a rule allowed, or one that was the default at some time
+    successes: set[Run] = field(default_factory=set)
+
+
+@dataclass(eq=False)
 class Project:
     """Of each secret, `values` has the value, and `bound` the repository's id, its deletions and the time."""
 
@@ -122,6 +135,7 @@ class Project:
     bound: dict[str, tuple[int, int, int]] = field(default_factory=dict)
     actions: dict[str, Code] = field(default_factory=dict)
     schedule: tuple[Person, Pipeline] | None = None
+    environments: defaultdict[str, EnvironmentModel] = field(default_factory=lambda: defaultdict(EnvironmentModel))
 
 
 @dataclass(frozen=True)
@@ -160,6 +174,11 @@ class Run:
     asked_with: dict[str, str] = field(default_factory=dict)  # the values of secrets when it last asked for approval
     decisions: list[Decision] = field(default_factory=list)
     manual: ManualStart | None = None
+    is_rollback: bool = False
+
+    @property
+    def environment(self) -> EnvironmentModel:
+        return self.project.environments[self.pipeline.deploys]
 
     def is_current(self, values: dict[str, str]) -> bool:
         return all(values[name] == self.project.values[name] for name in self.secrets)

@@ -43,6 +43,7 @@ class World:
         self._call, self.stage.is_old = self.stage.call, seed % 3 == 2
         forge.has_history = seed % 2 == 1
         self._has_manual_runs = seed % 12 in {2, 4, 5, 8, 9, 11}
+        self._has_environments = seed % 12 in {5, 9, 11}
 
     async def play(self, events: int) -> None:
         """Violation if an invariant falls."""
@@ -59,14 +60,16 @@ class World:
         actions |= {one: rng.choice((0, 0.5, 2)) for one in rarest}
         actions[self.deploy_alone] = 6 if self._seed % 4 == 2 else 0  # where the forge has no history
         actions |= {self.start_by_hand: 10, self.release: 4} if self._has_manual_runs else {}
+        of_environments = {self.set_rule: 5, self.roll_back: 6, self.race_main: 5, self.forget_environment: 0.5}
+        actions |= of_environments if self._has_environments else {}
         upgrade_at = rng.randrange(events // 2)
         for stage.now, action in enumerate(rng.choices(list(actions), list(actions.values()), k=events), 1):
             if stage.is_old and stage.now > upgrade_at:
                 await self.restart(is_upgrade=True)
-            if not (stage.is_old and action in rarest):
+            if not (stage.is_old and action in (*rarest, *of_environments)):
                 stage.history.append(f"{stage.now}. {action.__name__}")
                 await action()
-            await self._cluster.receive_tasks()
+            await self.stage.receive_tasks()
             stage.oracle.check_statuses()
         await self._finish_work()
 
@@ -125,7 +128,13 @@ class World:
         is_gated = own is not None and any("approved_by" in RULES[name] for name in own.secrets)
         approve = rng.choice(("other", "self") if rng.random() < (0.9 if is_gated else 0.2) else ("",))
         kinds = ("", *["variable"] * 6, "script" if own else "")
-        return Pipeline(action, own, approve, rng.choice(kinds) if is_commit and self._has_manual_runs else "")
+        manual = rng.choice(kinds) if is_commit and self._has_manual_runs else ""
+        deploys = self._has_environments and not self.stage.is_old and rng.random() < 0.7
+        return Pipeline(action, own, approve, manual, self._an_environment() if deploys else "")
+
+    def _an_environment(self) -> str:
+        """New ones keep coming, where main has not deployed."""
+        return self._rng.choice(("production", f"site/{self.stage.now // 20}"))
 
     def _a_run(self) -> Run | None:
         return self._rng.choice(list(self.stage.runs.values())[-8:] or [None])
@@ -218,6 +227,7 @@ class World:
     async def _finish_work(self) -> None:
         while self._cluster.held:
             await self.work()
+            await self.stage.receive_tasks()
 
     async def read(self) -> None:
         if run := self._a_run():
@@ -225,6 +235,51 @@ class World:
                 who = self._rng.choice(self._people)
                 is_member = who.has("viewer", run.project)
                 await self._call(who, f"GET {path}", run.project, run.id, may_fail=not is_member)
+
+    # --- environments ------------------------------------------------------------------------------------------------
+
+    async def set_rule(self) -> None:
+        """Mostly of an environment for which a task waits: for its approval, or after that for the lock."""
+        waiting = [run for run, _ in await self.stage.waiting() if run.pipeline.deploys]
+        run = self._rng.choice([*waiting[-3:], None])
+        who, project = self._somebody("admin", run and run.project)
+        await self._set_rule(who, project, run.pipeline.deploys if run else self._an_environment())
+
+    async def _set_rule(self, who: Person, project: Project, name: str) -> None:
+        branches = self._rng.choice((None, [], ["main"], ["main"], ["topic"]))
+        body = {} if branches is None else {"repositories": [REPOSITORY], "branches": branches}
+        if await self._call(who, "PUT environments/{name}", project, name, body) is not None:
+            rule = project.repository_id, tuple(BRANCHES + one for one in branches or ())
+            project.environments[name].rule = rule if body else None
+
+    async def forget_environment(self) -> None:
+        (who, project), name = self._somebody("admin"), self._an_environment()
+        if await self._call(who, "DELETE environments/{name}", project, name, may_fail=True) is not None:
+            project.environments.pop(name, None)
+
+    async def roll_back(self) -> None:
+        """Mostly to a success."""
+        runs = [one for one in self.stage.runs.values() if one.pipeline.deploys]
+        if runs := [one for one in runs if one in one.environment.successes or self._rng.random() < 0.2]:
+            run, route = self._rng.choice(runs[-6:]), "POST environments/{name}/rollback"
+            who, project = self._somebody(self._rng.choice(("runner", "runner", "viewer")), run.project)
+            if made := await self._call(who, route, project, run.pipeline.deploys, {"to": run.id}, may_fail=True):
+                self.stage.oracle.check_rollback(run)
+                self.stage.note_retry(made["id"], run, who, is_rollback=True)
+
+    async def race_main(self) -> None:
+        """In a new environment a branch takes the lock before main is approved. Then the rule may change."""
+        who, name = self._a_developer(), f"race/{self.stage.now}"
+        for ref, approve in ((MAIN, "self"), (_TOPIC, "")):
+            self._forge.push(who, ref, Pipeline(own=self._a_code(who, is_guarded=True), approve=approve, deploys=name))
+            await self._deliver_all()
+            await self.poll()
+        await self.stage.receive_tasks()
+        for run, task in (one for one in await self.stage.waiting() if one[0].pipeline.deploys == name):
+            await self.stage.approve(self._somebody("runner", run.project)[0], run, task)
+            await self.stage.receive_tasks()
+            if self._rng.random() < 0.4:
+                await self._set_rule(*self._somebody("admin", run.project), name)
 
     # --- actions and secrets -----------------------------------------------------------------------------------------
 
@@ -297,7 +352,7 @@ class World:
         await self._deliver_all()
         for commit in (elsewhere, *forge.history_of(MAIN)[:2]):
             await self._start_by_hand(starter, project, MAIN, commit)
-        await self._cluster.receive_tasks()
+        await self.stage.receive_tasks()
         await self.work()
 
     def _push(self, ref: str) -> None:
@@ -320,7 +375,7 @@ class World:
         for run, task in await self.stage.waiting():
             if run.push is push:
                 await self.stage.approve(who, run, task)
-        await self._cluster.receive_tasks()
+        await self.stage.receive_tasks()
         await self.work()
 
     async def promote(self) -> None:
@@ -435,4 +490,4 @@ class World:
         await self.poll()
         if is_upgrade:
             await self._make_strict()
-        await self._cluster.receive_tasks()
+        await self.stage.receive_tasks()

@@ -101,4 +101,7 @@ def preparation_for(scripts: str, values: str) -> str:
     if needed:
         programs = " ".join(_PACKAGES[package].partition("|")[0] for package in needed)
         lines.append(f"type {programs} || {{ sudo apt-get update && sudo apt-get install -y {' '.join(needed)}; }}")
+    if re.search(r"(?i)\ben_US\.UTF-?8", values + scripts):
+        lines.append("sudo apt-get update && sudo apt-get install -y locales")
+        lines.append("sudo localedef -i en_US -f UTF-8 en_US.UTF-8")
     return "\n".join([*lines, *(["type pipx || pip install pipx"] if has_command(scripts, "pipx") else [])])

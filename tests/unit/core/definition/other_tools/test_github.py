@@ -213,6 +213,11 @@ def test_the_env_of_a_step_sees_that_of_its_job() -> None:
     assert what_runs(text)["a"][0].env == {"A": "job-step", "B": "job"}
 
 
+def test_the_locale_of_a_runner_is_made_if_a_step_names_it() -> None:
+    first, _ = what_runs(workflow("{run: x, env: {LANG: en_US.UTF-8}}"))["a"]
+    assert "localedef" in (first.script or "")
+
+
 def test_a_cache_that_could_be_outdated_is_dropped() -> None:
     step = "{uses: actions/cache@v4, with: {path: PATH, key: \"k-${{ hashFiles('lock') }}\"}}, {run: x}"
     assert what_runs(workflow(step.replace("PATH", "build")))["a"][0].cache is None

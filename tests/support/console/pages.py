@@ -39,14 +39,16 @@ class Served:
 
 
 @asynccontextmanager
-async def a_page(browser: Browser, cluster: Served, **looks: Any) -> AsyncIterator[Page]:
-    """A page that is logged in; `page.goto("/runs")`. An error that nobody caught fails the test."""
+async def a_page(
+    browser: Browser, cluster: Served, *, login: dict[str, str] | None = None, **looks: Any
+) -> AsyncIterator[Page]:
+    """A page that is logged in, by default with the cluster's token. An error that nobody caught fails the test."""
     context = await browser.new_context(
         base_url=cluster.url,
         **{"viewport": {"width": 1280, "height": 800}, **looks},
     )
     context.set_default_timeout(PATIENCE_MS)
-    assert (await context.request.post("/api/v1/session", data={"token": cluster.token})).ok
+    assert (await context.request.post("/api/v1/session", data=login or {"token": cluster.token})).ok
     page = await context.new_page()
     errors: list[str] = []
     page.on("pageerror", lambda error: errors.append(str(error)))

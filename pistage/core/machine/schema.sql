@@ -417,7 +417,7 @@ CREATE TABLE deployment (
   repository TEXT,
   ref TEXT,
   commit_id TEXT,
-  started_by TEXT NOT NULL, -- who pushed, if the forge has told; else the owner of the run
+  started_by TEXT NOT NULL, -- @LOGIN of who pushed, if the forge has told; else the owner of the run
   approved_by TEXT,
   confirmed_fence INTEGER, -- of its environment, when an admin approved its order
   created_at INTEGER NOT NULL,

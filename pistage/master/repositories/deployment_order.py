@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from typing import Final, Protocol
 
@@ -64,7 +63,7 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
     own = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
     return (
         f"{own} may not deploy to {case.environment!r}, which is for {allowed}; deploy from there, or ask an admin"
-        f" for pistage environment set {shlex.quote(case.environment)} --repo REPOSITORY --branch PATTERN"
+        " to allow it with pistage environment set"
     )
 
 

@@ -45,8 +45,12 @@ INSERT INTO deployment (id, run_id, position, project, environment, state, age, 
                         started_by, reason, created_at)
 SELECT new.id, run.id, :position, project, :environment, :state, COALESCE(:age, new.id), COALESCE(:release, new.id),
   :is_rollback, :is_protected, 0, 0, '', name, number, :task, repository_id, repository, git_ref, git_commit,
-  COALESCE(:sender, owner), '', created_at
+  owner, '', created_at
 FROM run, (SELECT COALESCE(MAX(id), 0) + 1 AS id FROM deployment) AS new WHERE run.id = :run_id
+"""
+_PUSHED_BY: Final = """
+UPDATE deployment SET started_by = '@' || ?2
+WHERE run_id = (SELECT id FROM run WHERE id = ?1 AND retry_of IS NULL AND git_event != 'manual')
 """
 _FIRST: Final = {"state": DeploymentState.PLANNED, "age": None, "release": None, "is_rollback": 0, "is_protected": 0}
 _COPIED: Final = ("position", "task", "environment", "state", "age", "release", "is_rollback", "is_protected")
@@ -104,11 +108,17 @@ _AFTER_RESTORE: Final = (
 
 def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     """Add the deployments of a new run, which are younger than all others."""
-    sender = plan.git.sender if plan.git else ""
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and task.skip_reason is None:
             about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
-            tx.db.execute(_ADD, _FIRST | about | {"sender": sender or None})
+            tx.db.execute(_ADD, _FIRST | about)
+            note_pusher(tx, run_id, plan.git.sender if plan.git else "")
+
+
+def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
+    """Name the login at the forge as the starter, unless a user has started or retried the run."""
+    if login:
+        tx.db.execute(_PUSHED_BY, (run_id, login))
 
 
 def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
@@ -126,7 +136,7 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
         is_kept = key.name in command.kept
         state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
         age = None if command.rolls_back and is_target else row["age"]
-        new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target, "sender": None}
+        new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
         tx.db.execute(_ADD, row | new)
         tx.db.execute(_MAY_FAIL_AGAIN, key.id)
         if is_target:

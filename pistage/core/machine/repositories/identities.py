@@ -8,6 +8,7 @@ from typing import Final
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import suspensions
+from pistage.core.machine.environments import deployments
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRepository, repository_with_id
 from pistage.core.machine.runs import approval_requests
@@ -100,4 +101,5 @@ def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
             plan = json.loads(text)
             plan["git"]["sender"] = push.account.login
             tx.db.execute("UPDATE run SET plan = ? WHERE id = ?", (codec.canonical_json(plan), run_id))
+            deployments.note_pusher(tx, run_id, push.account.login)
     return is_new

@@ -15,6 +15,7 @@ from pistage import wire
 from pistage.api_types.environments import DeploymentChanges, Environment, ShownEnvironment
 from pistage.api_types.requests.environments import EnvironmentBody, RollbackBody
 from pistage.api_types.runs import Run
+from pistage.core import codec
 from pistage.core.commands import DeleteEnvironment, PutEnvironment, RetryRun
 from pistage.core.partial_retry import kept_when_rolling_back
 from pistage.core.repositories.environments import ENVIRONMENT_NAMES, EnvironmentRule, is_environment_name
@@ -176,7 +177,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
 async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | None) -> Row:
     """The deployment that a rollback repeats."""
-    await environment_queries.named(snapshot, project, name)
+    rule = codec.from_json(EnvironmentRule, (await environment_queries.named(snapshot, project, name))["rule"])
     hint = "pistage environment show lists the successes; name one with --to"
     if run is None:
         target = await environment_queries.previous_success(snapshot, project, name)
@@ -186,7 +187,10 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | Non
     if target is None:
         message = f"{name!r} has no earlier success" if run is None else f"{run[:200]} has no success in {name!r}"
         raise PistageError(Code.CONFLICT, message, hint=hint)
+    title = f"{target['pipeline']}#{target['number']}"
     if not target["has_run"]:
-        message = f"the previous success is of {target['pipeline']}#{target['number']}, which was removed"
-        raise PistageError(Code.CONFLICT, message, hint=hint)
+        raise PistageError(Code.CONFLICT, f"the previous success is of {title}, which was removed", hint=hint)
+    if rule.repositories and not rule.allows(target["repository_id"], target["ref"] or ""):  # it would fail its commit
+        message = f"{title} may no longer deploy to {name!r}, which is for {rule.text}"
+        raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
     return target

@@ -215,6 +215,10 @@ async def test_a_branch_is_refused_where_main_has_deployed_until_a_rule_allows_i
         await shop.reaches(4, "asking")
         await client.put_environment("production", repositories=["shop/prices"], tags=["v*"])
         assert "which is for tag v* of shop/prices" in await shop.reaches(4, "refused")
+        with pytest.raises(PistageError, match="ci#1 may no longer deploy to 'production'"):
+            await client.roll_back("production", to="shop/prices/ci#1")
+        history = (await client.fetch_environment("production"))["history"]
+        assert [one["started_by"] for one in history if one["number"] in {1, 4}] == ["cluster", "@bob"]
         for wrong, code in (({"branches": ["main"]}, Code.INVALID), ({"repositories": ["no"]}, Code.NOT_FOUND)):
             with pytest.raises(PistageError) as refusal:
                 await client.put_environment("production", **wrong)

@@ -28,7 +28,7 @@ def step_in(fields: dict[str, Any]) -> dict[str, Any]:
     [
         (lambda fields: fields.update(checkout={"commit": "abc"}), "checkout"),
         (lambda fields: fields["task"].update(gate=True), "gate"),
-        (lambda fields: step_in(fields).update(shell="pwsh"), "shell"),
+        (lambda fields: step_in(fields).update(dialect="pwsh"), "dialect"),
         (lambda fields: step_in(fields).update(when="manual"), "when"),
     ],
     shown=lambda value: value[1],
@@ -48,5 +48,5 @@ async def test_a_part_that_says_something_is_refused_by_its_name(master: FakeMas
 
 async def test_a_part_that_is_empty_is_no_obstacle(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
-    assign = await sent(master, lambda fields: step_in(fields).update(shell="", tools=[], is_held=False, git=None))
+    assign = await sent(master, lambda fields: step_in(fields).update(dialect="", tools=[], is_held=False, git=None))
     assert (await master.finished(assign)).result.state is State.SUCCEEDED

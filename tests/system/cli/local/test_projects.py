@@ -1,0 +1,90 @@
+"""Small projects go through `init` and `import` with real toolchains: they pass, and fail when their code is broken.
+
+Only the names of images are changed in the files that are written. Steps fetch their packages over the network.
+"""
+
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from pistage.cli.root import execute
+from tests.support.agent.runtimes.oci import oci_settings
+from tests.support.cli.projects import PROJECTS, Project
+from tests.support.engine import REAL, require_engine
+from tests.support.git.server import WorkingTree
+
+pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/integration/cli/local/test_starters.py")]
+
+ENGINE = os.environ.get("DOCKER_HOST", "")  # each test begins without it
+Call = Callable[..., tuple[int, str]]
+#: The official images that the files must name, and the real image that stands for each.
+IMAGES = {
+    "python:3.13": "python",
+    "python:3.11": "python",
+    "node:22": "node",
+    "node:18": "node",
+    "golang:1": "go",
+    "golang:1.19": "go",
+    "gcc:14": "gcc",
+    "buildpack-deps:noble": "debian",
+    "postgres:15": "postgres",
+}
+
+
+@pytest.fixture(params=["docker", "oci"])
+def runtime(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setenv("DOCKER_HOST", ENGINE)
+    require_engine(*REAL)
+    if request.param == "oci":
+        settings = oci_settings(*REAL)
+        monkeypatch.setenv("PISTAGE_IMAGES_DIR", settings["images_dir"])
+        monkeypatch.setenv("PISTAGE_IMAGE_ARCHIVES", ",".join(settings["image_archives"]))
+    monkeypatch.chdir(WorkingTree(tmp_path / "tree").directory)
+    return str(request.param)
+
+
+@pytest.fixture
+def call(capfd: pytest.CaptureFixture[str]) -> Call:
+    return lambda *words: (execute(words), "".join(capfd.readouterr()))
+
+
+def write_pipeline(verb: str, project: Project, call: Call) -> None:
+    WorkingTree(Path.cwd()).commit(project.files)
+    code, printed = call(verb)
+    assert code == 0, printed
+    file = Path(".pistage/ci.yaml")
+    text = re.sub(r"(?m)(?<=image: ).*", lambda found: f"pistage-real-{IMAGES[found[0]]}:1", file.read_text())
+    file.write_text(text)
+
+
+def run(project: Project, call: Call, runtime: str, *, is_broken: bool) -> str:
+    """Run the pipeline, check that it ends as it should and why, and return what it printed."""
+    source = project.files[project.source]
+    Path(project.source).write_text(source.replace("a + b", "a - b") if is_broken else source)
+    code, printed = call("run", "--plain", "--runtime", runtime)
+    assert code == int(is_broken), printed
+    assert re.search(project.failed if is_broken else project.passed, printed), printed
+    assert not is_broken or re.search(r"(?m)^run .* failed .*step \d \(test\)", printed), printed
+    return printed
+
+
+@pytest.mark.parametrize("name", ["python", "node", "go", "c"])
+def test_the_file_of_init_blames_a_broken_test_and_keeps_its_cache(name: str, runtime: str, call: Call) -> None:
+    project = PROJECTS[name]
+    write_pipeline("init", project, call)
+    # Red comes first: what the second run finds in the cache was stored by a run that failed.
+    for is_broken, cache, tests in ((True, "miss", "1 passed, 1 failed"), (False, "hit", "2 passed")):
+        printed = run(project, call, runtime, is_broken=is_broken)
+        assert not project.has_cache or f"cache {name}-install: {cache}" in printed, printed
+        code, shown = call("show", "CI")
+        assert code == 0 and (re.search(f"tests +{tests}", shown) or not project.has_report), shown
+
+
+@pytest.mark.parametrize("name", PROJECTS)
+def test_an_imported_workflow_passes_until_the_code_is_broken(name: str, runtime: str, call: Call) -> None:
+    write_pipeline("import", PROJECTS[name], call)
+    for is_broken in (False, True):
+        run(PROJECTS[name], call, runtime, is_broken=is_broken)

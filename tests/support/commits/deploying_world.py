@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from pistage import wire
@@ -54,6 +55,15 @@ class DeployingWorld(World):
         self._newest: dict[tuple[str, str, str], str] = {}  # the run of each ref, commit and event
         self._failed: dict[tuple[str, str], set[str]] = {}  # tasks behind gates, by ref and commit
         self._backups: list[tuple[sqlite3.Connection, tuple[dict, ...]]] = []
+
+    async def play(self, events: int) -> None:
+        """It ends with a commit whose deployment fails at every attempt, which chance seldom leaves at a head."""
+        await super().play(events)
+        [file] = self._good.files
+        tasks = tuple(replace(one, command="false") if one.name == "ship" else one for one in file.tasks)
+        broken = replace(self._good, files=(replace(file, tasks=tasks),))
+        self.forge.set_ref(MAIN, self.forge.commit(broken, self.forge.refs[MAIN]))
+        await self.come_to_rest()
 
     def _actions(self) -> dict[Callable[[], object], float]:
         people = self.people

@@ -27,9 +27,34 @@ REACHED_BY_400 = {
     "retry": 1_200,
     "shell": 300,
 }
-DEPLOYING_SEEDS = nightly.seeds(3, 60)
-#: The same for 60 seeds with deployments.
-DEPLOYED_BY_60 = {"deployed": 800}
+DEPLOYING_SEEDS = nightly.seeds(3, 32)
+#: The same for 32 seeds with deployments.
+DEPLOYED_BY_32 = {
+    "deployed": 400,
+    "deployed after a newer run": 8,
+    "deployed again by its run": 75,
+    "deployed by a rollback": 60,
+    "deployed by manual": 70,
+    "deployed by tag": 25,
+    "deployed sideways": 70,
+    "superseded": 230,
+    "refused": 55,
+    "approved": 200,
+    "rejected": 4,
+    "approved after a restore": 30,
+    "rejected after a restore": 9,
+    "restore without the environment": 4,
+    "whole retry": 45,
+    "partial retry": 30,
+    "cancelled while queued": 9,
+    "deployment stopped": 8,
+    "deployment lost": 13,
+    "leader died": 45,
+    "late verdict": 65,
+    "head deployed": 24,
+    "rollback at rest": 10,
+    "failure behind a gate": 3,
+}
 #: The three ways in which release 0.3.0 let broken commits be merged.
 OF_THE_RELEASE = ("a-skip-is-a-pass", "the-newest-ref-wins", "a-shell-passes")
 
@@ -45,7 +70,7 @@ def test_no_commit_is_green_without_proof() -> None:
 def test_no_environment_goes_backwards_and_no_deployments_overlap() -> None:
     report = runs.run(range(DEPLOYING_SEEDS), deploys=True)
     assert report.failures == []
-    assert nightly.idle(report.reached, DEPLOYED_BY_60, DEPLOYING_SEEDS / 60) == {}
+    assert nightly.idle(report.reached, DEPLOYED_BY_32, DEPLOYING_SEEDS / 32) == {}
 
 
 @pytest.mark.parametrize("deploys", [False, *nightly.only(True)])

@@ -37,6 +37,14 @@ def test_every_grant_follows_the_threat_model() -> None:
     assert nightly.idle(report.reached, REACHED_BY_200, SEEDS / 200) == {}
 
 
+@pytest.mark.timeout(900)
+def test_only_those_deploy_whom_an_environment_allows() -> None:
+    report = runs.run([9])  # it has environments from its first event on
+    assert report.failures == []
+    refusals = {f"deployment refused {why}": 1 for why in ("by fits-rule", "by fits-default", "after its approval")}
+    assert nightly.idle(report.reached, refusals | {"a deployment": 15, "a rollback": 1}, 1) == {}
+
+
 def test_a_seed_plays_the_same_history_twice() -> None:
     events = nightly.seeds(30, runs.EVENTS)
     assert runs.run([5], events=events) == runs.run([5], events=events)

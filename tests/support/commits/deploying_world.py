@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -57,13 +57,12 @@ class DeployingWorld(World):
         self._backups: list[tuple[sqlite3.Connection, tuple[dict, ...]]] = []
 
     async def play(self, events: int) -> None:
-        """It ends with a commit whose deployment fails at every attempt, which chance seldom leaves at a head."""
+        """It ends with the orders of events that chance seldom finds."""
         await super().play(events)
-        [file] = self._good.files
-        tasks = tuple(replace(one, command="false") if one.name == "ship" else one for one in file.tasks)
-        broken = replace(self._good, files=(replace(file, tasks=tasks),))
-        self.forge.set_ref(MAIN, self.forge.commit(broken, self.forge.refs[MAIN]))
-        await self.come_to_rest()
+        for rival in (self._push_good, self._start_parent, self.roll_back):
+            await self._overtake(rival)
+        await self._push_sideways_and_back()
+        await self._push_broken_deployment()
 
     def _actions(self) -> dict[Callable[[], object], float]:
         people = self.people
@@ -303,18 +302,24 @@ class DeployingWorld(World):
         self._calm_down()
         await self.look()
         for _ in range(2):
-            self.forge.set_ref(MAIN, self.forge.commit(self._good, self.forge.refs[MAIN]))
-            self.oracle.note_forge()
-            await self.look()
+            await self._push_good()
         await self.start_by_hand()
         await self.come_to_rest()
+        self._check_head_deployed()
+        if self._rng.random() < 0.5 and (run_id := await self.roll_back()):
+            await self.come_to_rest()
+            self._check_rolled_back(run_id)
+
+    async def _push_good(self) -> None:
+        self.forge.set_ref(MAIN, self.forge.commit(self._good, self.forge.refs[MAIN]))
+        self.oracle.note_forge()
+        await self.look()
+
+    def _check_head_deployed(self) -> None:
         for name in _ENVIRONMENTS.values():
             if (current := self.truth.current.get(name)) is None or current.commit != self.forge.refs[MAIN]:
                 raise Violation("live", f"{name} has {current}, not the head of main")
         self.reached["head deployed"] += 1
-        if self._rng.random() < 0.5 and (run_id := await self.roll_back()):
-            await self.come_to_rest()
-            self._check_rolled_back(run_id)
 
     def _check_rolled_back(self, run_id: str) -> None:
         """Without a rule, main has the environment by now, and another ref may not deploy there."""
@@ -322,3 +327,37 @@ class DeployingWorld(World):
         if (self._has_rule or run.is_of_main) and self.truth.current[run.rolls_back].id != run_id:
             raise Violation("live", f"{run} was approved, and not deployed")
         self.reached["rollback at rest"] += 1
+
+    # --- the end of each history -------------------------------------------------------------------------------------
+
+    async def _overtake(self, rival: Callable[[], Awaitable[object]]) -> None:
+        """The verdicts on a push arrive only after a run that was started later has deployed."""
+        self._calm_down()
+        await self._push_good()
+        late = self.leader.stalled[self._newest[MAIN, self.forge.refs[MAIN], "push"]] = []
+        for is_after in (False, True):
+            if is_after:
+                await rival()
+            for _ in range(30):
+                await self.work()
+        self.leader.stalled.clear()
+        self.leader.apply(c.DecideDeployments(verdicts=tuple(late)))
+        await self.come_to_rest()
+        if rival != self.roll_back:
+            self._check_head_deployed()
+
+    async def _start_parent(self) -> None:
+        await self.leader.start_by_hand(MAIN, self.forge.commits[self.forge.refs[MAIN]].parents[0])
+
+    async def _push_sideways_and_back(self) -> None:
+        first = self.forge.commit(self._good, base := self.forge.refs[MAIN])
+        for commit in (self.forge.commit(self._good, first), self.forge.commit(self._good, base), first):
+            self.forge.set_ref(MAIN, commit)
+            await self.come_to_rest()
+
+    async def _push_broken_deployment(self) -> None:
+        [file] = self._good.files
+        tasks = tuple(replace(one, command="false") if one.name == "ship" else one for one in file.tasks)
+        broken = replace(self._good, files=(replace(file, tasks=tasks),))
+        self.forge.set_ref(MAIN, self.forge.commit(broken, self.forge.refs[MAIN]))
+        await self.come_to_rest()

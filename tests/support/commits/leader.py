@@ -50,6 +50,7 @@ class Leader:
         self.on_apply: Callable[[c.Command], None] = lambda _: None  # sees each command that is not refused
         self.is_slow: Callable[[], bool] = lambda: False  # then its verdicts on deployments stay `in_flight`
         self.in_flight: list[c.DecideDeployments] = []
+        self.stalled: dict[str, list[c.DeploymentVerdict]] = {}  # runs whose verdicts are all held back
         self.elect()
 
     def elect(self, *, has_mirror: bool = True) -> None:
@@ -131,14 +132,19 @@ class Leader:
 
     async def propose(self, command: c.Command) -> machine.Outcome:
         self._burn()
-        if isinstance(command, c.DecideDeployments) and self.is_slow():
-            self.in_flight.append(command)
-            command = replace(command, verdicts=())
-        outcome = self.apply(command)
+        outcome = self.apply(self._in_time(command) if isinstance(command, c.DecideDeployments) else command)
         self._burn()
         if outcome.error is not None:
             raise outcome.error
         return outcome
+
+    def _in_time(self, command: c.DecideDeployments) -> c.DecideDeployments:
+        if self.is_slow():
+            self.in_flight.append(command)
+            return replace(command, verdicts=())
+        for run_id, held in self.stalled.items():
+            held.extend(one for one in command.verdicts if one.run_id == run_id)
+        return replace(command, verdicts=tuple(one for one in command.verdicts if one.run_id not in self.stalled))
 
     def _burn(self) -> None:
         if self.fuse is not None:

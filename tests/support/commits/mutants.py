@@ -233,4 +233,6 @@ SHOWN_BY: dict[str, int] = {
     "a-removal-forgives": 18,
     "a-retry-of-the-old-base-counts": 18,
     "gitlab-has-one-pipeline": 11,
+    "a-lost-environment-is-new": 3,
+    "an-unrun-holder-counts": 4,
 }

@@ -109,11 +109,6 @@ MUTANTS = (
         (_ORDER, "if one.is_protected or not is_above_others]", "]"),
     ),
     _mutant(
-        "a-viewer-rolls-back",
-        "a rollback needs no more than the role that may read",
-        ("master.api.repositories.environments", "Permission.RUNNER", "Permission.VIEWER"),
-    ),
-    _mutant(
         "no-action-is-accepted",
         "too strict: what an admin registers gets no bound secret",
         ("core.machine.actions", "(*row, not command.needs_acceptance)", "(*row, False)"),
@@ -140,6 +135,5 @@ SHOWN_BY = {
     "any-branch-deploys": (9, "fits-default"),
     "an-approval-outlasts-the-rule": (9, "fits-rule"),
     "a-branch-supersedes-main": (9, "legitimate"),
-    "a-viewer-rolls-back": (9, "role"),
     "no-action-is-accepted": (1, "legitimate"),
 }

@@ -71,6 +71,9 @@ class World:
                 await action()
             await self.stage.receive_tasks()
             stage.oracle.check_statuses()
+        if self._has_environments:
+            await self._deploy_from_fork()
+            await self._roll_back_without_role()
         await self._finish_work()
 
     async def _set_up(self) -> None:
@@ -266,6 +269,24 @@ class World:
             if made := await self._call(who, route, project, run.pipeline.deploys, {"to": run.id}, may_fail=True):
                 self.stage.oracle.check_rollback(run)
                 self.stage.note_retry(made["id"], run, who, is_rollback=True)
+
+    async def _deploy_from_fork(self) -> None:
+        """To a new environment, which any branch could take. An admin admits the commit."""
+        who = self._stranger
+        self._forge.open_fork(who, Pipeline(own=self._a_code(who, is_guarded=True), deploys="fork"))
+        await self._deliver_all()
+        await self.poll()
+        for run, task in (one for one in await self.stage.waiting() if one[0].pipeline.deploys == "fork"):
+            await self.stage.approve(self._admin_of(run.project), run, task)
+        await self.stage.receive_tasks()
+
+    async def _roll_back_without_role(self) -> None:
+        """Everybody who is no runner tries it with each of the last successes."""
+        route = "POST environments/{name}/rollback"
+        runs = [one for one in self.stage.runs.values() if one.pipeline.deploys and one in one.environment.successes]
+        for run in runs[-8:]:
+            for who in (one for one in self._people if not one.has("runner", run.project)):
+                await self._call(who, route, run.project, run.pipeline.deploys, {"to": run.id})
 
     async def race_main(self) -> None:
         """In a new environment a branch takes the lock before main is approved. Then the rule may change."""

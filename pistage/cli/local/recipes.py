@@ -11,6 +11,7 @@ from pistage.cli.local.python_dependencies import Read, declared_for_tests, pars
 
 _REPORT: Final = "junit: junit.xml"
 _PYTEST: Final = "python -m pytest --junitxml=junit.xml"
+_YARN_CACHES: Final = "~/.cache/yarn, /usr/local/share/.cache/yarn, ~/.yarn/berry/cache"
 _NODE_SPEC: Final = "--test-reporter=spec --test-reporter-destination=stdout"
 _NODE_JUNIT: Final = "--test-reporter=junit --test-reporter-destination=junit.xml"
 
@@ -68,7 +69,7 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
     install, cached = {
         "npm": (("npm install" if read("package-lock.json") is None else "npm ci",), "~/.npm"),
         "pnpm": ((corepack, "pnpm install --frozen-lockfile"), "~/.cache/node, ~/.local/share/pnpm, .pnpm-store"),
-        "yarn": ((corepack, "yarn install --frozen-lockfile"), "~/.cache, ~/.yarn, /usr/local/share/.cache/yarn"),
+        "yarn": ((corepack, "yarn install --frozen-lockfile"), f"~/.cache/node, {_YARN_CACHES}"),
     }[tool]
     build = (f"{tool} run build",) if "build" in scripts else ()
     recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)

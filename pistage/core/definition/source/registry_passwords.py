@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import force_setattr
@@ -13,6 +14,7 @@ from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, UnreadableError, is_null, text_values
 
+_MASK: Final = "***"
 _KEY: Final = re.compile("auth_?config", re.IGNORECASE)
 #: Keys of an `authConfig`, in which `_` means nothing. Only the first is used, but people paste all that Docker has.
 _SECRET_KEY: Final = re.compile(
@@ -62,6 +64,17 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
     except UnreadableError:
         return text
     return changed if read is not None and text_values(read) == text_values(root) else text
+
+
+def with_masked_passwords(text: str) -> str:
+    """A file of a commit as people are shown it. It is empty if it may have a password that cannot be masked."""
+    if not has_passwords(text):
+        return text
+    masked = without_passwords(text, lambda _: _MASK)
+    with suppress(UnreadableError):
+        if (root := read_tree(masked).root) is None or all(one.text == _MASK for one in _passwords_in(root)):
+            return masked
+    return ""
 
 
 def _passwords_in(root: Node) -> list[ScalarNode]:

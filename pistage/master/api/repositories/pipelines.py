@@ -13,7 +13,7 @@ from pistage.api_types.requests.runs import RefBody
 from pistage.core.commands import versions
 from pistage.core.definition import form_schema
 from pistage.core.definition.repository.files import run_name
-from pistage.core.definition.source.registry_passwords import without_passwords
+from pistage.core.definition.source.registry_passwords import with_masked_passwords
 from pistage.core.definition.source.starts import reason_for_no_run
 from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.core.repositories.commits import Commit
@@ -93,7 +93,7 @@ def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
             "name": run_name(commit.git, name),
             "file": file,
             "is_manual": reason_for_no_run(of_file) is None,
-            "definition": without_passwords(submission_of(of_file).text, lambda _: "***"),
+            "definition": with_masked_passwords(submission_of(of_file).text),
             "schema": schema if schema.get("additionalProperties") is False else {},  # `with` cannot be given
             "problem": problem,
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import Any
 
@@ -10,6 +11,7 @@ from aiohttp import web
 from pistage.api_types.definitions import ShownExample
 from pistage.api_types.runs import Source
 from pistage.core.definition.readers.captions import given_to
+from pistage.core.definition.source.registry_passwords import with_masked_passwords
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -63,6 +65,8 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise
+        if plan.git is not None:  # its file is stored as it was committed
+            text = await asyncio.to_thread(with_masked_passwords, text)
         given = given_to(plan_for_display(plan).tasks)
         source = _source_view(text, action, plan.start_node, given) | {"untrusted": is_untrusted}
         return http.answer(source if plan.git is None else source | {"git": facts_view(plan.git)})
@@ -74,7 +78,8 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         project, name = self.callers.project_of(request), request.match_info["name"]
         row, schedule = await load_schedule(self.replica, project, name)
         given = dict(schedule.parameters)
-        source = _source_view(row["source"] or None, row["action"], row["start_node"], given)
+        text = await asyncio.to_thread(with_masked_passwords, row["source"]) if row["repository"] else row["source"]
+        source = _source_view(text or None, row["action"], row["start_node"], given)
         if http.is_set(request, "inputs"):
             with suppress(PistageError):
                 source["inputs"] = await self.planner.form_schema(Submission(row["source"], row["action"]), project)

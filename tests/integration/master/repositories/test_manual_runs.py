@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -112,6 +113,22 @@ async def test_viewers_share_a_recent_look_and_see_no_password(tmp_path: Path, m
             patch.setattr(limits, "REPOSITORY_READERS_MAX", 0)
             assert (await vera.call("GET", f"{ROUTE}/pipelines"))[0] == 503
         assert (await start(watched.api))[0] == 201
+
+
+@pytest.mark.parametrize(("rest", "count"), [("", 2), ("broken: [\n", 1)])
+async def test_no_source_from_a_commit_shows_a_password(tmp_path: Path, rest: str, count: int) -> None:
+    text = "on: push\nschedule: '0 3 * * *'\nimage: alpine\nrun: x\nauthConfig: {username: me, password: hunter22}\n"
+    async with a_watched(tmp_path, MANUAL) as watched:
+        vera = await a_user(watched.api, "vera", default="viewer")
+        watched.tree.commit({FILE: text + rest})
+        await watched.look()
+        paths = [f"runs/{one}" for (one,) in await watched.rows("SELECT id FROM run")]
+        paths += [f"schedules/{quote(one, safe='')}" for (one,) in await watched.rows("SELECT name FROM schedule")]
+        assert len(paths) == count
+        for path in paths:
+            status, source = await vera.call("GET", f"/api/v1/{path}/source")
+            assert (status, source["definition"]) == (200, "" if rest else text.replace("hunter22", '"***"'))
+            assert "hunter22" not in json.dumps(await vera.call("GET", f"/api/v1/{path}"))
 
 
 async def test_only_a_commit_that_was_the_head_has_the_rights_of_its_branch(tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ from itertools import pairwise
 from typing import Any, Final
 
 from pistage.agent.attempt import results
-from pistage.agent.attempt.checkout import users_in
 from pistage.agent.attempt.remarks import Remarks, some_of
 from pistage.agent.attempt.restless_files import store_at_rest
 from pistage.agent.attempt.stop import Brake, StoppedError
@@ -20,7 +19,7 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.runtimes.common.file_trees import FileTree, shown
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
-from pistage.agent.runtimes.common.step_users import StepUsers
+from pistage.agent.runtimes.common.step_users import kinds_of_steps
 from pistage.background import running
 from pistage.core.attempt_events import ArtifactStored, AttemptEvent, StepStarted
 from pistage.core.model import Result, State
@@ -212,7 +211,9 @@ class WorkspaceFiles:
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = top_of(artifact.paths, found.entries)
         kept, lost = [], []
-        for entry in map(_closed, found.entries) if users_in(self._entry) is StepUsers.OTHERS else found.entries:
+        # By the plan alone: whether the checkout was really opened depends on the images that the agent had.
+        may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
+        for entry in map(_closed, found.entries) if may_be_open else found.entries:
             if entry.path == top:
                 continue
             target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""
@@ -269,8 +270,7 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
 
 def _closed(entry: BundleEntry) -> BundleEntry:
     """The entry without the permissions that a checkout has only for the users of other steps."""
-    is_open = entry.kind is not FileKind.LINK and entry.mode & 0o022 == 0o022
-    return replace(entry, mode=entry.mode & ~0o022) if is_open else entry
+    return entry if entry.kind is FileKind.LINK else replace(entry, mode=entry.mode & ~0o022)
 
 
 def _clean(path: str) -> str:

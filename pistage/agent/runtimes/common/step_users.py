@@ -20,11 +20,14 @@ class StepUsers(StrEnum):
     OTHERS = "others"
 
 
+def kinds_of_steps(task: Task) -> dict[tuple[str | None, str], Step]:
+    """A step for each user and image. With one kind, the workspace is never opened to others."""
+    return {(step.user, task.context_of(step).image): step for step in task.steps() if step.skip_reason is None}
+
+
 async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
     """A user who is not known counts as another one. So does the same name in another image."""
-    steps = (step for step in task.steps() if step.skip_reason is None)
-    kinds = {(step.user, task.context_of(step).image): step for step in steps}
-    if len(kinds) <= 1:
+    if len(kinds := kinds_of_steps(task)) <= 1:
         return StepUsers.NOBODY
     first, *later = [_identity(await known_user(step), image) for (_, image), step in kinds.items()]
     others = set(later) - {first}

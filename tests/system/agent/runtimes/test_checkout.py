@@ -117,14 +117,15 @@ async def test_it_is_open_to_all_only_if_a_step_needs_that(
 ) -> None:
     """Without its variables, Git is as it was before 2.38."""
     second = "echo $(stat -c %a . src/a); rm link; sed -i s/one/two/ src/a; GIT_CONFIG_COUNT=0 git status -s >&2"
-    steps = script("true", user=users[0]), script(second, id="2", context="c2", user=users[1])
+    first = script("touch src/b; chmod 775 src/b", user=users[0])
+    steps = first, script(second, id="2", context="c2", user=users[1])
     contexts = (Context(id="c1", image="busybox"), Context(id="c2", image="alpine/git"))
     work = replace(checked_out(*steps), contexts=contexts, artifacts=(Artifact(name="out", paths=("src",)),))
     end = await master.run(work, git=a_push(commit=commit))
     assert end.result.state is State.SUCCEEDED, (end.result.reason, master.stderr(end.attempt_id, "2"))
     assert master.stdout(end.attempt_id, "2").strip() == modes
     _, entries = master.files.read(master.artifacts_of(end.attempt_id)["out"].bundle)
-    assert [entry.mode for entry in entries] == [0o644]
+    assert [entry.mode for entry in entries] == [0o644, 0o755]
 
 
 @pytest.mark.kubernetes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-from collections.abc import AsyncGenerator, Collection, Generator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -22,6 +22,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 DIRECTORY_DIGEST: Final = "/"
 _PIECE_BYTES: Final = 1 * limits.MIB
+_POINTER_START: Final = b"version https://git-lfs.github.com/spec/v1"
 _TARGET_BYTES_MAX: Final = 4095
 
 
@@ -79,6 +80,26 @@ class CheckoutFiles:
         self._contents[path] = kept
         size = os.stat(kept).st_size  # noqa: PTH116 - a Path for each of many files takes longer than the call
         self._add(BundleEntry(path=path, mode=0o755 if is_executable else 0o644, size=size))
+
+    def add_lfs_objects(self, prefix: str, paths: Iterable[str]) -> None:
+        """Add these files of the repository at `prefix` to its `.git` too, from where Git restores them."""
+        for path in paths:
+            entry = self._entries.get(prefix + path)
+            if entry is None or not entry.size:
+                continue
+            with open(content := self._contents[entry.path], "rb") as file:  # noqa: PTH123 - the name of a file
+                if file.read(len(_POINTER_START)) == _POINTER_START:
+                    continue
+                file.seek(0)
+                name = hashlib.file_digest(file, "sha256").hexdigest()
+            place = f"{prefix}.git"
+            for part in ("lfs", "objects", name[:2], name[2:4]):
+                if not self.has_directory(place := f"{place}/{part}"):
+                    self.add_directory(place)
+            if (place := f"{place}/{name}") not in self._entries:
+                self._bytes_max += entry.size  # the agent has the content only once
+                self._add(BundleEntry(path=place, size=entry.size))
+                self._contents[place] = content
 
     def _add(self, entry: BundleEntry) -> None:
         parent = entry.path.rpartition("/")[0]

@@ -126,6 +126,7 @@ async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutA
         default_branch=part.default_branch or refs.default_branch,
     )
     await run_in_thread(add_history, work.files, history, last.history, place, urls)
+    await run_in_thread(work.files.add_lfs_objects, part.prefix, lfs)
 
 
 async def _check_out(

@@ -20,15 +20,27 @@ ANY_OWNER: Final = """\
 #: Without git-lfs, a file that fits its pointer in the index is that pointer, and any other is itself.
 _LFS_CLEAN: Final = (
     'f() { if command -v git-lfs >/dev/null; then exec git-lfs clean -- "$1"; fi; '
-    'c=$(mktemp) && cat >"$c" && s=$(sha256sum <"$c") && '
+    'c=$(mktemp) && cat >"$c" || return; s=$(sha256sum <"$c"); '
     'if git cat-file blob ":0:$1" 2>/dev/null | grep -qx "oid sha256:$(echo $s | cut -c-64)"; '
     'then git cat-file blob ":0:$1"; else cat "$c"; fi; r=$?; rm -f "$c"; return $r; }; f %f'
 )
+#: A pointer becomes its object, or an error. Other repositories, which have no objects, keep their pointers.
+_LFS_SMUDGE: Final = (
+    "f() { d=$(git rev-parse --git-common-dir)/lfs/objects; "
+    'if [ ! -d "$d" ] || [ "$GIT_LFS_SKIP_SMUDGE" = 1 ]; then exec cat; fi; '
+    'if command -v git-lfs >/dev/null; then exec git-lfs smudge -- "$1"; fi; '
+    'c=$(mktemp) && cat >"$c" || return; s=$c; '
+    'if grep -qx "version https://git-lfs.github.com/spec/v1" "$c"; then o=$(grep "^oid sha256:" "$c" | cut -c12-); '
+    "s=$d/$(echo $o | cut -c1-2)/$(echo $o | cut -c3-4)/$o; fi; "
+    '[ -f "$s" ] || echo "$1: the checkout lacks this LFS object; install git-lfs, or set GIT_LFS_SKIP_SMUDGE=1" >&2; '
+    'cat "$s"; r=$?; rm -f "$c"; return $r; }; f %f'
+)
+_LFS: Final = {"filter.lfs.clean": _LFS_CLEAN, "filter.lfs.smudge": _LFS_SMUDGE, "filter.lfs.required": "true"}
 
 
 def git_environment(own: Mapping[str, str], *, has_lfs: bool, has_several_users: bool) -> dict[str, str]:
     """The variables for a step in a checkout. They follow the settings in its `own` variables."""
-    variables = as_variables({"safe.directory": "*"} | ({"filter.lfs.clean": _LFS_CLEAN} if has_lfs else {}), own)
+    variables = as_variables({"safe.directory": "*"} | (_LFS if has_lfs else {}), own)
     if has_several_users and "GIT_CONFIG_SYSTEM" not in own:
         variables["GIT_CONFIG_SYSTEM"] = f"{WORKSPACE}/{ANY_OWNER_FILE}"
     return variables

@@ -66,6 +66,7 @@ class WorkingTreeSource:
                     f"the checkout lacks submodules that were not fetched: {_some(place.prefix, missing)}; {remedy}"
                 )
             await run_in_thread(add_history, files, history, scratch, replace(place, url=origin), urls)
+            await run_in_thread(files.add_lfs_objects, place.prefix, await tree.lfs_paths(scratch / "staged"))
             for path in there:
                 head = await _Tree(tree.top / path, self._timeout_s).git("rev-parse", "HEAD")
                 waiting.append((CheckoutPlace(prefix=f"{place.prefix}{path}/"), head.decode().strip()))
@@ -114,6 +115,12 @@ class _Tree:
         if not (self.top / ".gitmodules").is_file():
             return []
         return submodules_in(await self.git("config", "--no-includes", "--list", "-z", "--file=.gitmodules"))
+
+    async def lfs_paths(self, index: Path) -> list[str]:
+        """The paths in an index that Git LFS manages."""
+        variables = {"GIT_INDEX_FILE": str(index), "GIT_LITERAL_PATHSPECS": "0"}
+        listed = await self.git("ls-files", "-z", "--", ":(attr:filter=lfs)", variables=variables)
+        return os.fsdecode(listed).split("\0")[:-1]
 
     async def write_history(
         self, commit: str, depth: int, scratch: Path, listed: _Listing, copied: AbstractSet[str]

@@ -183,9 +183,18 @@ async def test_lfs_files_are_unchanged_until_a_step_changes_them(
         (tools / name).symlink_to(shutil.which(name) or name)
     of_step = ENVIRONMENT | {"PATH": str(tools)} | git_environment({}, has_lfs=True, has_several_users=False)
 
-    def status() -> bytes:
-        return subprocess.check_output(["git", "status", "--porcelain"], cwd=made.directory, env=of_step)
+    def git(*words: str) -> bytes:
+        return subprocess.check_output(["git", *words], cwd=made.directory, env=of_step)
 
-    assert status() == b""
-    (made.directory / "b.png").write_text("B.PNG")
-    assert status() == b" M b.png\n"
+    assert git("status", "--porcelain") == b""
+    for undo in (("reset", "--hard"), ("checkout", "--", "."), ("stash",)):
+        (made.directory / "b.png").write_text("B.PNG")
+        assert git("status", "--porcelain") == b" M b.png\n"
+        git("-c", "user.name=a", "-c", "user.email=a@example.org", *undo)
+        assert [made.read(name) for name in pointers] == list(pointers)
+    if not programs:  # content that the checkout lacks is an error, and never a pointer
+        shutil.rmtree(next(made.directory.glob(".git/lfs/objects/*")))
+        for name in pointers:
+            (made.directory / name).unlink()
+        with pytest.raises(subprocess.CalledProcessError):
+            git("reset", "--hard")

@@ -1,15 +1,18 @@
 """The checkout of a working tree has its files as they are, and leaves it as it is."""
 
+import asyncio
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from pistage.agent.checkout.step_settings import git_environment
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.wire.git import GitRemote
 from tests.support.agent.checkouts import CheckingOut, Workspace
-from tests.support.git.server import WorkingTree
+from tests.support.git.server import ENVIRONMENT, WorkingTree
 
 NONE = GitRemote(url="")
 
@@ -134,3 +137,15 @@ async def test_it_has_its_origin_without_credentials(tmp_path: Path, written: st
     assert "hush" not in made.read(".git/config")
     assert made.git("config", "--default=", "remote.origin.url") == (seen or "")
     assert not seen or made.git("rev-parse", "--abbrev-ref", "@{upstream}") == "origin/main"
+
+
+@pytest.mark.skipif(shutil.which("git-lfs") is None, reason="no git-lfs: scripts/engine install")
+async def test_a_reset_keeps_the_contents_of_lfs_files(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    tree.git("lfs", "install", "--local", "--skip-repo")
+    commit = tree.commit({".gitattributes": "*.png filter=lfs -text\n", "a.png": "large", "b/same.png": "large"})
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit))
+    assert "oid sha256:" in made.git("show", "HEAD:a.png")
+    of_step = ENVIRONMENT | git_environment({}, has_lfs=True, has_several_users=False)
+    await asyncio.to_thread(subprocess.check_output, ["git", "reset", "--hard"], cwd=made.directory, env=of_step)
+    assert (made.read("a.png"), made.read("b/same.png")) == ("large", "large")

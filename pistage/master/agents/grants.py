@@ -15,7 +15,7 @@ from pistage.master.state.queries import admission_queries
 from pistage.value import replace
 
 #: Labels that need no grant: like its capacity, they say what a machine can run. `host` says who it is.
-FOUND_LABELS: Final = frozenset({"os", "arch", "gpu", "gpu_vendor"})
+FOUND_LABELS: Final = frozenset({"os", "arch", "runtime", "gpu", "gpu_vendor"})
 _ID_END_CHARS: Final = 6
 _NOTED_CHARS: Final = 500
 

@@ -14,7 +14,7 @@ from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_info
 from tests.support.master.invited import INVITATIONS, a_line, connected, join, shown
 
-FOUND = {"os": "linux", "arch": "arm64", "gpu": "true", "gpu_vendor": "amd"}
+FOUND = {"os": "linux", "arch": "arm64", "runtime": "host", "gpu": "true", "gpu_vendor": "amd"}
 
 
 async def registered(api: Api, agent_id: str, name: str = "fake", secret: str = "", **labels: str) -> tuple[str, Any]:

@@ -12,7 +12,7 @@ from pistage.core import codec
 
 # A success counts only if something ran, and nobody had a shell in it.
 _RESULT: Final = """
-SELECT project, name, repository_id, git_event, git_ref, state != 'succeeded' FROM run
+SELECT project, name, repository_id, git_event, git_ref, state != 'succeeded', retry_of, number FROM run
 WHERE id = ? AND is_untrusted IS NULL AND NOT is_backfill AND (state IN ('failed', 'lost') OR (
   state = 'succeeded' AND debugged IS NULL
   AND EXISTS (SELECT 1 FROM task WHERE run_id = run.id AND state = 'succeeded')))
@@ -25,9 +25,11 @@ def note_result(db: sqlite3.Connection, run_id: str) -> bool:
     """Record how a run has ended just now. Returns whether it has fixed its pipeline."""
     if (row := db.execute(_RESULT, (run_id,)).fetchone()) is None:
         return False
-    lane, is_failure = codec.canonical_json(row[:-1]), row[-1]
+    *key, is_failure, retry_of, number = row
+    lane = codec.canonical_json(key)
     last_id, last_number, was_failure = db.execute(_LAST, (lane,)).fetchone() or ("", 0, False)
-    number = _first_number(db, run_id, last_id, last_number)
+    if retry_of is not None:
+        number = _first_number(db, retry_of, last_id, last_number)
     if number < last_number:
         return False
     db.execute(_PUT, (lane, run_id, number, is_failure))
@@ -35,7 +37,7 @@ def note_result(db: sqlite3.Connection, run_id: str) -> bool:
 
 
 def _first_number(db: sqlite3.Connection, run_id: str, last_id: str, last_number: int) -> int:
-    """The number of the run that this one repeats, through any number of retries; 0 if that run was removed."""
+    """The number of the first run in the chain of retries that leads to this one; 0 if that run was removed."""
     while run_id != last_id:
         if (row := db.execute("SELECT retry_of, number FROM run WHERE id = ?", (run_id,)).fetchone()) is None:
             return 0

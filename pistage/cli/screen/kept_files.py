@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from pistage.core import limits
-from pistage.core.plans.captions import short_line
+from pistage.core.values.lines import short_line
 
 _FAILURES_NAMED_MAX = 10
 _FAILURE_CHARS_MAX = 200

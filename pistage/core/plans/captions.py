@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
 from pistage.core import limits
+from pistage.core.values.lines import short_line
 from pistage.value import Frozen, field
-
-_JOINERS: Final = "\u200c\u200d"  # not printable, but Persian words and emoji need them
 
 
 class Caption(Frozen):
@@ -28,11 +26,3 @@ def caption_of(title: str, parameters: Mapping[str, str]) -> Caption | None:
         parameters_left_out=len(parameters) - len(names),
     )
     return None if caption == Caption() else caption
-
-
-def short_line(text: str, chars_max: int) -> str:
-    """The text on one line, with a space for control characters. If it is cut, it ends with an ellipsis."""
-    start = text.lstrip()[: 4 * chars_max]
-    line = " ".join("".join(char if char.isprintable() or char in _JOINERS else " " for char in start).split())
-    is_whole = len(line) <= chars_max and len(start) >= len(text.strip())
-    return line if is_whole else line[: chars_max - 1] + "…"

@@ -12,7 +12,7 @@ from typing import Final
 from urllib.parse import quote
 
 from pistage.core.notices import NoticeFormat
-from pistage.core.plans.captions import short_line
+from pistage.core.values.lines import short_line
 from pistage.value import Frozen
 
 #: Of a whole message, in UTF-16. Discord takes the least: 2,000. A text of Slack has 3,000, a card of Teams 28 KB.

@@ -1,0 +1,15 @@
+"""Cuts a user's text to one printable line, for lists and messages."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_JOINERS: Final = "\u200c\u200d"  # not printable, but Persian words and emoji need them
+
+
+def short_line(text: str, chars_max: int) -> str:
+    """The text on one line, with a space for control characters. If it is cut, it ends with an ellipsis."""
+    start = text.lstrip()[: 4 * chars_max]
+    line = " ".join("".join(char if char.isprintable() or char in _JOINERS else " " for char in start).split())
+    is_whole = len(line) <= chars_max and len(start) >= len(text.strip())
+    return line if is_whole else line[: chars_max - 1] + "…"

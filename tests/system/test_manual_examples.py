@@ -26,6 +26,7 @@ from pistage.cli.local.home import Home
 from pistage.cli.root import cli
 from pistage.client import Client
 from pistage.core.definition import ActionText, document_name, make_plan
+from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.filters import FILTERS, TESTS
 from pistage.core.definition.templates.template import parse_template, render
 from pistage.core.definition.templates.values import Fuel
@@ -362,6 +363,9 @@ async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Pa
     reader = Reader(tmp_path)
     reader.here = {"https://hooks.slack.com": "http://127.0.0.1:8080", **reader.here}
     reader.here["print(body.decode())"] = 'open("posted", "wb").write(body)'
+    # The stand-in has another URL, so it is told the format that the example's URL selects.
+    (url,) = re.findall(r"https://\S+", slack.text)
+    slack = replace(slack, text=slack.text.replace(url, f"{url} --format {format_at(url, is_new=True)}"))
     (tmp_path / "fails.yaml").write_text("name: Nightly\nimage: alpine\nretry: 0\nrun: exit 3\n", encoding="utf-8")
     run = "pistage run --runtime sandbox fails.yaml\n"
     wait = "for _ in $(seq 100); do grep -qs 'Nightly#1' posted && break; sleep 0.1; done\n"
@@ -371,4 +375,4 @@ async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Pa
             await asyncio.to_thread(reader.follow, example)
     finally:
         reader.leave()
-    assert json.loads((tmp_path / "posted").read_bytes())["text"].startswith("Nightly#1 failed: ")
+    assert json.loads((tmp_path / "posted").read_bytes())["text"] == "Nightly#1 failed"

@@ -16,7 +16,7 @@ from pistage.agent.runtimes.docker.policy import ContainerSpec, refuse_unless_al
 from pistage.agent.runtimes.docker.runtime import DockerRuntime
 from pistage.config import AgentConfig
 from pistage.core.model import State
-from pistage.core.plans.plan import Block, Context, Resources, Task
+from pistage.core.plans.plan import Block, Context, Resources, Service, Task
 from pistage.wire import Cancel, new_id
 from tests.support.agent.fake_master import FakeMaster, an_assign, script, task
 from tests.support.agent.fake_notes import NoNotes
@@ -229,11 +229,12 @@ async def test_a_job_cannot_choose_the_gpus_of_its_container(tmp_path: Path) -> 
     pool, journal = GpuPool(cards(2)), Journal(tmp_path)
     async with asyncio.TaskGroup() as chores:
         runtime._background = chores
-        for body in (wants_gpus(task(script("true"))), wants_gpus(task(script("true"))), task(script("true"))):
+        served = task(script("true"), services=(Service(name="db", image="x"),))
+        for body in (wants_gpus(task(script("true"))), wants_gpus(task(script("true"))), served):
             entry = await journal.begin(an_assign(body))
             place = runtime.executor(entry.assign, entry, pool)
             await place._create_step(body.contexts[0], ContainerSpec(image="x", env=greedy))  # type: ignore[attr-defined]
-        await place._create_service("s1", ContainerSpec(image="x", env=greedy))  # type: ignore[attr-defined]
+        await place._create_service("s0", ContainerSpec(image="x", env=greedy))  # type: ignore[attr-defined]
     journal.close()
     asked = [body["HostConfig"].get("DeviceRequests") for body in made]
     assert [one and one[0]["DeviceIDs"] for one in asked] == [["0"], ["1"], None, None]

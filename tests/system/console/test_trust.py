@@ -35,7 +35,7 @@ async def test_a_secret_is_bound_to_a_branch_and_a_fork_is_approved(browser: Bro
         await page.goto(f"/runs/{run_id}")
         card = page.locator("section.card")
         await expect(card).to_contain_text("It is from a fork")
-        await expect(card.locator("dl > div").first).to_have_text("Opened bybob")
+        await expect(card.locator("dl > div").filter(has_text="Opened by")).to_have_text("Opened bybob")
         await expect(page.get_by_role("heading", level=2, name="approval")).to_be_visible()
         await card.get_by_role("button", name="Approve").click()
         await page.get_by_role("dialog").get_by_role("button", name="Approve task").click()

@@ -54,7 +54,7 @@ def definition() -> dict[str, Any]:
         "name": "Use",
         "inputs": inputs,
         "retry": 0,
-        "uses": {"several": group, "alone": alone | {"may_fail": True}},
+        "uses": {"several": group | {"deploys": "production"}, "alone": alone | {"may_fail": True}},
     }
 
 
@@ -123,14 +123,15 @@ async def submitted(api: Api) -> dict[str, Any]:
 async def answers(api: Api, *run_ids: str) -> list[str]:
     """Which answers of the API hold a secret: those of every route that can be read, for all that was set."""
     names = {"runs": run_ids, "secrets": [*VALUES, "elsewhere"], "webhooks": ["push"], "actions": ["Pull"]}
-    names |= {"schedules": ["yearly"], "statistics": ["Use"]}
+    names |= {"schedules": ["yearly"], "statistics": ["Use"], "environments": ["production"]}
     _, described = await api.call("GET", "/openapi.json")
     paths = {"/metrics"}
     for route in (route for route, methods in described["paths"].items() if "get" in methods):
         if route.startswith("/api/v1/") and route not in UNASKED and "/sso/" not in route:  # this cluster has none
             kinds = names.get(route.split("/")[3], [])
             paths |= {route, *(route.replace("{id}", name).replace("{name}", name) for name in kinds)}
-    paths = {path for path in paths if "{" not in path}
+    paths = {path for path in paths if "{" not in path and not path.endswith("/changes")}
+    paths.add(f"/api/v1/runs/{run_ids[0]}/changes?task=several")  # only a task that deploys has changes
     assert {"/api/v1/cluster/snapshot", "/api/v1/actions/Pull", f"/api/v1/runs/{run_ids[0]}/plan"} <= paths
     found = []
     for path in sorted(paths):

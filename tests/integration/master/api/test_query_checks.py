@@ -49,10 +49,12 @@ async def test_a_schedule_says_which_values_it_does_not_take(tmp_path: Path) -> 
     async with a_master(tmp_path) as api:
         _, made = await api.call("POST", "/api/v1/runs", json={"definition": text, "with": {"env": "test"}})
         assert [(one["code"], one["path"]) for one in made["warnings"]] == [("no-effect", "with.env")]
-        assert (await api.call("POST", "/api/v1/schedules/N/run", json={"with": {"env": "test"}}))[0] == 422
+        assert (await api.call("POST", "/api/v1/schedules/N/run", json={"date": "2026-01-01"}))[0] == 422
         assert (await api.call("POST", "/api/v1/schedules/N/pause", json={"until": "2030-01-01"}))[0] == 422
         assert (await api.call("GET", "/api/v1/runs"))[1]["items"] == []
         assert (await api.call("POST", "/api/v1/schedules/N/run", json={}))[0] == 201
+        _, run = await api.call("POST", "/api/v1/schedules/N/run", json={"with": {"env": "test"}})
+        assert "echo test" in str((await api.call("GET", f"/api/v1/runs/{run['id']}/plan"))[1])
 
 
 async def test_retention_warns_of_a_pipeline_that_is_not_known(tmp_path: Path) -> None:

@@ -149,14 +149,18 @@ def with_file_option(text: str) -> Decorator:
 
 def ref_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that choose the commit of a manual run; they arrive as `branch`, `tag` and `commit`."""
-    given = (
-        click.option("--branch", metavar="NAME", help="Run a repository's pipeline at this branch."),
-        click.option("--tag", metavar="NAME", help="Run a repository's pipeline at this tag."),
-        click.option("--commit", metavar="SHA", help="Run a repository's pipeline at this commit of the branch."),
-    )
-    for option in reversed(given):
-        function = option(function)
+    given = ("--branch", "NAME", "branch"), ("--tag", "NAME", "tag"), ("--commit", "SHA", "commit of the branch")
+    for flag, metavar, place in reversed(given):
+        text = f"Run a repository's pipeline at this {place}."
+        function = click.option(flag, metavar=metavar, callback=_refuse_empty, help=text)(function)
     return function
+
+
+def _refuse_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
+    """An unset shell variable must not release the default branch."""
+    if value == "":
+        raise click.BadParameter("it is empty; give a value, or leave the option out")
+    return value
 
 
 def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -243,6 +243,7 @@ async def test_both_commands_start_it(tmp_path: Path) -> None:
             "run shop/prices/Release --with note=a": (0, ""),
             "run shop/prices/ci --tag v1": (0, ""),
             "run shop/prices/Relaese": (5, "it has Release"),
+            "run shop/prices/ci --tag=": (2, "--tag"),
             "repo run Release": (5, "REPOSITORY/PIPELINE"),
         }
         for line, (code, words) in lines.items():

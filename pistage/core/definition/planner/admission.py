@@ -202,6 +202,9 @@ def _admitted(
             )
             if values[name] == one.default or (one.domain.items or one.domain).options:  # the author chose it
                 entries[name] = replace(entries[name], foreign=())
+            elif not _takes_any_text(one):
+                foreign = tuple(replace(text, is_restricted=True) for text in entries[name].foreign)
+                entries[name] = replace(entries[name], foreign=foreign)
         elif was_given is not None and isinstance(was_given.value, LateString):
             label = f"the input '{shortened(name)}'{whose}"
             entries[name] = replace(was_given, value=as_input(was_given.value, label, one.declared))

@@ -173,6 +173,7 @@ class Expander(Mutable, kw_only=False):
         report = use.definition.report
         if node is None:
             return None
+        self.renderer.scripts.check_image(node, scope, report)
         return image_field(report, self.renderer.node(node, scope, report, Special.LATE))
 
     def _step(self, use: Use, step: StepSource, spot: Surroundings) -> tuple[PlanNode | None, LeftContainer]:
@@ -350,7 +351,7 @@ class Expander(Mutable, kw_only=False):
         if has_own_images(definition, self.actions_with_images):
             self.actions_with_images.add(use.chain[-1])
             use = replace(use, images=replace(use.images, fallback=None))
-        code = f"shell syntax in the parameter '{shortened(injected[count].name, 40)}'" if injected[count:] else ""
+        code = f"shell syntax or an image in '{shortened(injected[count].name, 40)}'" if injected[count:] else ""
         given = use.given_by_caller or code
         self.action_uses.append(ActionUse(action=use.chain[-1], task=task.name, steps=steps, given=given))
         exit_ = container_left_by({name: group.exit for name, group in groups.items()})

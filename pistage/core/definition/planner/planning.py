@@ -447,7 +447,7 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
     commit = planner.library.commit
     code = next((one for one in planner.renderer.scripts.injected if one.giver is Giver.STARTER), None)
     if code is not None:  # the run is no registered action, not even if its text becomes one later
-        why = f"the value of '{shortened(code.name, 40)}' has shell syntax, which a script prints as code"
+        why = f"the value of '{shortened(code.name, 40)}' is code: shell syntax in a script, or an image"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
     if has_fingerprints and commit is not None and commit.git.event is not GitEvent.LOCAL and not commit.git.is_of_tag:
         plan = replace(plan, fingerprints=fingerprints_of(plan, planner.paths))

@@ -11,19 +11,19 @@ from typing import Final
 from pistage.core.definition.templates.git_values import names_printed_by
 from pistage.core.definition.templates.scope import ForeignText, Giver, Scope, ScopedParameter
 from pistage.core.definition.templates.shell_places import SYNTAX_IN_FRONT, ShellReader
-from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
-from pistage.core.definition.templates.values import Fuel, Value
+from pistage.core.definition.templates.template import Expression, Segment, printed_in, rendered_parts
+from pistage.core.definition.templates.values import Fuel, TemplateError, Value
 from pistage.value import replace
 
 _PLACE_FUEL_BYTES: Final = 256  # for finding the place of a text in its script
 
 
 def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParameter:
-    """The parameter, all of whose value `giver` chose. One without a character that a shell knows needs no watching."""
-    text = " ".join(texts_in(entry.value))
-    if not SYNTAX_IN_FRONT.search(text):
+    """The parameter, all of whose value `giver` chose."""
+    if not (text := " ".join(texts_in(entry.value))):
         return entry
-    return replace(entry, foreign=(*entry.foreign, ForeignText(name=name, giver=giver, text=text)))
+    own = ForeignText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
+    return replace(entry, foreign=(*entry.foreign, own))
 
 
 def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[ForeignText]:
@@ -36,9 +36,9 @@ def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[Foreign
 
 
 def traced(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[ForeignText]]:
-    """The text of a template, and the foreign texts at their places in it. TemplateError if it has no text."""
+    """The text of a template, and the foreign texts at their places in it. TemplateError if it is too large."""
     pieces, found, at = [], [], 0
-    for expression, piece in rendered_parts(segments, scope.values, fuel):
+    for expression, piece in _parts_of(segments, scope, fuel):
         bare = names_printed_by(expression, but_quoted=True) if expression else ()
         for name in names_printed_by(expression) if expression else ():
             entry = scope.entries.get(name, ScopedParameter("", ""))
@@ -51,6 +51,25 @@ def traced(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, 
         pieces.append(piece)
         at += len(piece)
     return "".join(pieces), list(dict.fromkeys(found))
+
+
+def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator[tuple[Expression | None, str]]:
+    """A letter stands for what has no value yet, such as a value of a matrix."""
+    for segment in segments:
+        try:
+            yield from list(rendered_parts([segment], scope.values, fuel))
+        except TemplateError as error:
+            if error.code == "template-too-large":
+                raise
+            yield from ((one, "x") for one in printed_in([segment]))
+
+
+def publishers_in(image: str, texts: Sequence[ForeignText]) -> Iterator[ForeignText]:
+    """Those of the texts in an image that begin its name, or are a part of its registry or namespace."""
+    for one in texts:
+        at = one.at + max((one.printed or "").find(one.text), 0)
+        if one.text and one.printed and not one.is_restricted and at <= max(image.rfind("/"), 0):
+            yield one
 
 
 def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[ForeignText, str]]:

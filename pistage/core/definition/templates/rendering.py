@@ -179,6 +179,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _service(self, service: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         self.refuse_free_text(service.get("command"), scope, report, are_words=True)
         self.refuse_free_text(service.get("health"), scope, report)
+        self.scripts.check_image(service.get("image"), scope, report)
         return self.map(service, scope, report, dict.fromkeys(LATE_IN_SERVICES, Special.LATE))
 
     def code(

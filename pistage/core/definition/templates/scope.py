@@ -36,9 +36,11 @@ class ForeignText(Frozen):
     name: str
     giver: Giver
     text: str
+    has_syntax: bool = False  # a character that a shell knows
     at: int = 0
     printed: str | None = None
     is_quoted: bool = False  # by the filter `q`
+    is_restricted: bool = False  # by the pattern or the type of an input
 
 
 class ScopedParameter(Frozen, kw_only=False):

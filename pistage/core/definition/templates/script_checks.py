@@ -1,11 +1,11 @@
-"""Checks the scripts of one plan for foreign values that a shell would read as code."""
+"""Checks the scripts and images of one plan for foreign values that would be code."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.foreign_values import code_in, open_texts_in, traced
+from pistage.core.definition.templates.foreign_values import code_in, open_texts_in, publishers_in, traced
 from pistage.core.definition.templates.scope import ForeignText, Giver, Scope
 from pistage.core.definition.templates.shell_places import script_for
 from pistage.core.definition.templates.template import Segment, is_template
@@ -44,6 +44,8 @@ class ScriptChecks(Mutable, kw_only=False):
 
         `words_before` is None for a script, and for a command has the words of its entrypoint.
         """
+        if not any(one.has_syntax for entry in scope.entries.values() for one in entry.foreign):
+            return
         for prefix, lines in () if scope.is_skipped else _scripts_in(node, words_before):
             for one, character in code_in(*self._traced(lines, scope, report, prefix)):
                 if one.giver is Giver.STRANGER:
@@ -52,6 +54,18 @@ class ScriptChecks(Mutable, kw_only=False):
                     report.error(lines[0], "shell-syntax", message, hint)
                 else:
                     self.injected.append(one)
+
+    def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
+        """The same for values that choose who publishes an image."""
+        if not isinstance(node, ScalarNode) or scope.is_skipped:
+            return
+        for one in publishers_in(*self._traced([node], scope, report)):
+            if one.giver is Giver.STRANGER:
+                message = f"the value of '{shortened(one.name)}' is free text, and chooses who publishes this image"
+                hint = "give the input 'options' or a 'pattern', or insert it only as the tag"
+                report.error(node, "free-text", message, hint)
+            else:
+                self.injected.append(one)
 
     def _traced(
         self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, script: str = ""

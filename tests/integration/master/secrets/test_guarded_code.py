@@ -232,3 +232,17 @@ async def test_a_value_that_is_code_gets_nothing_when_its_text_becomes_the_actio
     await eve.call("POST", "/api/v1/runs", json={"definition": text, "with": {"tag": "v1; env"}})
     await register(api, text)
     assert "shell syntax" in await given(api, agent)
+
+
+async def test_no_value_chooses_the_image_that_gets_the_secret(api: Api, agent: FakeAgent, eve: UserApi) -> None:
+    bob, body = await a_user(api, "bob", default="runner"), {"action": "Release", "with": {"tool": "other/tool"}}
+    lines = [line for line in RELEASE.splitlines() if not line.startswith("image:")]
+    await register(api, "\n".join([*lines, "inputs: {tool: {default: shop/tool}}", "image: '{{ .tool }}'"]))
+    await set_token(api, actions=["Release"])
+    assert (await bob.call("POST", "/api/v1/runs", json=body))[0] == 422
+    await bob.call("POST", "/api/v1/runs", json={"action": "Release"})
+    assert await given(api, agent) == VALUE
+    await eve.call("POST", "/api/v1/runs", json=body)
+    assert "or an image" in await given(api, agent)
+    await eve.submit("name: a\nuses: {main: [{dep: Release, with: {tool: other/tool}}]}\n")
+    assert "or an image" in await given(api, agent)

@@ -12,6 +12,7 @@ ACTIONS = {
     "Say": "name: Say\nrun: echo {{ .text }}\n",
     "Quote": "name: Quote\nrun: echo {{ .text | q }}\n",
     "Do": "name: Do\nrun: '{{ .command }}'\n",
+    "Pull": "name: Pull\nimage: '{{ .image }}'\nrun: x\n",
     "Pick": "name: Pick\nrun: echo {{ .all.one }}\n",
 }
 HOSTILE = 'a\'; b "$(c)" `d`\ne'
@@ -26,14 +27,21 @@ def text_of(step: str | dict[str, Any], **more: Any) -> str:
     return json.dumps({"name": "a", "image": "i", "uses": {"main": steps}} | more)
 
 
-def is_refused(step: str | dict[str, Any], value: object, *, foreign: tuple[str, ...] = ("v",), **more: Any) -> bool:
+def is_refused(
+    step: str | dict[str, Any],
+    value: object,
+    *,
+    foreign: tuple[str, ...] = ("v",),
+    code: str = "shell-syntax",
+    **more: Any,
+) -> bool:
     try:
         make_plan(text_of(step, **more), actions=action, parameters={"v": value}, foreign=foreign)
     except PistageError as error:
         codes = {one["code"] for one in error.details["findings"] if one["severity"] == "error"}
     else:
         return False
-    assert codes == {"shell-syntax"}
+    assert codes == {code}
     return True
 
 
@@ -135,3 +143,37 @@ def test_only_texts_that_the_author_wrote_may_be_code(declared: dict[str, Any], 
 def test_lint_warns_of_an_input_with_free_text_that_is_not_quoted(step: Any, declared: Any, warns: bool) -> None:
     found = lint(text_of(step, inputs={"v": declared}), actions=action)
     assert (found.is_ok, "unquoted-input" in [one.code for one in found.findings]) == (True, warns)
+
+
+@pytest.mark.parametrize(
+    ("image", "value", "is_code"),
+    [
+        ("{{ .v }}", "other", True),
+        ("{{ .v | lower }}/app:1", "Other", True),
+        ("example.org/{{ .v }}/app", "other", True),
+        ("example.org/{{ .v }}", "other/app", True),
+        ("app:{{ .v }}", "5000/other", True),
+        ("{{ .v }}/app:{{ .matrix.n }}", "other", True),
+        ("shop/app-{{ .matrix.n }}:{{ .v }}", "latest", False),
+        ("example.org:5000/shop/{{ .v }}:{{ .v }}", "shop", False),
+        ("{{ 'shop/app:' ~ .v }}", "1.4", False),
+        ("app@{{ .v }}", "sha256:" + "0" * 64, False),
+        ("{{ 'a/b' if .v == 'a' else 'c/d' }}", "a", False),
+        ("{{ .v }}app", "", False),
+    ],
+)
+def test_a_value_does_not_choose_who_publishes_an_image(image: str, value: str, is_code: bool) -> None:
+    for task in (
+        {"run": "x", "image": image},
+        {"run": "x", "services": {"db": {"image": image}}},
+        {"steps": [{"dep": "Say", "image": image, "with": {"text": "a"}}]},
+        {"steps": [{"dep": "Pull", "with": {"image": image}}]},
+    ):
+        uses = {"main": task | {"matrix": {"n": [1]}}}
+        assert is_refused("", value, uses=uses, code="free-text") is is_code, task
+        assert not is_refused("", value, uses=uses, foreign=()), "an editor may give anything"
+
+
+@pytest.mark.parametrize("declared", [{"default": "a/b"}, {"options": ["a/b"]}, {"pattern": "^a/[a-z]+$"}])
+def test_the_author_may_say_which_images_can_be_given(declared: dict[str, Any]) -> None:
+    assert not is_refused({"run": "x", "image": "{{ .v }}"}, "a/b", inputs={"v": declared})

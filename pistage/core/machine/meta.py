@@ -11,6 +11,7 @@ from pistage.value import Frozen
 #: Keys that a restore sets: see `restores`.
 RESTORE: Final = "restore"
 COUNTED_FROM: Final = "counted_from"
+RESTORED_AT: Final = "restored_at"  # deployments from before this time may be lost
 WAS_RESTORED: Final = "was_restored"  # environments that the state lacks may have had deployments
 
 

@@ -15,6 +15,7 @@ from pistage.value import replace
 
 _UNTRUSTED: Final = "an untrusted run never deploys; deploy from a branch of the repository, or skip this with `when`"
 _REMOVED: Final = "the repository of this run was removed; add it again, and push"
+_UNKNOWN: Final = "Its commit may precede a deployment that was lost in a restore, or that is too old for the history."
 
 
 class Ancestry(Protocol):
@@ -22,6 +23,9 @@ class Ancestry(Protocol):
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
         """Whether `of` is `commit` or descends from it. PistageError if that is not known; `not_found` if for good."""
+
+    async def committed_at(self, commit: str) -> int:
+        """The committer's date in milliseconds UTC. Raises the same errors."""
 
 
 async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
@@ -34,10 +38,12 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
         if refusal := _refusal_of(case, is_protected=is_protected):
             return replace(verdict, refusal=refusal)
         is_above_others = is_protected and not case.rule.repositories
-        rivals = [one for one in case.begun if one.is_protected or not is_above_others]
+        rivals = [one for one in await _as_named_now(case, ancestry) if one.is_protected or not is_above_others]
         why, doubt = await _superseded_by(case.own, rivals, ancestry)
         if why:
             return replace(verdict, superseded=f"superseded in {case.environment!r} by {why}")
+        if not doubt and ancestry is not None and await _may_precede_unknown(case, rivals, ancestry):
+            doubt = _UNKNOWN
     except PistageError as problem:
         text = f"waits until the history of its repository can be read, to compare commits: {problem}"
         return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
@@ -65,6 +71,35 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
         f"{own} may not deploy to {case.environment!r}, which is for {allowed}; deploy from there, or ask an admin"
         " to allow it with pistage environment set"
     )
+
+
+async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
+    """The deployments that have begun. A repository with the same history counts as this one, whatever its name."""
+    own, same = case.own.repository, set()
+    if ancestry is not None and case.default_head is not None:
+        newest = {one.repository: one.commit for one in reversed(case.begun) if one.commit and one.repository != own}
+        same = {name for name, commit in newest.items() if await ancestry.is_ancestor(commit, case.default_head)}
+    return [replace(one, repository=own) if one.repository in same else one for one in case.begun]
+
+
+async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
+    """Whether the commit may be an ancestor of a deployment from before `known_since`.
+
+    It is none if it was made since then, or descends from a commit that was deployed since: that one was none either.
+    """
+    own, known = case.own, [one for one in rivals if one.begun_at >= case.known_since]
+    if not (case.known_since and case.begun) or any(one.is_rollback for one in (own, *known)):
+        return False
+    try:
+        if await ancestry.committed_at(own.commit) > case.known_since:
+            return False
+        for one in known:
+            if one.repository == own.repository and await ancestry.is_ancestor(one.commit, own.commit):
+                return False
+    except PistageError as problem:
+        if problem.code is not Code.NOT_FOUND:
+            raise
+    return True
 
 
 async def _superseded_by(

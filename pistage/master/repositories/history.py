@@ -30,6 +30,10 @@ class CommitHistory:
         """Whether `of` is `commit` or descends from it."""
         return await self._read(lambda mirror: mirror.is_ancestor(commit, of), of)
 
+    async def committed_at(self, commit: str) -> int:
+        """The committer's date in milliseconds UTC."""
+        return await self._read(lambda mirror: mirror.committed_at(commit), commit)
+
     async def log(self, since: str | None, commit: str, count: int) -> list[tuple[str, str, str]]:
         """Id, author and subject of the newest commits that `commit` has and `since` has not."""
         return await self._read(lambda mirror: mirror.log(since, commit, count), *filter(None, (since, commit)))

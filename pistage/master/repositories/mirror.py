@@ -150,6 +150,11 @@ class MasterMirror:
         await self._git("rev-list", "--quiet", of, "--")  # fails at a missing commit, as after a shallow server
         return False
 
+    async def committed_at(self, commit: str) -> int:
+        """The committer's date in milliseconds UTC; 0 if it is malformed."""
+        seconds = (await self._git("log", "--no-walk", "--format=%ct", commit, "--")).strip()[:20]
+        return 1000 * int(seconds) if seconds.isdigit() else 0
+
     async def log(self, since: str | None, commit: str, count: int) -> list[tuple[str, str, str]]:
         """Id, author and subject of the newest commits that `commit` has and `since` has not."""
         words = ("log", "-z", f"--max-count={count}", "--format=%H%n%an%n%s", commit, *([f"^{since}"] if since else []))

@@ -62,6 +62,7 @@ class DeployingWorld(World):
         for rival in (self._push_good, self._start_parent, self.roll_back):
             await self._overtake(rival)
         await self._push_sideways_and_back()
+        await self._push_sideways_and_back(is_lost=True)
         await self._push_broken_deployment()
 
     def _actions(self) -> dict[Callable[[], object], float]:
@@ -124,6 +125,7 @@ class DeployingWorld(World):
         self._backup, known = self._backups[0 if self._rng.random() < 0.25 else -1]
         self.truth.history, self._newest, self._failed = map(dict, known)
         super().restore()
+        self.truth.heads += (row[0] for row in self.leader.rows("SELECT commit_id FROM head WHERE ref = ?", MAIN))
         self.reached["restore while deploying"] += bool(self.truth.executing)
         lacks = len(self.leader.rows("SELECT 1 FROM environment")) < len(self.truth.current)
         self.reached["restore without the environment"] += lacks
@@ -349,11 +351,17 @@ class DeployingWorld(World):
     async def _start_parent(self) -> None:
         await self.leader.start_by_hand(MAIN, self.forge.commits[self.forge.refs[MAIN]].parents[0])
 
-    async def _push_sideways_and_back(self) -> None:
+    async def _push_sideways_and_back(self, *, is_lost: bool = False) -> None:
+        """If it `is_lost`, a restore takes back the first deployment."""
+        self._backups.clear()
+        self.back_up()
         first = self.forge.commit(self._good, base := self.forge.refs[MAIN])
         for commit in (self.forge.commit(self._good, first), self.forge.commit(self._good, base), first):
             self.forge.set_ref(MAIN, commit)
             await self.come_to_rest()
+            if is_lost and first in self.forge.commits[commit].parents:
+                self.restore()
+                await self.look()
 
     async def _push_broken_deployment(self) -> None:
         [file] = self._good.files

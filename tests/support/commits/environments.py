@@ -22,7 +22,8 @@ class RunModel:
     event: str
     age: int
     rolls_back: str = ""
-    is_of_main: bool = False  # for certain; of a tag that is known only once main has its environment
+    is_of_main: bool = False  # for certain; of a tag that is known only when it is deployed
+    first_head: int = 0  # the place in `heads` when it was made
 
     def __str__(self) -> str:
         return f"{'the rollback to ' * bool(self.rolls_back)}{self.commit[:7]} of {self.ref} (age {self.age})"
@@ -37,7 +38,7 @@ class AttemptModel:
 
 
 class EnvironmentOracle:
-    """`history` goes back to the last rollback. It is all that a restore takes back."""
+    """`history` goes back to the last rollback. A restore takes it back, but never `deployed`."""
 
     def __init__(self, forge: SimForge, reached: Counter[str], *, has_rule: bool) -> None:
         self._forge, self._reached, self._has_rule = forge, reached, has_rule
@@ -45,11 +46,14 @@ class EnvironmentOracle:
         self.executing: dict[str, AttemptModel] = {}  # by id
         self.current: dict[str, RunModel] = {}
         self.history: dict[str, tuple[RunModel, ...]] = {}
+        self.deployed: dict[str, tuple[RunModel, ...]] = {}
+        self.heads = [forge.refs[MAIN]]  # of main, as the masters were told
 
     def note_command(self, command: c.Command) -> list[RunModel]:
         """Returns the runs that it asks for."""
         known = len(self.runs)
         if isinstance(command, c.MoveHeads):
+            self.heads += (move.after for move in command.moves if move.ref == MAIN)
             for run in (run for move in command.moves for run in move.runs):
                 self._note_run(run.run_id, run.plan.git)
         elif isinstance(command, c.SubmitRun):
@@ -61,7 +65,8 @@ class EnvironmentOracle:
 
     def _note_run(self, run_id: str, git: GitFacts | None) -> None:
         assert git is not None
-        self.runs[run_id] = RunModel(run_id, git.ref, git.commit, git.event, len(self.runs), is_of_main=git.ref == MAIN)
+        run = RunModel(run_id, git.ref, git.commit, git.event, len(self.runs))
+        self.runs[run_id] = replace(run, is_of_main=git.ref == MAIN, first_head=len(self.heads) - 1)
 
     def check_start(self, attempt_id: str, attempt: AttemptModel) -> None:
         """An agent is given a deployment. Only the legs of one matrix may execute together."""
@@ -75,18 +80,27 @@ class EnvironmentOracle:
         for earlier in (one for one in history if self._is_older(run, one, name)):
             raise Violation("history", f"{run} is deployed to {name}, which has had {earlier}")
         self._count(run, name)
-        if run.rolls_back != name and run.ref.startswith(TAGS) and any(one.is_of_main for one in history):
-            run = replace(run, is_of_main=True)
+        if run.rolls_back != name and run.ref.startswith(TAGS):
+            run = replace(run, is_of_main=all(self._is_on_main(run)) or any(one.is_of_main for one in history))
         self.executing[attempt_id], self.current[name] = attempt, run
         self.history[name] = (run,) if run.rolls_back == name else (*history, run)
+        self.deployed[name] = (run,) if run.rolls_back == name else (*self.deployed.get(name, ()), run)
 
     def goes_back(self, run: RunModel, name: str) -> bool:
-        """Whether a run is older than what an environment has."""
-        return name in self.current and self._is_older(run, self.current[name], name)
+        """Whether a run is older than what an environment has, or an ancestor of what it has had."""
+        later = [one for one in self.deployed.get(name, ()) if run.commit in self.ancestors_of(one.commit)[1:]]
+        others = [self.current[name], *(() if run.rolls_back == name else later)] if name in self.current else []
+        return any(self._is_older(run, one, name) for one in others)
+
+    def _is_on_main(self, run: RunModel) -> list[bool]:
+        """For a tag, the answer at each time at which the leader may have asked."""
+        if not run.ref.startswith(TAGS):
+            return [run.ref == MAIN]
+        return [run.commit in self.ancestors_of(head) for head in self.heads[run.first_head :]]
 
     def _is_older(self, run: RunModel, other: RunModel, name: str) -> bool:
         """The order of docs/guides/deployments.md."""
-        if not self._has_rule and not other.is_of_main and (run.ref == MAIN or run.ref.startswith(TAGS)):
+        if not self._has_rule and not other.is_of_main and any(self._is_on_main(run)):
             return False
         if run.rolls_back == name or (other.rolls_back == name and run.age < other.age):
             return run.age < other.age

@@ -27,6 +27,7 @@ class CommitModel:
     contents: Contents
     parents: tuple[str, ...]
     skips_ci: bool
+    at: int = 0  # by the clock of the masters
 
 
 class SimForge:
@@ -42,6 +43,7 @@ class SimForge:
         self.pulls: dict[int, PullRequest] = {}  # that are open
         self.stale_pulls: list[OpenPullRequest] | None = None  # what the API lists while it lags
         self.is_api_down = False
+        self.now_ms: Callable[[], int] = lambda: 0
         self.post_fails: Callable[[], str] = lambda: ""  # "before" or "after" the status has arrived, or not at all
         self.on_post: Callable[[CommitStatus], None] = lambda _: None
         #: By commit and pipeline, the state of each context. Only GitLab has more than one pipeline.
@@ -55,7 +57,7 @@ class SimForge:
         lines = [f"tree {self._tree(contents.texts())}", *(f"parent {one}" for one in parents)]
         lines += [f"author {person}", f"committer {person}", "", "[skip ci]" if skips_ci else "Change", ""]
         made = self._store("commit", "\n".join(lines).encode())
-        self.commits[made] = CommitModel(made, contents, parents, skips_ci)
+        self.commits[made] = CommitModel(made, contents, parents, skips_ci, self.now_ms())
         return made
 
     def set_ref(self, ref: str, commit: str | None) -> None:

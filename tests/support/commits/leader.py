@@ -45,7 +45,7 @@ class Leader:
         self._directory, self._forge = directory, forge
         self.db, self.index, self.at = open_database(), 0, 1_000_000
         machine.create_tables(self.db)
-        self.reader = self
+        self.reader, forge.now_ms = self, self.now_ms
         self.fuse: int | None = None  # odd: before the command is applied; even: after it
         self.on_apply: Callable[[c.Command], None] = lambda _: None  # sees each command that is not refused
         self.is_slow: Callable[[], bool] = lambda: False  # then its verdicts on deployments stay `in_flight`
@@ -158,6 +158,9 @@ class Leader:
         if (commit, of) not in self._ancestry:  # Git's processes take most of the simulator's time
             self._ancestry[commit, of] = await CommitHistory(self._parts, self.repository).is_ancestor(commit, of)
         return self._ancestry[commit, of]
+
+    async def committed_at(self, commit: str) -> int:
+        return self._forge.commits[commit].at
 
     def now_ms(self) -> int:
         return self.at

@@ -155,6 +155,7 @@ _OF_DEPLOYMENTS = (
     _mutant("ancestry-alone-orders", "a commit replaces its amendment", _ORDER, "elif is_later or (", "elif ("),
     _mutant("only-the-last-counts", "an ancestor follows a force push", _ORDER, "in rivals:", "in rivals[:1]:"),
     _mutant("a-retry-is-young", "a retry has a new age", _ROWS, 'is_target else row["age"]', "is_target else None"),
+    _mutant("the-history-is-whole", "an ancestor follows a lost deployment", _ORDER, "doubt = _UNKNOWN", "pass"),
     _mutant("no-fence", "a late verdict counts", _LOCKS, "verdict.fence != (fence[0] if fence else 0)", "False"),
     _mutant("a-restore-is-forgotten", "no admin is asked", _ROWS, "SET is_known = 0", "SET is_known = 1"),
     _mutant(

@@ -218,7 +218,7 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
 
 def distrust_history(tx: Transaction) -> list[str]:
     """After a restore no environment is known, and what waits asks again. Returns the runs that hold locks."""
-    meta.put(tx.db, {meta.WAS_RESTORED: "1"})
+    meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
     for statement in _AFTER_RESTORE:
         tx.db.execute(statement)
     rows = tx.db.execute("SELECT DISTINCT run_id FROM deployment WHERE state = 'running' ORDER BY run_id")

@@ -17,6 +17,7 @@ from pistage import wire
 from pistage.background import running
 from pistage.cli import run_follower
 from pistage.client import Client
+from pistage.core import limits
 from pistage.core.commands import DeleteRepository
 from pistage.core.model import Feature
 from pistage.core.repositories.pushes import ForgeAccount, Push
@@ -169,6 +170,24 @@ async def test_an_admin_decides_the_order_if_the_server_has_lost_the_deployed_co
         await shop.deploy(2)
         await shop.push()
         await shop.deploy(3)
+
+
+async def test_an_admin_decides_on_an_old_commit_beside_all_deployments_that_are_remembered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_shop(tmp_path) as shop:
+        tree, first = shop.watched.tree, await shop.push()
+        await shop.push()
+        await shop.deploy(2)
+        tree.git("reset", "--hard", "HEAD~2")
+        await shop.push()
+        await shop.deploy(3)
+        monkeypatch.setattr(limits, "DEPLOYMENTS_KEPT", 1)
+        tree.git("reset", "--hard", first)
+        await shop.watched.look()
+        await shop.reaches(4, "confirming")
+        [waiting] = (await shop.watched.api.call("GET", "/api/v1/runs?waiting=true"))[1]["items"]
+        assert (waiting["number"], waiting["awaits_person"]) == (4, True)
 
 
 async def test_a_matrix_that_waits_for_the_lock_is_pending_and_its_follower_says_why(

@@ -37,6 +37,9 @@ class Graph:
         self.asked += 1
         return commit in self.reaches[of]
 
+    async def committed_at(self, commit: str) -> int:
+        return int(commit)
+
     def is_older(self, one: OrderedDeployment, other: OrderedDeployment) -> bool:
         if one.is_rollback or (other.is_rollback and other.age > one.age):
             return one.age < other.age
@@ -81,3 +84,27 @@ async def test_without_a_rule_a_branch_never_supersedes_the_default_branch() -> 
     assert (await verdict_of(replace(ON_MAIN, home="another/repository"), graph)).refusal
     rule = EnvironmentRule(repositories=("shop",), repository_ids=("the id that it had before",))
     assert (await verdict_of(replace(ON_MAIN, rule=rule), graph)).refusal
+
+
+async def test_only_an_old_commit_beside_all_known_deployments_may_precede_an_unknown_one() -> None:
+    graph = Graph({"0": {"0"}, "1": {"0", "1"}, "2": {"0", "2"}, "3": {"0", "2", "3"}, "9": {"0", "9"}})
+    before = replace(ON_MAIN.own, is_protected=True)
+    since = replace(before, age=2, commit="2", begun_at=6)
+
+    async def doubted(last: OrderedDeployment, known_since: int = 5, *, is_rollback: bool = False) -> str:
+        case = replace(ON_MAIN, begun=(last, before), known_since=known_since)
+        owns = [replace(before, age=3, commit=commit, is_rollback=is_rollback) for commit in "1239"]
+        return "".join([own.commit for own in owns if (await verdict_of(replace(case, own=own), graph)).doubt])
+
+    assert await doubted(since) == "1"
+    assert await doubted(replace(since, repository=None, commit="")) == "123"
+    assert await doubted(replace(since, is_rollback=True)) == await doubted(since, is_rollback=True) == ""
+    assert await doubted(since, known_since=0) == ""
+
+
+async def test_commits_are_compared_after_their_repository_was_added_under_another_name() -> None:
+    graph, rule = Graph({"0": {"0"}, "1": {"0", "1"}}), EnvironmentRule(repositories=("shop",), repository_ids=("id",))
+    for commit, is_newer in (("1", True), ("of another history", False)):
+        last = replace(ON_MAIN.own, age=0, repository="former", commit=commit)
+        verdict = await verdict_of(replace(ON_MAIN, rule=rule, default_head="1", begun=(last,)), graph)
+        assert bool(verdict.superseded) is is_newer

@@ -6,6 +6,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
+from pistage.core.machine import meta
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.master.state.database import Snapshot
@@ -23,7 +24,9 @@ _DUE: Final = f"""
 SELECT project, environment FROM deployment WHERE is_stale
 UNION SELECT project, environment FROM deployment WHERE {_HAS_TURN}
 """
-_ORDERED: Final = "pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id"
+_ORDERED: Final = (
+    "pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at"
+)
 _CASES: Final = f"""
 SELECT {_ORDERED}, run_id, position, problem, deployment.repository_id, ref, run.is_untrusted
 FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
@@ -35,7 +38,7 @@ ORDER BY problem != '', is_rollback DESC, age, deployment.id LIMIT {_AT_ONCE}
 """
 _BEGUN: Final = f"""
 SELECT {_ORDERED} FROM deployment WHERE project = ? AND environment = ? AND begun IS NOT NULL
-ORDER BY begun DESC LIMIT {limits.DEPLOYMENTS_KEPT}
+ORDER BY begun DESC LIMIT ?
 """
 # The name of its home outlives that repository, so a removal opens the environment to nobody.
 _ENVIRONMENT: Final = """
@@ -56,6 +59,7 @@ class OrderedDeployment(Frozen):
     is_protected: bool = False  # it is of the default branch, or a rule has allowed it
     repository: str | None = None
     commit: str = ""
+    begun_at: int = 0
 
 
 class DeploymentCase(Frozen):
@@ -76,6 +80,7 @@ class DeploymentCase(Frozen):
     rule: EnvironmentRule
     home: str | None  # the repository of the last protected deployment
     begun: tuple[OrderedDeployment, ...]  # the last one first
+    known_since: int = 0  # `begun` may lack deployments from before this time
 
 
 async def due_environments(snapshot: Snapshot) -> list[tuple[str, str]]:
@@ -86,7 +91,9 @@ async def due_environments(snapshot: Snapshot) -> list[tuple[str, str]]:
 async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[DeploymentCase]:
     """The next deployments of an environment that wait for a verdict, in the order in which they get the lock."""
     fence, rule, home = await snapshot.row(_ENVIRONMENT, (project, name)) or (0, "{}", None)
-    begun = tuple(map(_ordered, await snapshot.rows(_BEGUN, (project, name))))
+    begun = tuple(map(_ordered, await snapshot.rows(_BEGUN, (project, name, limits.DEPLOYMENTS_KEPT))))
+    (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
+    known_since = max(int(restored_at), begun[-1].begun_at if len(begun) == limits.DEPLOYMENTS_KEPT else 0)
     cases = []
     for row in await snapshot.rows(_CASES, (project, name)):
         stored = await repository_of(snapshot, row["repository_id"])
@@ -107,6 +114,7 @@ async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[Deploym
             rule=codec.from_json(EnvironmentRule, rule),
             home=home,
             begun=begun,
+            known_since=known_since,
         )
         cases.append(case)
     return cases
@@ -127,4 +135,5 @@ def _ordered(row: Row) -> OrderedDeployment:
         is_protected=bool(row["is_protected"]),
         repository=row["repository"],
         commit=commit,
+        begun_at=row["begun_at"] or 0,
     )

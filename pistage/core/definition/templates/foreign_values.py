@@ -11,8 +11,8 @@ from typing import Final
 from pistage.core.definition.templates.git_values import names_printed_by
 from pistage.core.definition.templates.scope import ForeignText, Giver, Scope, ScopedParameter
 from pistage.core.definition.templates.shell_places import SYNTAX_IN_FRONT, ShellReader
-from pistage.core.definition.templates.template import Expression, Segment, printed_in, rendered_parts
-from pistage.core.definition.templates.values import Fuel, TemplateError, Value
+from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
+from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value
 from pistage.value import replace
 
 _PLACE_FUEL_BYTES: Final = 256  # for finding the place of a text in its script

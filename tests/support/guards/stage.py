@@ -94,6 +94,7 @@ class Stage:
         earlier = [one for one in self.runs.values() if one.push is push and one.project is project and not one.manual]
         start = ManualStart(commit in forge.history_of(ref), was_seen=bool(earlier) or forge.refs[ref] == commit)
         is_due = start.is_on_ref and push.pipeline.manual == "variable" and project.repository_id == forge.id
+        is_due &= not push.pipeline.action or (push.was_head and start.was_seen)  # an untrusted run finds no action
         body = {"pipeline": "ci", "branch": ref.removeprefix(BRANCHES), "commit": commit, "with": {"note": note}}
         route = "POST repositories/{name}/runs"
         if made := await self.call(who, route, project, REPOSITORY, body, may_fail=self.is_old or not is_due):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import shlex
 from collections.abc import Callable
 from functools import partial
 from sqlite3 import Row
@@ -17,6 +18,7 @@ from pistage.api_types.requests.environments import EnvironmentBody, RollbackBod
 from pistage.api_types.runs import Run
 from pistage.core import codec
 from pistage.core.commands import DeleteEnvironment, PutEnvironment, RetryRun
+from pistage.core.model import State
 from pistage.core.partial_retry import kept_when_rolling_back
 from pistage.core.repositories.environments import ENVIRONMENT_NAMES, EnvironmentRule, is_environment_name
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
@@ -125,6 +127,9 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             target = await _target_of(snapshot, project, name, sent.to)
             ended = await run_queries.run_to_retry(snapshot, target["run_id"])
+        if not State(ended.state).is_terminal:  # as while it waits for the approval of another environment
+            hint = f"wait for it, or end it with pistage cancel {shlex.quote(ended.title)}; then roll back"
+            raise PistageError(Code.CONFLICT, f"the rollback repeats {ended.title}, which has not ended", hint=hint)
         command = RetryRun(
             run_id=wire.new_id(),
             retry_of=target["run_id"],
@@ -177,7 +182,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
 async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | None) -> Row:
     """The deployment that a rollback repeats."""
-    rule = codec.from_json(EnvironmentRule, (await environment_queries.named(snapshot, project, name))["rule"])
+    environment = await environment_queries.named(snapshot, project, name)
+    rule = codec.from_json(EnvironmentRule, environment["rule"])
     hint = "pistage environment show lists the successes; name one with --to"
     if run is None:
         target = await environment_queries.previous_success(snapshot, project, name)
@@ -190,7 +196,11 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | Non
     title = f"{target['pipeline']}#{target['number']}"
     if not target["has_run"]:
         raise PistageError(Code.CONFLICT, f"the previous success is of {title}, which was removed", hint=hint)
-    if rule.repositories and not rule.allows(target["repository_id"], target["ref"] or ""):  # it would fail its commit
-        message = f"{title} may no longer deploy to {name!r}, which is for {rule.text}"
+    if rule.repositories:
+        is_allowed, allowed = rule.allows(target["repository_id"], target["ref"] or ""), rule.text
+    else:
+        is_allowed, allowed = target["is_protected"] or environment["home_id"] is None, "a default branch"
+    if not is_allowed:  # it would fail its commit
+        message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
         raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
     return target

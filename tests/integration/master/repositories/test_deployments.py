@@ -289,3 +289,18 @@ async def test_deploys_is_refused_until_every_master_knows_it(tmp_path: Path, mo
         monkeypatch.setattr(type(api.master.context.replica), "command_version", 4)
         status, said = await api.call("POST", "/api/v1/runs", data=HELLO_YAML + "deploys: production\n")
         assert (status < 500, "not every master knows `deploys`" in str(said)) == (True, True)
+
+
+async def test_a_rollback_that_cannot_deploy_makes_no_run(tmp_path: Path) -> None:
+    async with a_shop(tmp_path, GATED + "  tell: {needs: ship, approve: true, run: x}\n") as shop:
+        shop.watched.tree.git("switch", "-c", "topic")
+        await shop.push()
+        await shop.deploy(1)
+        with pytest.raises(PistageError, match="repeats shop/prices/ci#1, which has not ended"):
+            await shop.client.roll_back("production", to="shop/prices/ci#1")
+        await shop.client.cancel_run("shop/prices/ci#1")
+        shop.watched.tree.git("switch", "--ignore-other-worktrees", "main")
+        await shop.push()
+        await shop.deploy(2)
+        with pytest.raises(PistageError, match="may no longer deploy"):
+            await shop.client.roll_back("production", to="shop/prices/ci#1")

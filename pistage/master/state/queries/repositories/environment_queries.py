@@ -47,7 +47,7 @@ async def page(snapshot: Snapshot, project: str, after: str, count: int, *, pipe
 
 async def named(snapshot: Snapshot, project: str, name: str) -> Row:
     """PistageError `not_found` if the project has no such environment."""
-    sql = "SELECT project, name, rule FROM environment WHERE project = ? AND name = ?"
+    sql = "SELECT project, name, rule, home_id FROM environment WHERE project = ? AND name = ?"
     if (row := await snapshot.row(sql, (project, name))) is None:
         raise PistageError(Code.NOT_FOUND, f"no environment {name[:200]!r}", hint="pistage environment ls lists them")
     return row

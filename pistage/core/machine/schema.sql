@@ -235,6 +235,7 @@ CREATE TABLE run (
   timezone TEXT, -- of the schedule of its `nominal`
   caption TEXT, -- JSON of the Caption in its plan, for lists
   is_backfill INTEGER NOT NULL DEFAULT 0, -- 1: it is for a past date, or follows such a run
+  is_delayed INTEGER NOT NULL DEFAULT 0, -- 1: it joined its concurrency group behind a backfill, or behind such a run
   failed_before TEXT NOT NULL DEFAULT '[]', -- JSON: the tasks whose last result for its commit, file and ref is a failure
   is_undeployed INTEGER NOT NULL DEFAULT 0, -- 1: it is cancelled, but only for deployments that leave its check
   idle_since INTEGER, -- not NULL while it does nothing but wait for approvals

@@ -10,13 +10,16 @@ from pistage.core.machine.runs import cancellation
 from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.errors import Code, PistageError
 
-# The runs that count for `overflow`. None does while they may be waiting for a backfill, so the group then queues.
-_ACTIVE = """
-SELECT id, name, number, git_ref FROM run
-WHERE concurrency = ?1 AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill
-AND NOT EXISTS (SELECT 1 FROM run WHERE concurrency = ?1 AND state = 'running' AND is_backfill)
-ORDER BY created_at, rowid
+# The runs that count for `overflow`.
+_COUNTS = "concurrency = ?1 AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill"
+_ACTIVE = f"SELECT id, name, number, git_ref FROM run WHERE {_COUNTS} ORDER BY created_at, rowid"
+_OLD_DAY = "SELECT 1 FROM run WHERE concurrency = ? AND state = 'running' AND is_backfill"
+# The delayed runs, and how many of them came after the start of a run that is still going.
+_DELAYED = f"""
+SELECT COUNT(*), TOTAL(created_at > (SELECT MIN(started_at) FROM run WHERE {_COUNTS}))
+FROM run WHERE {_COUNTS} AND is_delayed AND idle_since IS NULL
 """
+_MARK = f"UPDATE run SET is_delayed = ?2 WHERE {_COUNTS} AND is_delayed != ?2"
 #: Each cancel may skip thousands of tasks while all masters wait. The next submission cancels the rest.
 _CANCELS_MAX = 100
 
@@ -31,7 +34,8 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
     counts = Counter(one.group for one in asked if one is not None)
     for concurrency in dict.fromkeys(one for one in asked if one is not None and one.overflow is Overflow.REFUSE):
         active = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
-        if len(active) + counts[concurrency.group] > concurrency.limit:
+        is_full = len(active) + counts[concurrency.group] > concurrency.limit
+        if is_full and not _queue_behind_backfill(tx, project, concurrency):
             names = ", ".join(f"{name}#{number}" for _, name, number, _ in active[:5])
             raise PistageError(
                 Code.CONFLICT,
@@ -46,12 +50,29 @@ def cancel_excess(
 ) -> None:
     """Cancel the oldest runs above the limit of groups with `overflow: cancel-old`. `newest` is for the reason.
 
-    For a run of a repository only runs of its `ref` count; it waits for those of others.
+    For a run of a repository only runs of its `ref` count; it waits for those of others. Call this for all new
+    runs, since it also marks those that a backfill delays.
     """
-    asking = [one for one in made if one is not None and one.overflow is Overflow.CANCEL_OLD]
+    asking = [one for one in made if one is not None and one.overflow is not Overflow.QUEUE]
     for concurrency in dict.fromkeys(asking):
+        if _queue_behind_backfill(tx, project, concurrency) or concurrency.overflow is Overflow.REFUSE:
+            continue
         rows = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
         active = [run_id for run_id, _, _, its_ref in rows if ref in {None, its_ref}]
         for run_id in active[: min(_CANCELS_MAX, max(0, len(active) - concurrency.limit))]:
             reason = f"{newest} took its place in the concurrency group {concurrency.group!r}"
             cancellation.cancel_now(tx, run_id, reason)
+
+
+def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:
+    """Whether `overflow` is suspended: while an old day runs, and until the group has made up for the delay.
+
+    The runs of the group are marked with the answer. A run that would fill the group even without the delay ends the
+    suspension, so `cancel-old` still stops one that hangs.
+    """
+    group = stored_group(project, concurrency)
+    delayed, overlapping = tx.db.execute(_DELAYED, (group,)).fetchone()
+    is_behind = bool(tx.db.execute(_OLD_DAY, (group,)).fetchone() or (delayed and overlapping < concurrency.limit))
+    if is_behind or delayed:
+        tx.db.execute(_MARK, (group, is_behind))
+    return is_behind

@@ -1,4 +1,4 @@
-"""Keeps whether each pipeline is failing, on each ref and for each kind of event, to tell when a run has fixed it.
+"""Keeps whether each pipeline is failing, by ref, kind of event and schedule, to tell when a run has fixed it.
 
 The newest run counts, not the last to end. A retry is as old as the run that it repeats, since it has the same commit.
 """
@@ -12,7 +12,9 @@ from pistage.core import codec
 
 # A success counts only if something ran, and nobody had a shell in it.
 _RESULT: Final = """
-SELECT project, name, repository_id, git_event, git_ref, state != 'succeeded', retry_of, number FROM run
+SELECT project, name, repository_id, git_event, git_ref,
+  NULLIF(IIF(json_valid(plan), json_extract(plan, '$.scheduled.schedule_id'), ''), ''),
+  state != 'succeeded', retry_of, number FROM run
 WHERE id = ? AND is_untrusted IS NULL AND NOT is_backfill AND (state IN ('failed', 'lost') OR (
   state = 'succeeded' AND debugged IS NULL
   AND EXISTS (SELECT 1 FROM task WHERE run_id = run.id AND state = 'succeeded')))

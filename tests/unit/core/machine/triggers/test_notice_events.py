@@ -12,6 +12,7 @@ from pistage.core.commands import versions
 from pistage.core.cron import Schedule
 from pistage.core.notices import End, NoticeEvent, NoticeState, Notify, Receiver
 from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.scheduled_time import ScheduledTime
 from tests.support.core.machine.cluster import DONE, FAILED, Cluster
 from tests.support.core.machine.fires import decided_until, fence, fire
 from tests.support.core.plans import a_plan, a_task
@@ -85,6 +86,15 @@ def test_an_untrusted_run_or_a_backfill_neither_causes_nor_hides_a_fix(cluster: 
         cluster.db.execute(f"UPDATE run SET {mark} WHERE id LIKE '% marked'")
         end(cluster, run_id, passes=passes)
     assert fixes(cluster) == ["5"]
+
+
+def test_a_failure_of_a_schedule_is_fixed_only_by_a_run_of_that_schedule(cluster: Cluster) -> None:
+    for run_id, schedule in (("1", "eu"), ("2", "us"), ("3", "")):
+        cluster.submit(a_plan().for_time(ScheduledTime(at="", schedule_id=schedule)), run_id)
+        end(cluster, run_id, passes=schedule != "eu")
+    retry(cluster, "4", "1")
+    end(cluster, "4", passes=True)
+    assert fixes(cluster) == ["4"]
 
 
 def test_a_run_that_was_debugged_or_ran_nothing_fixes_nothing(cluster: Cluster) -> None:

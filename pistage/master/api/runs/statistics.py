@@ -51,7 +51,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             found = []
             for name in names[:limit]:
                 branch = await queries.default_branch(snapshot, project, name)
-                found.append((name, branch, await queries.last_runs(snapshot, project, name, branch, last)))
+                if runs := await queries.last_runs(snapshot, project, name, branch, last):  # none if all were partial
+                    found.append((name, branch, runs))
             applied_index = await snapshot.applied_index()
 
         def items() -> Sequence[PipelineStatistics]:

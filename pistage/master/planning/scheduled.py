@@ -72,6 +72,8 @@ async def with_given(
     """The submission with a person's values in place of the schedule's. They stay text, and name no secret."""
     if not given:
         return submission
+    # Other values may do other work, so the run does not decide the result of its time.
+    submission = replace(submission, scheduled=submission.scheduled and replace(submission.scheduled, schedule_id=""))
     if submission.commit is not None:
         return with_inputs(submission, given)
     schema = await planner.form_schema(submission, project)

@@ -109,6 +109,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
         )
     stranger = strangers.stranger_of(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
     space = strangers.group_space(project, stranger, repository_id)
+    results.refuse_if_running(tx, plan.scheduled)
     concurrency.refuse_if_full(tx, space, [plan.concurrency])
     number = take_numbers(tx, project, name, 1)
     depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of a chain of runs

@@ -125,6 +125,7 @@ def _make_once(
     is_untrusted = isinstance(command, c.SubmitRun) and command.is_untrusted
     origin = Origin(project=command.project, owner=command.owner, source=command.source, is_untrusted=is_untrusted)
     if isinstance(command, c.SubmitRun) and (time := command.plan.scheduled) and time.nominal is not None:
+        results.refuse_if_running(tx, time)
         origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
     made = make_runs(tx, origin, [(run.run_id, drafts[run.plan]) for run in runs])
     remember_answer(tx, command, made)

@@ -10,6 +10,8 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.times import backfill_rows
 from pistage.core.model import State
 from pistage.core.plans.plan import Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 _REPLACE: Final = "UPDATE time_result SET run_id = ?, state = ? WHERE schedule_id = ? AND nominal = ?"
@@ -23,6 +25,10 @@ _FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until 
 _END: Final = "UPDATE time_result SET state = ? WHERE run_id = ?"
 _OF_BACKFILL: Final = """
 SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
+"""
+_UNFINISHED: Final = """
+SELECT run.name, run.number FROM time_result JOIN run ON run.id = run_id
+WHERE time_result.schedule_id = ? AND time_result.nominal = ? AND run.finished_at IS NULL AND (? OR run.is_backfill)
 """
 _ADOPT: Final = (
     f"""
@@ -43,6 +49,13 @@ _ADOPT: Final = (
                          WHERE schedule_id = schedule.id)
     """,
 )
+
+
+def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
+    """PistageError `conflict` if a run for a past time would write the same data as another one at the same moment."""
+    if time and (row := tx.db.execute(_UNFINISHED, (time.schedule_id, time.nominal, time.is_backfill)).fetchone()):
+        message = f"{row[0]}#{row[1]} is for the same scheduled time, and has not ended"
+        raise PistageError(Code.CONFLICT, message, hint="wait for it, or cancel it")
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:

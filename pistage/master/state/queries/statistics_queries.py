@@ -36,10 +36,15 @@ async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | N
 
 
 async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | None, count: int) -> list[Row]:
-    """The last runs of a pipeline, or those on a branch, the newest first. Untrusted ones only if it has no others."""
+    """The last runs of a pipeline, or those on a branch, the newest first.
+
+    Backfills count only if it has no other trusted runs, and untrusted ones only if it has no others at all.
+    """
     sql, ref = (_LAST_RUNS, ()) if branch is None else (_LAST_RUNS_OF_REF, (BRANCHES + branch,))
-    trusted = await snapshot.rows(sql, (project, name, count, None, *ref))
-    return trusted or await snapshot.rows(sql, (project, name, count, 1, *ref))
+    for is_untrusted, is_backfill in ((None, 0), (None, 1), (1, 0)):
+        if runs := await snapshot.rows(sql, (project, name, count, is_untrusted, is_backfill, *ref)):
+            return runs
+    return []
 
 
 async def schedules_of(snapshot: Snapshot, project: str, names: Sequence[str]) -> list[Row]:
@@ -86,13 +91,13 @@ EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held
 """
 _LAST_RUNS: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
-  AND NOT {IS_PARTIAL}
+  AND is_backfill = ?5 AND NOT {IS_PARTIAL}
 ORDER BY id DESC LIMIT ?3
 """
 _LAST_RUNS_OF_REF: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name_and_ref
-WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?5 AND repository_id IS NOT NULL
-  AND git_event IS NOT 'manual' AND NOT is_backfill
+WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?6 AND repository_id IS NOT NULL
+  AND git_event IS NOT 'manual' AND is_backfill = ?5
 ORDER BY id DESC LIMIT ?3
 """
 # Only a plan knows the name of what a schedule runs. So that is taken from its last run, or from that of its file.

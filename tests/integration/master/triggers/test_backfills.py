@@ -36,6 +36,8 @@ inputs: {note: {default: none}}
 run: load {{ .schedule.date }} {{ .note }}
 """
 ONCE = "name: Orders\nschedule: {cron: '* * * * * *', enabled: false, once: true}\nimage: busybox\nrun: load\n"
+REPOSITORY_PATH = f"/api/v1/schedules/{NAME.replace('/', '%2F')}%2Fci"
+PUSH = a_push(commit="b" * 40, default_branch="main")
 ALL = {"features": tuple(Feature)}
 
 
@@ -226,6 +228,7 @@ async def test_given_values_stay_text_and_leave_the_schedule_as_it_is(tmp_path: 
             assert status in {403, 422}, said
         await ada.call("POST", f"{PATH}/run", json={"at": "2025-03-01", "with": {"note": "again"}})
         assert script_of(await work(agent)) == "load 2025-03-01 again"
+        assert await chosen(api, "missing") == [1, 2, 3, 4]  # other values may do other work
         assert (await api.call("GET", PATH))[1]["with"] == {}
         await api.call(
             "POST", "/api/v1/runs", data=ORDERS.replace("inputs: {note: {default: none}}", "with: {note: a}")
@@ -300,19 +303,22 @@ async def test_times_that_are_caught_up_together_each_have_their_date(tmp_path: 
         assert [script_of(one) for one in done] == [f"load {at:%F}T00:00:00Z" for at in sorted(set(times))]
 
 
+async def push_orders(api: Api) -> None:
+    context = api.master.context
+    async with context.replica.reader.single() as snapshot:
+        repository = await repository_queries.named(snapshot, "default", NAME)
+    commit = Commit(git=PUSH, files={PUSH.file: ORDERS.replace("{{ .note }}", "").encode()}, changed=())
+    await follow_default_branch(context.replica, context.planner, repository, commit)
+
+
 async def test_an_old_day_of_a_repository_runs_the_newest_commit_and_leaves_the_branch_alone(tmp_path: Path) -> None:
-    path, git = f"/api/v1/schedules/{NAME.replace('/', '%2F')}%2Fci", a_push(commit="b" * 40, default_branch="main")
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await a_repository(api)
-        await a_run_of(api, git, "name: Orders\nimage: busybox\nrun: test\n")
+        await a_run_of(api, PUSH, "name: Orders\nimage: busybox\nrun: test\n")
         await work(agent)
-        context = api.master.context
-        async with context.replica.reader.single() as snapshot:
-            repository = await repository_queries.named(snapshot, "default", NAME)
-        commit = Commit(git=git, files={git.file: ORDERS.replace("{{ .note }}", "").encode()}, changed=())
-        await follow_default_branch(context.replica, context.planner, repository, commit)
+        await push_orders(api)
         before = (await api.call("GET", f"/api/v1/repositories/{NAME.replace('/', '%2F')}/heads"))[1]["items"]
-        assert (await backfill(api, 1, 1, path))[0] == 201
+        assert (await backfill(api, 1, 1, REPOSITORY_PATH))[0] == 201
         assign = await work(agent, 1)
         assert (assign.git.commit, script_of(assign).strip()) == ("b" * 40, "load 2025-03-01")
         after = (await api.call("GET", f"/api/v1/repositories/{NAME.replace('/', '%2F')}/heads"))[1]["items"]
@@ -331,3 +337,38 @@ async def test_a_past_date_is_not_deployed(tmp_path: Path) -> None:
         text = text.replace("{deploys:", "{when: .note == 'ship', deploys:")
         await api.call("POST", "/api/v1/runs", data=text)
         assert (await backfill(api, 1, 2))[0] == 201
+
+
+async def test_a_time_whose_run_has_not_ended_is_not_run_beside_it(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+
+        async def run(key: str) -> int:
+            return (await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01"}, headers={"Idempotency-Key": key}))[
+                0
+            ]
+
+        assert [await run(key) for key in "aab"] == [201, 200, 409]
+        failed = await work(agent, 1)
+        assert await run("c") == 201
+        status, said = await api.call("POST", f"/api/v1/runs/{failed.run_id}/retry")
+        assert (status, said["detail"]) == (409, "Orders#2 is for the same scheduled time, and has not ended")
+
+
+@pytest.mark.parametrize("is_of_repository", [False, True])
+async def test_old_days_count_in_statistics_only_if_there_are_no_other_runs(
+    tmp_path: Path, is_of_repository: bool
+) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        if is_of_repository:
+            await a_repository(api)
+            await push_orders(api)
+        else:
+            await api.call("POST", "/api/v1/runs", data=ORDERS)
+        shown = []
+        for body in ({"at": "2025-03-01"}, {}, {"at": "2025-03-02"}):
+            await api.call("POST", f"{REPOSITORY_PATH if is_of_repository else PATH}/run", json=body)
+            await work(agent)
+            (pipeline,) = (await api.call("GET", "/api/v1/statistics"))[1]["items"]
+            shown.append([one["number"] for one in pipeline["runs"]])
+        assert shown == [[1], [2], [2]]

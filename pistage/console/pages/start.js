@@ -18,6 +18,7 @@ import { duration, time } from '../time.js'
 
 const MISSING = ['missing-input', 'missing-parameter']
 const HOLDS_S = [600, 1800, 7200, 28_800]
+const READS_DATE = /\bschedule\.(at|date|previous)\b|PISTAGE_SCHEDULE/
 const SOURCES = ['action', 'run', 'schedule', 'example', 'new', 'repository']
 
 const hasSource = ({ query }) => SOURCES.some((name) => query.has(name))
@@ -139,6 +140,7 @@ function sheet(query, frame) {
       draft.commit !== undefined && h('p', {}, `This run is not tied to commit ${draft.commit.slice(0, 7)}. It has no checkout, posts no commit status, `,
         'and cannot use the repository’s secrets or caches. To run the commit again, ', link(address(['runs', query.get('run')]), 'retry the original run'),
         draft.git?.repository && (draft.git.branch || draft.git.tag) && [' or ', link(addressAgain({ id: query.get('run'), git: draft.git }), 'start it by hand with other inputs')], '.'),
+      query.has('run') && READS_DATE.test(draft.text) && h('p', {}, 'This run has today’s logical date. To repeat an earlier day, select it on the page of its schedule.'),
       draft.isUntrusted && h('p', {}, 'This run will be untrusted because the original run is untrusted.'),
       isTriggered && h('p', {}, schedules.length ? 'This pipeline has a schedule.' : `This pipeline runs after ${after.map(apart).join(', ')}.`, ' “Run once now” does not change any trigger.'),
       h('p', { class: 'actions' },

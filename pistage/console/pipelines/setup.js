@@ -6,15 +6,17 @@ import { get } from '../api.js'
 import { h } from '../dom.js'
 import { editor } from '../editor.js'
 import { upTo } from '../listed.js'
+import { inText } from '../marks.js'
 import { address, link } from '../router.js'
 import { commitLink } from '../run/git.js'
 import { said } from '../said.js'
+import { runNow } from '../schedules/run.js'
 import { pathOfRepository } from '../start/manual.js'
 import { since } from '../time.js'
 import { watched } from '../watched.js'
 
 /**
- * @typedef {{text: string, origin: unknown, start?: string, repository?: string, file?: string, problem?: string}} Definition
+ * @typedef {{text: string, origin: unknown, start?: string, isManual?: boolean, repository?: string, file?: string, problem?: string}} Definition
  * @typedef {{name: string, cron: string, timezone: string, is_enabled: boolean, next: string[]} & Record<'repository' | 'file' | 'action' | 'definition', string?>} Schedule
  * @typedef {{name: string, waiting: number, current: {name: string, number: number, state: string, commit: string?, begun_at: string}?}} Environment
  */
@@ -34,11 +36,22 @@ export function setupOf(name, frame) {
 
   /** @param {Schedule} one */
   const isOwn = (one) => (one.file ? one.repository === definition.value?.repository && one.file === definition.value?.file : (one.action ?? one.definition) === name)
+  /** @param {Schedule} schedule @param {number} _ @param {Schedule[]} all */
+  function runButton({ name: schedule, file }, _, all) {
+    const path = `/schedules/${encodeURIComponent(schedule)}`
+    const click = () => get(`${path}/source`, { inputs: 1 }).then((source) => runNow(frame, path, source, Boolean(file)), frame.miss)
+    return h('button', { key: path, class: 'main', on: { click } }, all.length > 1 ? inText`Run ${schedule} now` : 'Run now')
+  }
   return {
     close() {
       for (const one of [definition, schedules, environments]) one.close()
     },
-    startButton: () => definition.value?.start && link(definition.value.start, 'Start', { class: 'button main' }),
+    /** A schedule has the current definition and parameters, which the last run may not have. An action has its own form. */
+    startButton() {
+      const own = schedules.value?.items.filter((one) => isOwn(one) && !one.action) ?? []
+      if (own.length && !definition.value?.isManual) return may('runner') && own.map(runButton)
+      return definition.value?.start && link(definition.value.start, 'Start', { class: 'button main' })
+    },
     view() {
       const own = schedules.value?.items.filter(isOwn) ?? []
       const deployed = environments.value?.items ?? []
@@ -68,7 +81,7 @@ async function loadDefinition(name, signal) {
       const { file } = found
       const origin = [h('code', {}, file), ' on ', h('bdi', {}, files.git.branch), ' at ', commitLink(files.git),
         !found.is_manual && ['. To start it by hand, add ', h('code', {}, 'manual: true'), ' to its ', h('code', {}, 'on'), '.']]
-      return { text: found.definition, origin, repository, file, start: found.is_manual ? address('start', { repository, file }) : undefined }
+      return { text: found.definition, origin, repository, file, isManual: found.is_manual, start: found.is_manual ? address('start', { repository, file }) : undefined }
     }
   }
   if (!last) return null

@@ -4,7 +4,7 @@ import { me } from '../access.js'
 import { h } from '../dom.js'
 import { apart, inText } from '../marks.js'
 
-const TRIGGERS = { schedule: 'schedule', webhook: 'webhook', run: 'upstream run', repository: 'repository' }
+const TRIGGERS = { api: 'a backfill of', schedule: 'schedule', webhook: 'webhook', run: 'upstream run', repository: 'repository' }
 const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request' }
 
 // The API calls all who have the cluster's token "cluster", and "local" where none is needed. They have no name.

@@ -17,7 +17,7 @@ export function ownPipelines(frame) {
   const options = { signal: request.signal }
   /** @type {Map<string, Choice>} */
   const manual = new Map()
-  /** @type {{repositories: string[], ran: {name: string, runs: {id: string}[]}[]}} */
+  /** @type {{repositories: string[], ran: {name: string, next_at: string?, runs: {id: string}[]}[]}} */
   const known = { repositories: [], ran: [] }
 
   /** One that cannot be read keeps the links to the pages of its pipelines, which say why. @param {string} repository */
@@ -36,7 +36,8 @@ export function ownPipelines(frame) {
   }, frame.miss)
 
   /** @param {(typeof known.ran)[number]} pipeline @returns {Choice[]} */
-  function choiceOf({ name, runs: [last] }) {
+  function choiceOf({ name, next_at: next, runs: [last] }) {
+    if (next) return [{ name, about: 'runs on a schedule', to: address(['pipelines', name]) }]
     if (known.repositories.some((one) => name.startsWith(`${one}/`))) return [{ name, about: 'runs on events of its repository', to: address(['pipelines', name]) }]
     return may('editor') ? [{ name, about: 'edit its last run, and start it again', to: address('start', { run: last.id }) }] : []
   }

@@ -129,3 +129,19 @@ async def test_a_day_is_run_again_from_the_grid_by_keyboard(cluster: Served, pag
     await page.wait_for_url("**/runs/*")
     assert "by hand" in str(await cluster.client.fetch_plan("Orders#4"))
     assert (await cluster.client.fetch_schedule("Orders"))["with"] == {}
+
+
+async def test_the_page_of_a_pipeline_starts_its_schedule_and_not_its_last_run(cluster: Served, page: Page) -> None:
+    text = "name: Orders\nschedule: '0 0 29 2 *'\nrun: echo old {{ .schedule.date }}"
+    await cluster.client.submit({"definition": text})
+    await cluster.client.start_backfill("Orders", {"from": "2024-02-29", "to": "2024-02-29"})
+    await page.goto("/pipelines/Orders")
+    await expect(page.get_by_role("table", name="Latest runs")).to_contain_text("a backfill of")
+    await page.goto("/start?run=Orders%231")
+    await expect(page.get_by_text("To repeat an earlier day")).to_be_visible()
+    await cluster.client.submit({"definition": text.replace("old", "new")})
+    await page.goto("/start")
+    await page.get_by_role("link", name="runs on a schedule").click()
+    await page.get_by_role("button", name="Run now").click()
+    await page.wait_for_url("**/runs/*")
+    assert "echo new" in str(await cluster.client.fetch_plan("Orders#2"))

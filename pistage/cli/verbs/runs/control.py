@@ -54,7 +54,9 @@ _BEFORE_REASON = 28  # cells of the commit of a run that has a reason
 @click.option("--commit", metavar="PREFIX", help="Only runs of this commit (at least 4 hex digits).")
 @click.option("--pull-request", type=click.IntRange(1), metavar="NUMBER", help="Only runs of this pull request.")
 @click.option(
-    "--event", type=click.Choice(["push", "tag", "pull_request", "schedule", "local"]), help="Only runs of this event."
+    "--event",
+    type=click.Choice(["push", "tag", "pull_request", "schedule", "manual", "local"]),
+    help="Only runs of this event.",
 )
 @moments.moment_option("--since", "since", "Only runs created since this time: a date, an age such as 7d, or RFC 3339.")
 @click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="Maximum runs to list.")
@@ -276,7 +278,7 @@ def _started(run: Run) -> str:
         case "retry":
             return f"by a retry of {terminal.one_line(run['name'])}#{run.get('retry_of_number')}"
         case _:
-            return "by hand"
+            return f"by hand, as a backfill of schedule {name}" if by.get("nominal") else "by hand"
 
 
 def _tests_of(run: Run) -> str:

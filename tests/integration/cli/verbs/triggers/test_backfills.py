@@ -2,6 +2,7 @@
 
 import json
 
+from pistage.core.plans.git import GitEvent
 from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
 
 ORDERS = """
@@ -28,3 +29,8 @@ def test_a_backfill_is_previewed_followed_shown_and_cancelled(served: Served, ve
     assert verb("cron backfill Orders")[0] == 1
     run = json.loads(verb("cron run Orders --at 2025-03-01 --with skip=false --json").out)
     assert (run["state"], run["started_by"]["nominal"]) == ("queued", "2025-03-01T01:30:00.000Z")
+    assert "by hand, as a backfill of schedule Orders" in verb("show Orders#1").out
+
+
+def test_ps_filters_by_every_event(verb: Verb) -> None:  # noqa: F811
+    assert {verb(f"ps --event {event}")[0] for event in GitEvent} == {0}

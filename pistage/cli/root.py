@@ -8,6 +8,7 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
@@ -196,10 +197,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     """Run the program and exit with its exit code."""
     gc.disable()  # until the verb is called: imports leave no garbage
     terminal.accept_all_characters()
-    if os.environ.get("HOME") == "":  # else the data directory would be below the present one
-        del os.environ["HOME"]
-    if os.path.expanduser("~") == "~":  # noqa: PTH111 - pathlib raises an error instead, in aiodocker at its import
-        os.environ["HOME"] = "/"  # as container engines do for a user without an entry in /etc/passwd
+    _settle_home()
     code = execute(argv)
     try:
         sys.stdout.flush()
@@ -211,6 +209,18 @@ def main(argv: Sequence[str] | None = None) -> None:
         leave_pipe()
     gc.freeze()  # the process ends: no need to search for garbage
     sys.exit(code)
+
+
+def _settle_home() -> None:
+    """Without a home that can be entered, pathlib raises errors, also in aiodocker at its import."""
+    if os.environ.get("HOME") == "":  # else the data directory would be below the present one
+        del os.environ["HOME"]
+    try:
+        Path("~/.config").expanduser().lstat()
+    except (RuntimeError, PermissionError):
+        os.environ["HOME"] = "/"  # as container engines do for a user without an entry in /etc/passwd
+    except OSError:
+        pass  # what is missing is made when it is needed
 
 
 def execute(argv: Sequence[str] | None = None) -> int:

@@ -68,3 +68,13 @@ def test_what_needs_linux_says_so_in_one_line(system: str, command: str, tmp_pat
 def test_another_unix_can_ask_a_master(master: FakeMaster, tmp_path: Path) -> None:
     assert pistage(MACOS, tmp_path, f"ps --server {master.url}").returncode == 0
     assert "note  system: masters and agents need Linux" in pistage(MACOS, tmp_path, "doctor").stdout
+
+
+def test_a_home_that_cannot_be_entered_counts_as_none(tmp_path: Path) -> None:
+    (home := tmp_path / "closed").mkdir(mode=0)
+    unprivileged = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
+    argv = [*unprivileged, sys.executable, "-m", "pistage", "lint", "-"]
+    environ = {"PATH": os.environ["PATH"], "HOME": str(home / "ada")}
+    done = subprocess.run(argv, env=environ, input=b"name: a\nrun: b", capture_output=True, check=False)
+    home.rmdir()
+    assert done.returncode == 0, done.stderr

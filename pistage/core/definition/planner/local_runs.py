@@ -23,7 +23,8 @@ from pistage.value import replace
 def within_secrets(planned: Planned, known: Container[str], reserved: Container[str] = ()) -> Planned:
     """The plan, whose steps are skipped if they need another secret than the `known` ones; with a warning for each.
 
-    The `reserved` ones are not among those: they exist, but for runs of repositories alone.
+    The `reserved` ones are not among those: they exist, but for runs of repositories alone. PistageError `invalid` if
+    that skips a task of `--only`.
     """
     tasks, warnings = [], {}
     for task in planned.plan.tasks:
@@ -34,6 +35,8 @@ def within_secrets(planned: Planned, known: Container[str], reserved: Container[
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
         tasks.append(_without(task, reasons, is_all=len(lacking) == len(live)) if lacking else task)
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
+    for name in plan.only:  # else the run would pass without the task that it is for
+        _chosen(plan, with_plain_spaces(name))
     return replace(planned, plan=plan, findings=(*planned.findings, *warnings.values()))
 
 

@@ -81,6 +81,7 @@ tasks:
   other: {run: 'true'}
   last: {needs: test, when: always, run: 'true'}
   never: {when: .git.branch == 'x', run: 'true'}
+  keyed: {secrets: {KEY: absent}, run: 'false'}
 """
     top = laptop.tree("shop", tasks)
     (top / "next.yaml").write_text("name: Next\nafter: CI\nrun: 'true'\n", encoding="utf-8")
@@ -89,6 +90,7 @@ tasks:
     def ran(run: Any) -> set[str]:
         return {task["name"] for task in run["tasks"] if task["state"] == "succeeded"}
 
+    assert "skipped: this machine has no secret" in laptop.says("run", "--only", "keyed", code=2)
     (run,) = laptop.json("run", "--only", "test:b")
     assert (ran(run), run["title"], run["notices"]) == ({"build", "test", "test:b"}, "only test:b", [])
     assert ran(laptop.json("retry", "CI#1")) == ran(run)

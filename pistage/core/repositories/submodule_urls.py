@@ -5,11 +5,12 @@ from __future__ import annotations
 import posixpath
 import re
 from typing import Final
+from urllib.parse import quote
 
 _HOST: Final = r"(?P<host>[A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.]+\])"
 _PATH: Final = r"(?P<path>[!\"$->@-\[\]-~]*)"  # printable ASCII without a query, a fragment or a backslash
 _HTTP: Final = re.compile(rf"(?P<scheme>https?)://(?:[^/@\s]*@)?{_HOST}(?P<port>:[0-9]{{1,5}})?(?=/|$){_PATH}")
-_SSH: Final = re.compile(rf"(?:ssh|git)://(?:[^/@\s]*@)?{_HOST}(?::[0-9]{{1,5}})?/{_PATH}")
+_SSH: Final = re.compile(rf"(?:ssh|git|git\+ssh|ssh\+git)://(?:[^/@\s]*@)?{_HOST}(?::[0-9]{{1,5}})?/{_PATH}")
 _SCP: Final = re.compile(rf"(?:[^/@:\s]*@)?{_HOST}:(?!//|:){_PATH}")
 _PORTS: Final = {"http": ":80", "https": ":443"}
 _CHARS_MAX: Final = 2_000
@@ -23,6 +24,7 @@ def submodule_url(written: str, parent: str, forge: str = "") -> str | None:
     """
     if len(written) > _CHARS_MAX or (base := _HTTP.fullmatch(parent)) is None:
         return None
+    written = re.sub(r"[^\0-\x7f]+", lambda found: quote(found[0], errors="replace"), written)
     if written.startswith(("./", "../")):
         written = _server(base) + posixpath.normpath(f"/{base['path'].strip('/')}/{written}")
     elif (other := _SSH.fullmatch(written) or _SCP.fullmatch(written)) and other["host"].lower() == base[

@@ -16,6 +16,8 @@ SERVER = "https://git.example.org:3000"
     [
         ("../lib.git", f"{SERVER}/shop/lib.git"),
         ("../../../../other/lib", f"{SERVER}/other/lib"),
+        ("../größe.git", f"{SERVER}/shop/gr%C3%B6%C3%9Fe.git"),
+        ("git+ssh://git@git.example.org/shop/lib.git", f"{SERVER}/shop/lib.git"),
         ("./lib", f"{PARENT}/lib"),
         ("git@Git.example.org:shop/lib.git", f"{SERVER}/shop/lib.git"),
         ("ssh://git@git.example.org:22/shop/lib.git", f"{SERVER}/shop/lib.git"),

@@ -12,6 +12,7 @@ from pistage.git.program import run_git
 #: Other values would run programs, write, or make files that the Git of an image cannot read.
 _SETTINGS: Final = {
     "core.fsmonitor": "",
+    "core.ignoreStat": "false",
     "core.safecrlf": "false",
     "core.sparseCheckout": "false",
     "core.splitIndex": "false",

@@ -61,6 +61,12 @@ class CheckoutFiles:
         """Add an empty directory."""
         self._add(BundleEntry(path=path, kind=FileKind.DIRECTORY, mode=0o755))
 
+    def add_parents(self, path: str) -> None:
+        """Add the directories above a path that are missing."""
+        if (parent := path.rpartition("/")[0]) and not self.has_directory(parent):
+            self.add_parents(parent)
+            self.add_directory(parent)
+
     def add_link(self, path: str, target: bytes) -> None:
         """Add a symbolic link. It may lead anywhere: only steps follow it."""
         if not 0 < len(target) <= _TARGET_BYTES_MAX or b"\0" in target:
@@ -81,25 +87,28 @@ class CheckoutFiles:
         size = os.stat(kept).st_size  # noqa: PTH116 - a Path for each of many files takes longer than the call
         self._add(BundleEntry(path=path, mode=0o755 if is_executable else 0o644, size=size))
 
-    def add_lfs_objects(self, prefix: str, paths: Iterable[str]) -> None:
-        """Add these files of the repository at `prefix` to its `.git` too, from where Git restores them."""
+    def add_lfs_objects(self, prefix: str, paths: Iterable[str]) -> list[str]:
+        """Add these files of the repository at `prefix` to its `.git` too, from where Git restores them.
+
+        Returns those that are only pointers.
+        """
+        pointers = []
         for path in paths:
             entry = self._entries.get(prefix + path)
             if entry is None or not entry.size:
                 continue
             with open(content := self._contents[entry.path], "rb") as file:  # noqa: PTH123 - the name of a file
                 if file.read(len(_POINTER_START)) == _POINTER_START:
+                    pointers.append(path)
                     continue
                 file.seek(0)
                 name = hashlib.file_digest(file, "sha256").hexdigest()
-            place = f"{prefix}.git"
-            for part in ("lfs", "objects", name[:2], name[2:4]):
-                if not self.has_directory(place := f"{place}/{part}"):
-                    self.add_directory(place)
-            if (place := f"{place}/{name}") not in self._entries:
+            if (place := f"{prefix}.git/lfs/objects/{name[:2]}/{name[2:4]}/{name}") not in self._entries:
+                self.add_parents(place)
                 self._bytes_max += entry.size  # the agent has the content only once
                 self._add(BundleEntry(path=place, size=entry.size))
                 self._contents[place] = content
+        return pointers
 
     def _add(self, entry: BundleEntry) -> None:
         parent = entry.path.rpartition("/")[0]

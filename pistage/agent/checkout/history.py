@@ -10,12 +10,13 @@ from typing import Final, Protocol
 
 from pistage.agent.checkout.files import CheckoutFiles
 from pistage.core.plans.git import BRANCHES, TAGS
-from pistage.value import Frozen, field
+from pistage.value import Frozen, field, replace
 
 #: The branches of the server, in mirrors and in checkouts.
 REMOTE_BRANCHES: Final = "refs/remotes/origin/"
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _SHA1_CHARS: Final = 40
+_FILE_NAME_BYTES_MAX: Final = 255
 _DIRECTORIES: Final = ("", "/hooks", "/info", "/objects", "/objects/pack", "/refs", "/refs/heads", "/refs/tags")
 
 
@@ -49,6 +50,7 @@ class CheckoutPlace(Frozen):
     branch: str = ""
     tag: str = ""
     default_branch: str = ""  # of the repository at `url`
+    autocrlf: str = ""  # the setting with which its files were written
 
 
 def is_commit_name(text: str) -> bool:
@@ -120,12 +122,14 @@ def add_history(
     head = f"ref: {BRANCHES}{branch or 'main'}" if branch or not history.commit else history.commit
     files.add_text(f"{top}/HEAD", f"{head}\n")
     tip = history.commit or history.staged
-    files.add_text(f"{top}/config", _configuration(tip, place.url, branch, submodules))
+    files.add_text(f"{top}/config", _configuration(tip, replace(place, branch=branch), submodules))
     refs = _refs_of(history, place, branch) if history.commit else {}
     if place.url and REMOTE_BRANCHES + place.default_branch in refs:
-        files.add_directory(f"{top}/refs/remotes")
-        files.add_directory(f"{top}/refs/remotes/origin")
+        files.add_parents(f"{top}/{REMOTE_BRANCHES}HEAD")
         files.add_text(f"{top}/{REMOTE_BRANCHES}HEAD", f"ref: {REMOTE_BRANCHES}{place.default_branch}\n")
+    if history.commit and 0 < len(os.fsencode(branch)) <= _FILE_NAME_BYTES_MAX:  # build scripts read this file
+        files.add_parents(f"{top}/{BRANCHES}{branch}")
+        files.add_text(f"{top}/{BRANCHES}{branch}", f"{history.commit}\n")
     files.add_text(f"{top}/packed-refs", "".join(f"{one} {name}\n" for name, one in sorted(refs.items())))
     if history.boundary:
         files.add_text(f"{top}/shallow", "".join(f"{one}\n" for one in history.boundary))
@@ -143,9 +147,11 @@ def _refs_of(history: History, place: CheckoutPlace, branch: str) -> dict[str, s
     return {name: one for name, one in refs.items() if _is_plain(name)}
 
 
-def _configuration(commit: str, url: str, branch: str, submodules: Mapping[str, str]) -> str:
-    is_sha1 = object_format(commit) == "sha1"
+def _configuration(commit: str, place: CheckoutPlace, submodules: Mapping[str, str]) -> str:
+    url, branch, is_sha1 = place.url, place.branch, object_format(commit) == "sha1"
     text = f"[core]\n\trepositoryformatversion = {0 if is_sha1 else 1}\n\tfilemode = true\n\tbare = false\n"
+    if place.autocrlf:
+        text += f"\tautocrlf = {_quoted(place.autocrlf)}\n"
     if not is_sha1:
         text += "[extensions]\n\tobjectformat = sha256\n"
     if url:

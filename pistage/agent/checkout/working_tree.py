@@ -21,7 +21,7 @@ from pistage.agent.checkout.history import (
     is_commit_name,
     write_history,
 )
-from pistage.agent.checkout.listing import SUBMODULE, Submodule, submodules_in
+from pistage.agent.checkout.listing import EXECUTABLE, LINK, SUBMODULE, Submodule, submodules_in
 from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.background import run_in_thread
@@ -32,7 +32,6 @@ from pistage.value import Frozen, replace
 from pistage.wire import Assign
 
 _NAMED_MAX: Final = 5
-_STAGE: Final = ("--add", "--remove", "--ignore-skip-worktree-entries")  # a file may go while it is staged
 
 
 class WorkingTreeSource:
@@ -48,37 +47,54 @@ class WorkingTreeSource:
         waiting = [(CheckoutPlace(branch=git.branch, default_branch=git.default_branch), git.commit)]
         for place, commit in waiting:  # which grow by their submodules
             tree = _Tree(self._top / place.prefix, self._timeout_s)
-            listed = await tree.listing()
-            copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
-            scratch = Path(tempfile.mkdtemp(dir=files.scratch))
-            history = await tree.write_history(commit, checkout.depth, scratch, listed, copied)
-            if sparse := sorted(listed.sparse - copied):
-                files.remarks.append(
-                    f"the checkout lacks files that are outside the sparse checkout: {_some(place.prefix, sparse)}"
-                )
-            linked = listed.submodules - (listed.sparse - copied) if checkout.has_submodules else frozenset()
-            there = sorted(path for path in linked & copied if (tree.top / path / ".git").exists())
-            origin, named = await tree.origin(), await tree.submodules() if linked else []
-            urls = {one.name: submodule_url(one.url, origin) or one.url for one in named if one.path in there}
-            if missing := sorted(linked.intersection(one.path for one in named).difference(there)):
-                remedy = "run `git submodule update --init --recursive`"
-                files.remarks.append(
-                    f"the checkout lacks submodules that were not fetched: {_some(place.prefix, missing)}; {remedy}"
-                )
-            await run_in_thread(add_history, files, history, scratch, replace(place, url=origin), urls)
-            await run_in_thread(files.add_lfs_objects, place.prefix, await tree.lfs_paths(scratch / "staged"))
-            for path in there:
-                head = await _Tree(tree.top / path, self._timeout_s).git("rev-parse", "HEAD")
+            for path in await _add_repository(files, tree, place, commit, checkout):
+                head = await _Tree(tree.top / path, self._timeout_s).git("rev-parse", "--revs-only", "HEAD")
                 waiting.append((CheckoutPlace(prefix=f"{place.prefix}{path}/"), head.decode().strip()))
 
 
-class _Listing(Frozen):
-    """The paths in the index, and the `others` that are not ignored. Git does not look for those that are `sparse`."""
+async def _add_repository(
+    files: CheckoutFiles, tree: _Tree, place: CheckoutPlace, commit: str, checkout: Checkout
+) -> list[str]:
+    """Add the files and the `.git` of one repository, and return the paths of the submodules that are to follow."""
+    listed = await tree.listing()
+    copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
+    scratch = Path(tempfile.mkdtemp(dir=files.scratch))
+    history = await tree.write_history(commit, checkout.depth, scratch, listed, copied)
+    sparse = listed.sparse - copied
+    linked = {path for path, mode in listed.modes.items() if mode == SUBMODULE and checkout.has_submodules} - sparse
+    there = {path for path in linked & copied if (tree.top / path / ".git").exists()}
+    origin, named = public_url(await tree.setting("remote.origin.url")), await tree.submodules() if linked else []
+    urls = {one.name: submodule_url(one.url, origin) or one.url for one in named if one.path in there}
+    place = replace(place, url=origin, autocrlf=await tree.setting("core.autocrlf"))
+    await run_in_thread(add_history, files, history, scratch, place, urls)
+    pointers = await run_in_thread(files.add_lfs_objects, place.prefix, await tree.lfs_paths(scratch / "staged"))
+    unfetched = linked.intersection(one.path for one in named) - there
+    for paths, what in (
+        (sparse, "files that are outside the sparse checkout: {}"),
+        (unfetched, "submodules that were not fetched: {}; run `git submodule update --init --recursive`"),
+        (listed.nested, "nested repositories that are not submodules: {}"),
+        (pointers if checkout.has_lfs else [], "the contents of LFS files: {}; run `git lfs pull`"),
+        ([".git"] if history.is_short else [], "older commits, since {} is shallow; run `git fetch --unshallow`"),
+    ):
+        if paths:
+            files.remarks.append(f"the checkout lacks {what.format(_some(place.prefix, sorted(paths)))}")
+    return sorted(there)
 
-    tracked: frozenset[str]
+
+class _Listing(Frozen):
+    """The `modes` in the index by path, and the `others` and the `nested` repositories that are not ignored.
+
+    Git does not look at the files that are `sparse`, or `assumed` to be unchanged. Where the file system has no modes
+    or no links, as on a drive of Windows, Git takes them from the index.
+    """
+
+    modes: Mapping[str, str]
     others: frozenset[str]
-    submodules: frozenset[str]
+    nested: frozenset[str]
     sparse: frozenset[str]
+    assumed: frozenset[str]
+    has_modes: bool
+    has_links: bool
 
 
 class _Tree:
@@ -97,18 +113,20 @@ class _Tree:
         )
 
     async def listing(self) -> _Listing:
-        rows = [row.split("\t", 1) for row in await self._rows("ls-files", "-z", "-t", "--stage")]
+        rows = [row.split("\t", 1) for row in await self._rows("ls-files", "-z", "-v", "--stage")]
         others = await self._rows("ls-files", "-z", "--others", "--exclude-standard")
         return _Listing(
-            tracked=frozenset(path for _, path in rows),
+            modes={path: about.split()[1] for about, path in rows},
             others=frozenset(path for path in others if not path.endswith("/")),
-            submodules=frozenset(path for about, path in rows if about[2:].startswith(SUBMODULE)),
-            sparse=frozenset(path for about, path in rows if about.startswith("S")),
+            nested=frozenset(path for path in others if path.endswith("/")),
+            sparse=frozenset(path for about, path in rows if about[0] in "Ss"),
+            assumed=frozenset(path for about, path in rows if about[0] in "hs"),
+            has_modes=await self.setting("--bool", "core.fileMode", default="true") == "true",
+            has_links=await self.setting("--bool", "core.symlinks", default="true") == "true",
         )
 
-    async def origin(self) -> str:
-        """The address of `origin`, without credentials; "" if there is none that a task may see."""
-        return public_url(os.fsdecode(await self.git("config", "--default=", "--get", "remote.origin.url")).strip())
+    async def setting(self, *words: str, default: str = "") -> str:
+        return os.fsdecode(await self.git("config", f"--default={default}", "--get", *words)).strip()
 
     async def submodules(self) -> list[Submodule]:
         """What `.gitmodules` names."""
@@ -136,9 +154,14 @@ class _Tree:
         if index.exists():  # with its time, by which Git knows the files that it need not read
             await run_in_thread(shutil.copy2, index, scratch / "staged")
         staging = {"GIT_INDEX_FILE": str(scratch / "staged")}
-        for how, paths in ((("--force-remove",), listed.tracked - copied), (_STAGE, copied)):
-            named = b"".join(os.fsencode(path) + b"\0" for path in sorted(paths))
-            await self.git("update-index", *how, "-z", "--stdin", stdin=named, variables=staging)
+        for how, paths in (
+            (("--no-assume-unchanged",), listed.assumed & copied),
+            (("--no-skip-worktree",), listed.sparse & copied),
+            (("--force-remove",), listed.modes.keys() - copied),
+            (("--add", "--remove"), copied),  # a file may go while it is staged
+        ):
+            if named := b"".join(os.fsencode(path) + b"\0" for path in sorted(paths)):
+                await self.git("update-index", *how, "-z", "--stdin", stdin=named, variables=staging)
         history = replace(history, staged=(await self.git("write-tree", variables=staging)).decode().strip())
         await write_history(self.git, history, scratch)
         return history
@@ -166,15 +189,18 @@ def _some(prefix: str, paths: Sequence[str]) -> str:
 def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: _Listing) -> set[str]:
     """Add what is there of these paths, and return those that were added."""
     added = set()
-    for path in sorted(listed.tracked | listed.others):
+    for path in sorted(listed.modes.keys() | listed.others):
         if not os.path.lexists(top / path) or not _has_added_parents(files, top, prefix, path):
             continue
-        mode = (top / path).lstat().st_mode
+        mode, staged = (top / path).lstat().st_mode, listed.modes.get(path)
         if stat.S_ISLNK(mode):
             files.add_link(prefix + path, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - as it is written
+        elif stat.S_ISREG(mode) and staged == LINK and not listed.has_links:
+            files.add_link(prefix + path, (top / path).read_bytes())
         elif stat.S_ISREG(mode):
-            files.add_file(prefix + path, top / path, is_executable=bool(mode & stat.S_IXUSR), may_change=True)
-        elif stat.S_ISDIR(mode) and path in listed.submodules:
+            is_executable = bool(mode & stat.S_IXUSR) if listed.has_modes else staged == EXECUTABLE
+            files.add_file(prefix + path, top / path, is_executable=is_executable, may_change=True)
+        elif stat.S_ISDIR(mode) and staged == SUBMODULE:
             files.add_directory(prefix + path)
         else:
             continue

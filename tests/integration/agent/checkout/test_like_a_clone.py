@@ -83,7 +83,9 @@ async def test_a_checkout_answers_as_a_clone(
         clone, shallow = tmp_path / f"clone{number}", [f"--depth={depth}"] if depth else []
         prices.git("clone", "-q", *shallow, "--branch", name, f"file://{prices.directory}", str(clone))
         prices.git("-C", str(clone), "remote", "set-url", "origin", server.remote().url)
-        assert answers((await check_out(facts, depth=depth)).directory) == answers(clone), (ref, depth)
+        made = await check_out(facts, depth=depth)
+        assert answers(made.directory) == answers(clone), (ref, depth)
+        assert "/tags/" in ref or made.read(f".git/{ref}") == (clone / ".git" / ref).read_text()
 
 
 async def test_submodules_answer_as_in_a_clone(

@@ -149,3 +149,41 @@ async def test_a_reset_keeps_the_contents_of_lfs_files(tmp_path: Path) -> None:
     of_step = ENVIRONMENT | git_environment({}, has_lfs=True, has_several_users=False)
     await asyncio.to_thread(subprocess.check_output, ["git", "reset", "--hard"], cwd=made.directory, env=of_step)
     assert (made.read("a.png"), made.read("b/same.png")) == ("large", "large")
+
+
+async def test_a_tree_on_a_drive_of_windows_has_the_modes_and_links_of_its_commit(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    (tree.directory / "link").symlink_to("plain")
+    (tree.directory / "script").touch(0o755)
+    commit = tree.commit({"plain": "1\n"})
+    for setting in ("core.fileMode no", "core.symlinks false", "core.autocrlf true"):
+        tree.git("config", *setting.split())
+    tree.git("rm", "-rqf", ".")
+    tree.git("reset", "-q", "--hard")
+    (tree.directory / "plain").chmod(0o777)
+    (tree.directory / "script").chmod(0o666)
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit))
+    assert made.git("-c", "core.fileMode=true", "status", "--porcelain") == tree.git("status", "--porcelain") == ""
+
+
+async def test_edits_that_git_is_told_to_overlook_are_staged_as_they_are_copied(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    commit = tree.commit(dict.fromkeys("abc", "old"))
+    tree.git("update-index", "--assume-unchanged", "a", "b")
+    tree.git("update-index", "--skip-worktree", "b", "c")
+    for name in "abc":
+        (tree.directory / name).write_text("edited")
+    made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, commit))
+    assert {made.git("show", f":{name}") for name in "abc"} == {"edited"}
+
+
+async def test_nested_repositories_pointers_and_a_short_history_are_named(tmp_path: Path) -> None:
+    tree = WorkingTree(tmp_path / "tree")
+    tree.commit({"a.png": f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 1\n"})
+    commit = tree.commit({".gitattributes": "*.png filter=lfs\n"})
+    (tree.directory / ".git/shallow").write_text(f"{commit}\n")
+    WorkingTree(tree.directory / "vendor").commit({"a": "1"})
+    check_out = CheckingOut(tmp_path, NONE, tree.directory)
+    nested, pointers, history = (await check_out(local(tree, commit), depth=0, has_lfs=True)).remarks
+    assert "vendor/" in nested and "a.png; run `git lfs pull`" in pointers and "--unshallow" in history
+    assert (await check_out(local(tree, commit))).remarks == (nested,)

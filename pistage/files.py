@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from pistage.core.values.pem import certificates_in
+from pistage.core.values.pem import certificates_in, pem_in
 from pistage.core.values.text import NoTextError, decode_source, decode_text, describe_character, strip_invisible
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from pistage.core.values.nodes import MapNode
 
@@ -126,7 +126,10 @@ def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code:
     if not bundle:
         return ssl.create_default_context()
     with suppress(ssl.SSLError):
-        if found := certificates_in(bundle):
+        if "TRUSTED CERTIFICATE" in (found := certificates_in(bundle)):  # as in Red Hat's bundles
+            with _in_memory(found) as file:
+                return ssl.create_default_context(cafile=file)
+        if found:
             return ssl.create_default_context(cadata=found)
     raise PistageError(code, f"{what} is not in PEM format", hint=_PEM_HINT)
 
@@ -138,7 +141,25 @@ def tls_trusting_file(file: Path | None, *, what: str) -> ssl.SSLContext:
     return tls_trusting(read_certificates(file, what=what), what=display_name(file, what))
 
 
+def load_key_pair(context: ssl.SSLContext, certificates: bytes, key: bytes) -> None:
+    """Let TLS present a chain of certificates, from the contents of two PEM files. OSError if they are of no use."""
+    with _in_memory(certificates_in(certificates) + pem_in(key, "PRIVATE KEY")) as file:
+        context.load_cert_chain(file, password="")  # else OpenSSL asks for one at the terminal
+
+
 def display_name(file: str | Path, what: str = "") -> str:
     """The name of a file for a message, whatever bytes it contains."""
     name = "standard input" if str(file) == "-" else str(file).encode("utf-8", "replace").decode()
     return f"{what} {name}".lstrip()
+
+
+@contextmanager
+def _in_memory(text: str) -> Iterator[str]:
+    """The path of a file that is on no disk, for what `ssl` takes only from a file."""
+    import tempfile
+
+    has_memfd = hasattr(os, "memfd_create")  # Python as conda builds it has not
+    with os.fdopen(os.memfd_create("pem"), "wb") if has_memfd else tempfile.TemporaryFile(dir="/dev/shm") as file:
+        file.write(text.encode())
+        file.flush()
+        yield f"/proc/self/fd/{file.fileno()}"

@@ -7,23 +7,23 @@ from typing import Final
 
 from pistage.core.values.text import NoTextError, encoding_of
 
-_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-[^-]+)*)-----END \1-----")
+#: A block begins a line, or follows the last one. Any other is commented out, and must not be trusted.
+_BLOCK: Final = re.compile(
+    r"(?:(?<![^\r\n])|(?<=[A-Z]-----))(?:[^\S\r\n]|\ufeff)*"
+    r"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-[^-]+)*)-----END \1-----"
+)
 
 
 def pem_in(content: str | bytes, kind: str = "") -> str:
-    """The blocks whose label ends with `kind`, in ASCII and without indentation; "" if there are none."""
+    """The blocks whose label ends with `kind`, in ASCII, without indentation or empty lines; "" if there are none."""
     text = content if isinstance(content, str) else _text_of(content)
-    return (
-        "".join(
-            "\n".join(
-                [f"-----BEGIN {label}-----", *map(str.strip, body.strip().splitlines()), f"-----END {label}-----\n"]
-            )
-            for label, body in _BLOCK.findall(text)
-            if label.endswith(kind)
-        )
-        .encode("ascii", "replace")
-        .decode()
+    blocks = (
+        f"-----BEGIN {label}-----\n{body}\n-----END {label}-----"
+        for label, body in _BLOCK.findall(text)
+        if label.endswith(kind)
     )
+    lines = filter(None, map(str.strip, "\n".join(blocks).splitlines()))
+    return "".join(f"{line}\n" for line in lines).encode("ascii", "replace").decode()
 
 
 def certificates_in(content: str | bytes) -> str:

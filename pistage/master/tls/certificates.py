@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import base64
 import logging
-import os
 import ssl
-import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from pistage.client.trust import MASTERS_NAME, trusting
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
+from pistage.files import load_key_pair
 from pistage.master.secrets.cluster_key import read_cluster_keys, wrong_key
 from pistage.master.state.layout import MasterPath
 from pistage.master.tls.authority import VALID, ClusterAuthority
@@ -82,7 +81,8 @@ class MasterCertificates:
         """Make a new certificate. Connections that are open keep the old one."""
         current, *former = self._authorities
         vouchers = b"".join(one.vouch_for(current, now) for one in former)
-        _load(self.server, current.sign_master(self._hosts, now) + vouchers)
+        with_key = current.sign_master(self._hosts, now)
+        load_key_pair(self.server, with_key + vouchers, with_key)
         self._made_at = now
 
     def read_files(self) -> None:
@@ -92,7 +92,7 @@ class MasterCertificates:
         certificate, key = self._files
         context = _server_context()  # a new one: OpenSSL drops the old key for a certificate that it does not fit
         try:
-            context.load_cert_chain(certificate, key, password="")  # else OpenSSL asks for one at the terminal
+            load_key_pair(context, certificate.read_bytes(), key.read_bytes())
         except (OSError, ssl.SSLError) as error:
             reason = getattr(error, "reason", None) or error.strerror or error
             raise PistageError(
@@ -117,20 +117,6 @@ def _server_context() -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols(["http/1.1"])
     return context
-
-
-def _load(context: ssl.SSLContext, pem: bytes) -> None:
-    """Load a key and its certificate. The standard library takes files alone, so this one is in memory."""
-    with _file_in_memory() as file:
-        file.write(pem)
-        file.flush()
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
-
-
-def _file_in_memory() -> IO[bytes]:
-    if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("certificate", os.MFD_CLOEXEC), "wb")
-    return tempfile.TemporaryFile(dir="/dev/shm")  # Python as conda builds it
 
 
 def _hosts_of(url: str) -> list[str]:

@@ -7,13 +7,13 @@ import ssl
 import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import IO
 
 import pytest
 
 from pistage.background import running
 from pistage.client.trust import trusting
 from pistage.errors import PistageError
+from pistage.files import load_key_pair
 from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, replace_key
 from pistage.master.tls import certificates as certificate_files
 from pistage.master.tls.authority import ClusterAuthority
@@ -85,16 +85,16 @@ async def test_a_certificate_that_cannot_be_renewed_now_is_renewed_later(
     ours = certificates(tmp_path / "key")
     monkeypatch.setattr("pistage.master.tls.certificates._LOOK_S", 0.0)
     monkeypatch.setattr("pistage.master.tls.certificates._RENEWED_AFTER", timedelta(0))
-    tries, has_renewed, make = [], asyncio.Event(), certificate_files._file_in_memory
+    tries, has_renewed, make = [], asyncio.Event(), load_key_pair
 
-    def memory() -> IO[bytes]:
+    def load(context: ssl.SSLContext, chain: bytes, key: bytes) -> None:
         tries.append(1)
         if len(tries) == 1:
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         has_renewed.set()
-        return make()
+        make(context, chain, key)
 
-    monkeypatch.setattr(certificate_files, "_file_in_memory", memory)
+    monkeypatch.setattr(certificate_files, "load_key_pair", load)
     async with asyncio.timeout(60), running(ours.serve()):
         await has_renewed.wait()
 
@@ -121,8 +121,8 @@ async def test_browsers_get_the_certificate_that_is_meant_for_them(tmp_path: Pat
     public = ClusterAuthority(ClusterKey(b"p" * 32))
     pem = public.sign_master(["ci.example.org"], datetime.now(UTC)).decode()
     end = pem.index("-----BEGIN CERTIFICATE")
-    (tmp_path / "tls.key").write_text(pem[:end])
-    (tmp_path / "tls.crt").write_text(pem[end:])
+    (tmp_path / "tls.key").write_text(pem[:end], encoding="utf-16")
+    (tmp_path / "tls.crt").write_text(f"# für alle\n{pem[end:]}".replace("\n", "\n  "), encoding="latin-1")
     ours = certificates(tmp_path / "key", tls_cert=tmp_path / "tls.crt", tls_key=tmp_path / "tls.key")
     browser = ssl.create_default_context(cadata=public.certificate)
     assert await answer(ours.server, browser, "ci.example.org") == b"hello"

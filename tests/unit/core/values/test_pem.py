@@ -5,7 +5,7 @@ from random import Random
 from pistage.core.values.pem import certificates_in, pem_in
 
 CERTIFICATE = "-----BEGIN CERTIFICATE-----\nQUJD\nREVG\n-----END CERTIFICATE-----\n"
-KEY = "-----BEGIN RSA PRIVATE KEY-----\nDEK-Info: AES-128-CBC,00\n\nR0hJ\n-----END RSA PRIVATE KEY-----\n"
+KEY = "-----BEGIN RSA PRIVATE KEY-----\nDEK-Info: AES-128-CBC,00\nR0hJ\n-----END RSA PRIVATE KEY-----\n"
 OTHER = ("", "# Zertifikat für alle\n", "Issuer: Főtanúsítvány\n=====\n", "-----\n", "-----BEGIN CERTIFICATE-----\n")
 
 
@@ -14,7 +14,16 @@ def test_blocks_survive_comments_encodings_line_ends_and_indentation() -> None:
     for _ in range(500):
         blocks = chance.choices([CERTIFICATE, KEY], k=chance.randrange(4))
         text = "".join(chance.choice(OTHER) + one for one in blocks) + chance.choice(OTHER)
-        text = text.replace("\n", chance.choice(["\n", "\r\n", "\r", " \n", "\n    "]))
+        text = text.replace("\n", chance.choice(["\n", "\r\n", "\r", "\r\r\n", " \n", "\n    "]))
         saved = text.encode(chance.choice(["utf-8", "utf-8-sig", "utf-16", "latin-1"]), "replace")
         assert pem_in(saved) == pem_in(text) == "".join(blocks), saved
         assert certificates_in(saved) == CERTIFICATE * blocks.count(CERTIFICATE)
+
+
+def test_a_block_that_is_commented_out_does_not_count() -> None:
+    for comment in (f"#{CERTIFICATE}", f"# {CERTIFICATE}".replace("\n", "\n# "), f"like {CERTIFICATE!r}"):
+        assert certificates_in(f"{comment}\n{CERTIFICATE}") == CERTIFICATE
+
+
+def test_files_may_have_been_joined() -> None:
+    assert pem_in(f"{CERTIFICATE.strip()}{KEY}\ufeff{CERTIFICATE}") == CERTIFICATE + KEY + CERTIFICATE

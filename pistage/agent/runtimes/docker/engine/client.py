@@ -36,7 +36,7 @@ from pistage.agent.runtimes.docker.engine.attached import UrgentReads
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.core.plans.plan import RegistryAuth
 from pistage.errors import PistageError
-from pistage.files import tls_trusting_file
+from pistage.files import load_key_pair, tls_trusting_file
 
 _OVER_TCP = re.compile(r"(tcp|https?)://")
 _OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry messages of the engine
@@ -423,7 +423,7 @@ def _tls_of_environment() -> ssl.SSLContext:
     try:
         context = tls_trusting_file(authority, what="the CA")
         if certificate.exists() or key.exists():
-            context.load_cert_chain(certificate, key)
+            load_key_pair(context, certificate.read_bytes(), key.read_bytes())
     except (OSError, PistageError) as error:  # includes SSLError
         raise EngineGoneError(f"no TLS with the certificates in {directory}, see DOCKER_CERT_PATH: {error}") from None
     return context

@@ -8,18 +8,17 @@ import json
 import os
 import ssl
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, CredentialPlugin, ServerEntry
-from pistage.core.values.pem import pem_in
 from pistage.core.values.text import end_of, strip_invisible
 from pistage.errors import PistageError
-from pistage.files import read_text, tls_trusting
+from pistage.files import load_key_pair, read_text, tls_trusting
 from pistage.value import Frozen, Hidden
 
 _FILES_READ_EVERY_S: Final = 60.0
@@ -92,18 +91,8 @@ def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) 
     if server.insecure_skip_tls_verify:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if certificate:
-        with _in_memory((pem_in(certificate) + pem_in(key)).encode()) as path:
-            context.load_cert_chain(path, password="")
+        load_key_pair(context, certificate, key or certificate)
     return context
-
-
-@contextmanager
-def _in_memory(content: bytes) -> Iterator[str]:
-    """The path of a file that is on no disk: OpenSSL takes a key only from a file."""
-    with os.fdopen(os.memfd_create("key"), "wb") as file:
-        file.write(content)
-        file.flush()
-        yield f"/proc/self/fd/{file.fileno()}"
 
 
 async def _ask(plugin: CredentialPlugin, server: ServerEntry, authority: bytes) -> dict[str, str]:

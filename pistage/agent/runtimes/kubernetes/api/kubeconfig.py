@@ -121,8 +121,15 @@ def _documents(text: str) -> Iterator[object]:
     """Those that are not empty."""
     with suppress(ValueError):
         return iter([json.loads(text)])
-    # The parser of kubectl is a port of LibYAML, which takes tabs for blanks.
-    return filter(None, yaml.load_all(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))
+    return filter(None, yaml.load_all(text, _Loader))
+
+
+class _Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[misc]  # PyYAML may lack LibYAML
+    """The parser of kubectl is a port of LibYAML, which takes tabs for blanks. Dates and `=` are strings."""
+
+
+for _kind in ("timestamp", "value"):
+    _Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", _Loader.construct_scalar)
 
 
 def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:

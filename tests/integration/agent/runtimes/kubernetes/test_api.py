@@ -194,9 +194,9 @@ def test_a_kubeconfig_that_cannot_be_used_is_refused_without_its_keys(
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_kubeconfig_is_read_as_kubectl_reads_it(tmp_path: Path, encoding: str) -> None:
-    file = kubeconfig(tmp_path / "config", token="abc")
+    file = kubeconfig(tmp_path / "config", token="2024-01-02")
     expected, config = find_access(AgentConfig(kubeconfig=file), {}), json.loads(file.read_text())
-    text = yaml.safe_dump(config)
+    text = yaml.safe_dump(config).replace("'2024-01-02'", "2024-01-02")
     forms = (f"---\n{text}---\n", f"{text}---\nusers: [", text.replace(": ", ":\t"), text.replace("\n", "\t\r\n"))
     for form in (json.dumps(config, indent="\t"), *forms):
         file.write_text(form, encoding=encoding)
@@ -211,6 +211,8 @@ async def test_the_files_of_a_kubeconfig_are_read_however_they_were_saved(tmp_pa
     (tmp_path / "ca").write_text(f"# für den Cluster\n{pem}", encoding="latin-1")
     presented = await ApiCredentials(access).current()
     assert (presented.headers, presented.tls.cert_store_stats()["x509"]) == ({"Authorization": "Bearer abc"}, 1)
+    (tmp_path / "ca").write_text(pem.replace("CERTIFICATE", "TRUSTED CERTIFICATE"))
+    assert (await ApiCredentials(access).current()).tls.cert_store_stats()["x509"] == 1
     (tmp_path / "ca").write_text("# nothing but a comment")
     with pytest.raises(KubernetesGoneError, match="certificate-authority is not in PEM format"):
         await ApiCredentials(access).current()

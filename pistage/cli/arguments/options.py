@@ -98,7 +98,7 @@ def config_file_option(function: Callable[..., Any], kind: type[click.Option] = 
 
 def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bool = True) -> Config[ClientConfig]:
     """The client's configuration, by default from the user's own file if there is one, and from `pistage login`."""
-    if file is None and user_config_file().is_file():
+    if file is None and os.path.isfile(user_config_file()):  # noqa: PTH113 - False if its directory is closed
         file = user_config_file()
     config = load(ClientConfig, flags=flags, file=file)
     if not (has_login and os.access(logins_file(), os.F_OK)):

@@ -97,7 +97,7 @@ tasks:
     assert {"test:a", "test:b"} < ran(laptop.json("run", "--only", "test:b", "--only", "last")[0])
     for name, problem in (("tset", "no task 'tset'"), ("test:c", "it has: a; b"), ("never", "it is skipped")):
         assert problem in laptop.says("run", "--only", name, code=2)
-    assert [one["runs"] for one in laptop.json("stats")] == [[]]
+    assert laptop.json("stats") == []
 
     (whole,) = laptop.json("run")
     assert len(whole["notices"]) == 1

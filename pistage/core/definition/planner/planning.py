@@ -410,6 +410,7 @@ class _Planner:
         plan = plan if self.library.commit is None else _of_commit(plan, self.library.commit)
         check_approvals(plan, report, root, are_known=self.knows_approvals)
         check_deployments(plan, report, root)
+        self.renderer.scripts.refuse_chosen_images(plan)
         if len(to_json(Plan, plan).encode()) > limits.PLAN_BYTES_MAX:
             report.error(
                 root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "split it up"
@@ -445,7 +446,7 @@ class _Planner:
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
     """The plan with what decides which secrets it gets, and which results `paths` may rely on."""
     commit = planner.library.commit
-    code = next((one for one in planner.renderer.scripts.injected if one.giver is Giver.STARTER), None)
+    code = next((one for one in planner.renderer.scripts.injected if one.giver is not Giver.CALLER), None)
     if code is not None:  # the run is no registered action, not even if its text becomes one later
         why = f"the value of '{shortened(code.name, 40)}' is code: shell syntax in a script, or an image"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)

@@ -11,15 +11,17 @@ from pistage.core.definition.templates.shell_places import script_for
 from pistage.core.definition.templates.template import Segment, is_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
 from pistage.core.plans.environment import variable_of
+from pistage.core.plans.plan import Plan
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, below, shortened
 from pistage.value import Mutable, field, replace
 
 
 class ScriptChecks(Mutable, kw_only=False):
-    """`segments_of` parses a template. `injected` collects the values of editors that have become code."""
+    """`segments_of` parses a template. `injected` collects the values that were allowed to become code."""
 
     segments_of: Callable[[str], Sequence[Segment]]
     injected: list[ForeignText] = field(default_factory=list)
+    _chosen_images: list[tuple[DocumentReport, Node, str]] = field(default_factory=list)
     _fuel: Fuel = field(default_factory=Fuel)  # of its own, since it renders templates a second time
 
     def foreign_in(
@@ -56,16 +58,22 @@ class ScriptChecks(Mutable, kw_only=False):
                     self.injected.append(one)
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
-        """The same for values that choose who publishes an image."""
+        """Note the values that choose who publishes an image. `refuse_chosen_images` decides once there is a plan."""
         if not isinstance(node, ScalarNode) or scope.is_skipped:
             return
         for one in publishers_in(*self._traced([node], scope, report)):
+            self.injected.append(one)
             if one.giver is Giver.STRANGER:
-                message = f"the value of '{shortened(one.name)}' is free text, and chooses who publishes this image"
-                hint = "give the input 'options' or a 'pattern', or insert it only as the tag"
-                report.error(node, "free-text", message, hint)
-            else:
-                self.injected.append(one)
+                self._chosen_images.append((report, node, one.name))
+
+    def refuse_chosen_images(self, plan: Plan) -> None:
+        """Refuse the images that strangers chose, if the plan would give them access to something that outlasts it."""
+        if not self._chosen_images or not (access := _access_of(plan)):
+            return
+        for report, node, name in self._chosen_images:
+            message = f"the free text of '{shortened(name)}' chooses who publishes this image, and the run has {access}"
+            hint = "give the input 'options' or a 'pattern', or insert it only as the tag"
+            report.error(node, "free-text", message, hint)
 
     def _traced(
         self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, script: str = ""
@@ -108,3 +116,15 @@ def _scalars_in(node: Node) -> list[ScalarNode]:
 def _how_to_read(name: str) -> str:
     name = shortened(name, 40)
     return f'write "${variable_of(name)}", or {{{{ .{name} | q }}}} outside of quotes'
+
+
+def _access_of(plan: Plan) -> str:
+    """All tasks count, since one can pass code to another in its outputs and files."""
+    for task in plan.tasks:
+        if any(task.secret_uses()) or any(one.auth for one in task.containers):
+            return "secrets"
+        if task.deploys:
+            return "a deployment"
+        if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):
+            return "a directory of the host"
+    return "an external volume" if any(one.is_external for one in plan.volumes) else ""

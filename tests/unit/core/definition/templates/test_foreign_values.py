@@ -170,10 +170,19 @@ def test_a_value_does_not_choose_who_publishes_an_image(image: str, value: str, 
         {"steps": [{"dep": "Pull", "with": {"image": image}}]},
     ):
         uses = {"main": task | {"matrix": {"n": [1]}}}
+        assert not is_refused("", value, uses=uses), "the run has nothing to lose"
+        uses["other"] = {"run": "x", "secrets": {"KEY": "key"}}
         assert is_refused("", value, uses=uses, code="free-text") is is_code, task
         assert not is_refused("", value, uses=uses, foreign=()), "an editor may give anything"
 
 
 @pytest.mark.parametrize("declared", [{"default": "a/b"}, {"options": ["a/b"]}, {"pattern": "^a/[a-z]+$"}])
 def test_the_author_may_say_which_images_can_be_given(declared: dict[str, Any]) -> None:
-    assert not is_refused({"run": "x", "image": "{{ .v }}"}, "a/b", inputs={"v": declared})
+    assert not is_refused({"run": "x", "image": "{{ .v }}"}, "a/b", inputs={"v": declared}, secrets={"KEY": "key"})
+
+
+@pytest.mark.parametrize(
+    "access", [{"id_tokens": {"WHO": {"audience": "a"}}}, {"deploys": "production"}, {"volumes": ["/srv:/srv"]}]
+)
+def test_a_chosen_image_gets_no_access_to_what_outlasts_its_run(access: dict[str, Any]) -> None:
+    assert is_refused("", "a/b", uses={"main": {"run": "x", "image": "{{ .v }}"} | access}, code="free-text")

@@ -79,9 +79,10 @@ class SubmissionBody(RunSource):
 class RefBody(Body):
     """A `branch` or a `tag`, else the default branch; and with `commit` the first digits of a commit there."""
 
-    branch: _GitName = ""
-    tag: _GitName = ""
-    commit: Annotated[str, AfterValidator(_commit_prefix)] = ""
+    # None may be sent empty: a script's unset variable must not release the default branch.
+    branch: Annotated[_GitName, Meta(min_length=1)] = ""
+    tag: Annotated[_GitName, Meta(min_length=1)] = ""
+    commit: Annotated[str, Meta(min_length=1), AfterValidator(_commit_prefix)] = ""
 
 
 class ManualRunBody(RefBody):

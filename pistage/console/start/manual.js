@@ -74,7 +74,7 @@ export function manualSheet(query, frame) {
     await state.reading // Enter in the field of the ref changes and submits at once
     if (state.files) {
       const { branch, tag, commit } = state.files.git
-      const body = { pipeline: file, branch, tag, commit, with: valuesToSend(fields(), values) }
+      const body = { pipeline: file, ...(tag ? { tag } : { branch }), commit, with: valuesToSend(fields(), values) }
       if (state.sent?.text !== JSON.stringify(body)) state.sent = { text: JSON.stringify(body), key: randomKey() }
       frame.draw()
       try {

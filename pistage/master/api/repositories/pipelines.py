@@ -50,8 +50,9 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
     &commit= of the branch. Each has its definition, the JSON Schema of its inputs, and whether it `is_manual`. The
     answer may be 10 seconds old.""")
     async def every(self, request: web.Request) -> web.Response:
+        given = {key: request.query[key] for key in ("branch", "tag", "commit") if request.query.get(key)}
         try:
-            sent = RefBody.model_validate({key: request.query.get(key, "") for key in ("branch", "tag", "commit")})
+            sent = RefBody.model_validate(given)
         except InvalidValueError as error:
             raise PistageError(Code.USAGE, bodies.problem_of(error)) from None
         project, name = self.callers.project_of(request), request.match_info["name"]

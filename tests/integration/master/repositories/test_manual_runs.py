@@ -78,6 +78,7 @@ async def test_what_cannot_be_started_is_refused_with_the_reason(tmp_path: Path)
             ({"tag": "main"}, 404, "there is a branch main"),
             ({"branch": "../pull/1"}, 404, "has no branch"),
             ({"branch": "main", "tag": "v1"}, 422, "both"),
+            *(({key: ""}, 422, key) for key in ("branch", "tag", "commit")),
             ({"commit": "--all"}, 422, "7 digits"),
             ({"commit": "0" * 40}, 404, "has no commit"),
             ({"hold_s": 60}, 403, "editor"),

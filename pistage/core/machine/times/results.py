@@ -53,9 +53,14 @@ _ADOPT: Final = (
 
 def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
     """PistageError `conflict` if a run for a past time would write the same data as another one at the same moment."""
-    if time and (row := tx.db.execute(_UNFINISHED, (time.schedule_id, time.nominal, time.is_backfill)).fetchone()):
-        message = f"{row[0]}#{row[1]} is for the same scheduled time, and has not ended"
-        raise PistageError(Code.CONFLICT, message, hint="wait for it, or cancel it")
+    if reason := reason_to_wait(tx, time):
+        raise PistageError(Code.CONFLICT, reason, hint="wait for it, or cancel it")
+
+
+def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
+    """Names the unfinished run that a new one for this time would overlap; "" if there is none."""
+    row = time and tx.db.execute(_UNFINISHED, (time.schedule_id, time.nominal, time.is_backfill)).fetchone()
+    return f"{row[0]}#{row[1]} is for the same scheduled time, and has not ended" if row else ""
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:

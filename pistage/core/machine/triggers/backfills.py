@@ -12,7 +12,7 @@ from pistage.core.machine.access import owners
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs import cancellation, starters
 from pistage.core.machine.runs.submissions import Draft, Origin, make_runs
-from pistage.core.machine.times import backfill_rows
+from pistage.core.machine.times import backfill_rows, results
 from pistage.core.model import Trigger
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import Code, PistageError
@@ -61,6 +61,8 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
         backfill_rows.stop(tx, one.schedule_id, one.reason[: limits.REASON_CHARS_MAX])
     elif draft is None:
         backfill_rows.save(tx, replace(record, cursor=record.until))
+    elif reason := results.reason_to_wait(tx, draft.plan.scheduled):  # it was started while the leader planned
+        return reason
     else:
         trigger = Trigger(name=name, nominal=one.nominal)
         _run(tx, record, one, draft, Origin(project=project, owner=record.owner, source=source, trigger=trigger))

@@ -179,7 +179,9 @@ async def results_of(snapshot: Snapshot, schedule_id: str, slots: Sequence[Slot]
     found = [(TimeState.UNKNOWN if forgotten and one.since <= forgotten else TimeState.MISSING, "") for one in slots]
     for nominal, run_id, state in await snapshot.rows(_RESULTS, (schedule_id, slots[0].since, slots[-1].until)):
         at = bisect_right(slots, nominal, key=lambda slot: slot.since) - 1
-        if nominal < slots[at].until and run_id > found[at][1]:
+        # An unfinished run decides, since a backfill must wait for it; else the newest does.
+        decides = (state == TimeState.RUNNING, run_id) > (found[at][0] is TimeState.RUNNING, found[at][1])
+        if nominal < slots[at].until and decides:
             found[at] = (TimeState(state), run_id)
     return found
 

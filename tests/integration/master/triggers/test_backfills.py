@@ -18,6 +18,7 @@ from pistage.core.quotas import Quota
 from pistage.core.repositories.commits import Commit
 from pistage.master.planning.commits import follow_default_branch
 from pistage.master.state.queries.repositories import repository_queries
+from pistage.master.triggers.backfills import BackfillTrigger
 from tests.support.master.api.chains import retry
 from tests.support.master.audit import rows_of
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
@@ -372,3 +373,21 @@ async def test_old_days_count_in_statistics_only_if_there_are_no_other_runs(
             (pipeline,) = (await api.call("GET", "/api/v1/statistics"))[1]["items"]
             shown.append([one["number"] for one in pipeline["runs"]])
         assert shown == [[1], [2], [2]]
+
+
+async def test_a_time_that_is_started_while_the_backfill_plans_it_runs_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
+        await api.call("POST", "/api/v1/runs", data=ORDERS)
+        plan = BackfillTrigger._plan
+
+        async def plan_late(*arguments: Any) -> Any:
+            monkeypatch.setattr(BackfillTrigger, "_plan", plan)
+            await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01"})
+            return await plan(*arguments)
+
+        monkeypatch.setattr(BackfillTrigger, "_plan", plan_late)
+        await backfill(api, 1, 2, only="missing")
+        await progress(api, lambda one: one["running"])
+        assert [script_of(await take(agent)) for _ in range(2)] == ["load 2025-03-01 none", "load 2025-03-02 none"]

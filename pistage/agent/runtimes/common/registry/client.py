@@ -38,6 +38,7 @@ from pistage.value import Mutable, field
 T = TypeVar("T")
 
 _TRIES: Final = 3
+_HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
 _REQUESTS_AT_ONCE: Final = 100  # others wait for a connection, within their time
 _KNOWN_MAX: Final = 256  # beyond it, the one that was first asked for is forgotten
 #: A tag may be moved, and a login withdrawn. A failure is kept for those who waited for the same answer.
@@ -136,6 +137,8 @@ class RegistryClient:
                 timeout=aiohttp.ClientTimeout(total=self._timeout_s / 4),
                 headers={"Accept-Encoding": "identity", "User-Agent": f"pistage/{__version__}"},
                 auto_decompress=False,
+                max_field_size=_HEADER_BYTES_MAX,
+                max_line_size=_HEADER_BYTES_MAX,
                 cookie_jar=aiohttp.DummyCookieJar(),
                 middlewares=[through_proxy],
             )

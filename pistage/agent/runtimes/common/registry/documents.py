@@ -8,7 +8,7 @@ from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta
 
-from pistage.agent.runtimes.common.registry.go_json import OR_ONE, decode_for
+from pistage.agent.runtimes.common.registry.go_json import MAY_BE_UNKNOWN, OR_ONE, decode_for
 from pistage.agent.runtimes.common.registry.references import DIGEST
 from pistage.core.values.text import beginning_of
 from pistage.validation import InvalidValueError, Model, validated
@@ -38,7 +38,7 @@ _MANIFESTS_MAX: Final = 16  # that are fetched to find one image
 Document = TypeVar("Document")
 #: Gives the content that has a digest.
 FetchBlob = Callable[[str], Awaitable[bytes]]
-_Count = Annotated[int, Meta(ge=0, lt=2**63)]
+_Count = Annotated[int, Meta(ge=0, lt=2**63), MAY_BE_UNKNOWN]
 _Digest = Annotated[str, Meta(pattern=f"^(?:{DIGEST})$")]
 
 
@@ -164,7 +164,7 @@ def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
         entrypoint=said.Entrypoint or (),
         command=said.Cmd or (),
         env={name: value for name, equals, value in variables if name and equals},
-        user=said.User or "",
+        user=_user_of(said.User or ""),
         workdir=said.WorkingDir or "",
         health=health,
         stop_signal=said.StopSignal or "",
@@ -232,18 +232,24 @@ def verified(content: bytes, digest: str) -> bytes:
     return content
 
 
-def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> int | None:
-    """How well an image suits a machine, from 0 for best; None if it does not. Without a wanted variant any will do."""
+def _user_of(text: str) -> str:
+    """USER[:GROUP] without an empty part, which an unset variable leaves in `USER $UID:$GID`."""
+    user, _, group = text.partition(":")
+    return f"{user or 0}:{group}" if group else user
+
+
+def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str] | None:
+    """Sorts images from the best for a machine; None if one does not suit. Unless a variant is wanted, any will do."""
     if has is not None and has.os.lower() not in {"", wanted.os}:
         return None
     best = _processor_of(wanted)
     suiting = [best, *_OLDER.get(best, ())]
     if has is None or not has.architecture:
-        return 2 * len(suiting)
+        return len(suiting), ""
     if (processor := _processor_of(has)) in suiting:
-        return 2 * suiting.index(processor)
+        return suiting.index(processor), ""
     is_same_family = processor.partition("/")[0] == best.partition("/")[0]
-    return 1 if is_same_family and not wanted.variant else None
+    return (0, processor) if is_same_family and not wanted.variant else None  # the oldest asks least of the CPU
 
 
 def _processor_of(platform: ImagePlatform) -> str:

@@ -18,6 +18,8 @@ from pistage.value import Frozen, fields
 
 #: In `Annotated`: a string stands for a list of one.
 OR_ONE: Final = object()
+#: In `Annotated`: -1, which Go programs write for a number that they do not know, stands for 0.
+MAY_BE_UNKNOWN: Final = object()
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _ZERO: Final[dict[object, object]] = {str: "", int: 0}
 
@@ -34,6 +36,7 @@ def _shaped(hint: Any, values: Sequence[object]) -> object:
     """What a field has after these values were decoded into it, one after the other. Objects are tuples of pairs."""
     origin, parts = get_origin(hint), get_args(hint)
     if origin is Annotated:
+        values = [0 if MAY_BE_UNKNOWN in parts and one == -1 else one for one in values]
         return _shaped(parts[0], [[one] if OR_ONE in parts and isinstance(one, str) else one for one in values])
     if NoneType in parts:
         emptied = max((at for at, one in enumerate(values) if one is None and parts[0] is not str), default=-1)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+import zlib
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from string import punctuation
 from typing import Annotated, Final
+from urllib.parse import quote
 
 import aiohttp
 from msgspec import Meta
@@ -149,7 +152,7 @@ class ImageRepository:
     def _next(self, source: URL, text: str) -> URL:
         """A URL that an answer names. Plain HTTP only leads from a registry that speaks it to the same machine."""
         with suppress(ValueError):
-            url = source.join(URL(text, encoded=True))  # stores sign their URLs as they wrote them
+            url = source.join(URL(quote(text, punctuation), encoded=True))  # stores sign their URLs as they wrote them
             host, own = url.host or "", self._base.host or ""
             is_here = host == own or (is_loopback(host) and is_loopback(own))
             is_protected = url.scheme == "https" or (url.scheme == self._base.scheme and is_here)
@@ -170,13 +173,15 @@ class ImageRepository:
             ) as response:
                 if download is not None and response.status in request.successes:
                     await download.take(response)
+                # Object stores send a file as it was uploaded, whatever encoding is accepted.
+                is_packed, gzip = response.headers.get("Content-Encoding") == "gzip", zlib.decompressobj(wbits=31)
                 async for piece in response.content.iter_any():
-                    body += piece
-                    if len(body) > _ANSWER_BYTES_MAX:
+                    body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_packed else piece
+                    if len(body) + len(gzip.unused_data) > _ANSWER_BYTES_MAX:
                         raise RegistryError(f"{url.host} sent more than {_ANSWER_BYTES_MAX // limits.MIB} MiB")
                 challenges = _challenges_in(response.headers.getall("WWW-Authenticate", ()))
                 return _Answer(url, response.status, response.headers, challenges, bytes(body))
-        except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
+        except (aiohttp.ClientError, OSError, TimeoutError, ValueError, zlib.error) as error:
             raise _silence(url, error) from None
         except PistageError as error:  # about a proxy
             raise RegistryError(str(error)) from None
@@ -266,7 +271,7 @@ class _Request(Frozen):
 
     @property
     def successes(self) -> tuple[int, ...]:
-        return (200,) if self.download is None else (200, 206)
+        return (200, 203) if self.download is None else (200, 203, 206)  # 203 is from a proxy
 
 
 class _Answer(Frozen, kw_only=False):

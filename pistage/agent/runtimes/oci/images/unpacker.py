@@ -276,6 +276,8 @@ class _Tree:
             self._make_opaque(parent)
         elif name.startswith(_WHITEOUT):
             self._hide(parent, name.removeprefix(_WHITEOUT))
+        elif member.ischr() and not (member.devmajor or member.devminor):  # a whiteout, as an overlay itself has it
+            self._hide(parent, name)
         elif member.isdir():
             fd = self._open_directory(member, parent, name, replaces=True)
             self._path.append(_Opened(name, fd, member.mtime))

@@ -109,6 +109,7 @@ async def judges(engine: str, tmp_path: Path) -> AsyncIterator[Judges]:
         ('"config": {"User": "7"}, "config": null', ""),
         ('"config": {"U\\u017fer": "7", "Healthcheck": {"Retries": null}}, "con\\ufb01g": {"User": "8"}', "7"),
         ('"config": {"User": "7", "Env": ["A=\\ud800", "B=\udcff"], "Labels": {"a": "\udcfe"}}', "7"),
+        ('"config": {"User": "7", "Healthcheck": {"Test": ["NONE"], "Interval": -1}}', "7"),
         ('"config": {"Env": "A=b"}', None),
         ('"config": {"user": 7}', None),
         ('"config": {"Cmd": {}}', None),
@@ -142,11 +143,50 @@ async def test_any_spelling_and_repetition_of_keys_means_the_same(judges: Judges
 
 @pytest.mark.parametrize(
     ("usual", "written"),
-    [("rootfs", "rootfS"), ('layers": ', 'Layers": '), ("digest", "Digest"), ("size", "length"), (CONFIG, "")],
+    [
+        ("rootfs", "rootfS"),
+        ('layers": ', 'Layers": '),
+        ("digest", "Digest"),
+        ("size", "length"),
+        (CONFIG, ""),
+        ('size"', 'size": -1, "length"'),
+    ],
 )
 async def test_a_manifest_is_read_as_go_reads_it(judges: Judges, usual: str, written: str) -> None:
     judges.image(respell=lambda text: text.replace(usual, written))
     assert await judges.agreed()
+
+
+@pytest.mark.parametrize(("written", "user"), [("app:", "app"), (":77", "0:77"), (":", "")])
+async def test_an_empty_part_of_the_user_is_the_default(judges: Judges, written: str, user: str) -> None:
+    judges.image(f'"config": {{"User": "{written}"}}')
+    assert (await judges.store.ensure("test", f"{judges.registry.address}/case", None)).configuration.user == user
+
+
+@on_amd64
+async def test_of_newer_variants_the_oldest_is_taken(judges: Judges) -> None:
+    platforms = {one: {"architecture": "amd64", "variant": f"v{one}"} for one in "423"}
+    entries = [judges.image(f'"config": {{"User": "{at}"}}') | {"platform": one} for at, one in platforms.items()]
+    judges.put(INDEX, {"manifests": entries}, "latest")
+    assert (await judges.store.ensure("test", f"{judges.registry.address}/case", None)).configuration.user == "2"
+
+
+@pytest.mark.parametrize("habit", ["gzip", "203", "space", "long"])
+async def test_an_image_is_pulled_through_proxies_and_object_stores(judges: Judges, habit: str) -> None:
+    async def front(request: web.BaseRequest) -> web.StreamResponse:
+        if "/blobs/" in request.path and not request.query:
+            path = request.path.replace("case", "a case" if habit == "space" else "case")
+            return web.Response(status=307, headers={"Location": f"{path}?s={'a' * (9000 if habit == 'long' else 9)}"})
+        answer = await judges.registry.answer(request)
+        if habit == "gzip" and "/manifests/" in request.path:
+            answer.enable_compression(web.ContentCoding.gzip)
+        answer.set_status(203 if (habit, answer.status) == ("203", 200) else answer.status)
+        return answer
+
+    judges.image()
+    await (server := RawTestServer(front)).start_server(max_line_size=10_000, max_field_size=10_000)
+    async with server:
+        assert await judges.agreed(f"127.0.0.1:{server.port}/case")
 
 
 @on_amd64

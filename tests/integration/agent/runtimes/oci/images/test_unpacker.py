@@ -77,9 +77,10 @@ def test_files_keep_owners_modes_times_links_and_capabilities(tmp_path: Path) ->
     assert (top / "pipe").is_fifo() and (top / ("caf\udce9" * 40)).lstat().st_uid == 3
 
 
-def test_devices_are_left_out(tmp_path: Path) -> None:
-    tar = tar_of(entry("dev/a", kind=tarfile.BLKTYPE, devmajor=240), entry("dev/b", kind=tarfile.CHRTYPE))
-    assert (unpacked(tmp_path, tar).refusal, tree_of(tmp_path)) == ("", {"dev": {}})
+def test_devices_are_left_out_but_for_the_whiteouts_of_an_overlay(tmp_path: Path) -> None:
+    devices = entry("dev/a", kind=tarfile.BLKTYPE, devmajor=240), entry("dev/b", kind=tarfile.CHRTYPE, devmajor=240)
+    tar = tar_of(*devices, entry("deleted", kind=tarfile.CHRTYPE))
+    assert (unpacked(tmp_path, tar).refusal, tree_of(tmp_path)) == ("", {"dev": {}, "deleted": None})
 
 
 def test_a_sparse_file_counts_with_its_holes(tmp_path: Path) -> None:

@@ -104,3 +104,12 @@ def test_the_examples_work_with_postgresql_and_seed_data(here: Here, runtime: st
         assert (code, expected in out) == (0, True), out
         (task,) = (name for name, one in here.shown(run).items() if one["attempts"])
         assert "ready to accept connections" in here.printed(f"{run}/{task}/db")
+
+
+@pytest.mark.nightly("tests/system/e2e/test_services.py")
+@pytest.mark.parametrize("runtime", ["docker"], indirect=True)
+def test_files_in_the_place_of_the_volume_of_postgresql_are_refused_with_advice(here: Here, runtime: str) -> None:
+    service = "{image: 'postgres:16-alpine', volumes: ['./seed:/var/lib/postgresql/data']}"
+    text = _real(f"name: CI\nimage: busybox\nservices: {{db: {service}}}\nrun: ls")
+    code, out, _ = run_tree(here, runtime, {".pistage/ci.yaml": text, "seed/a": ""})
+    assert code == 1 and "service db could not be started: its image has a VOLUME in /var/lib/postgresql/data" in out

@@ -40,7 +40,7 @@ from pistage.agent.runtimes.docker.kept_service import KeptService, needs_keeper
 from pistage.agent.runtimes.docker.main_process import MainProcess, wait_for_engine
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
-from pistage.agent.runtimes.docker.services import Services, archive_of_links
+from pistage.agent.runtimes.docker.services import Services, archive_of_links, refuse_links_over_volumes
 from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
 from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
@@ -109,8 +109,9 @@ class DockerExecutor:
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         service, name = self._assign.task.services[index], f"{self._prefix}-{command.key}"
         with translated_errors():
-            if needs_keeper(service):
-                image = await self._images.ensure(service.image, service.auth)
+            image = await self._images.ensure(service.image, service.auth)
+            refuse_links_over_volumes(service, image)
+            if needs_keeper(service, image):
                 shared = self._shared_of_service(service, command.key)
                 kept = self._services.kept[name] = KeptService(service, name, shared, image, self._notebook)
                 await kept.start(command, follow)

@@ -8,6 +8,7 @@ from typing import Any
 
 from pistage.agent.runtimes.common.containers import secret_paths
 from pistage.agent.runtimes.common.contract import Exit, Notebook, Running, Sink
+from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, read_configuration
 from pistage.agent.runtimes.docker.shared_container import SharedContainer
 from pistage.agent.runtimes.supervisor.services import SupervisedService
@@ -16,9 +17,10 @@ from pistage.core.plans.users import is_root
 from pistage.value import replace
 
 
-def needs_keeper(service: Service) -> bool:
+def needs_keeper(service: Service, image: Mapping[str, Any]) -> bool:
     """Whether it has secrets, or a user who cannot write to the volumes that an engine creates."""
-    return bool(service.secrets or (service.mounts and not is_root(service.user)))
+    user = service.user or (image.get("Config") or {}).get("User")
+    return bool(service.secrets or (service.mounts and not is_root(user)))
 
 
 class KeptService(SupervisedService):
@@ -33,6 +35,7 @@ class KeptService(SupervisedService):
         self._image = read_configuration(json.dumps({"config": image.get("Config")}).encode(), "")
         self._process: Running | None = None
         self._exit: Exit | None = None
+        self._said = OutputTail()
 
     async def image(self) -> ImageConfiguration:
         return self._image
@@ -51,15 +54,34 @@ class KeptService(SupervisedService):
         return (await (await self._shared.start(replace(command, workdir=self._image.workdir or "/"))).ended(said)).code
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        return self._exit, b""  # its log has the output
+        return self._exit, self._said.text
 
     async def ended(self, sink: Sink) -> Exit:
         """See `Running`."""
         assert self._process is not None, "it is followed once it is `found`"
-        self._exit = await self._process.ended(sink)
+        self._said = _PassingTail(sink)
+        self._exit = await self._process.ended(self._said)
         return self._exit
 
     async def signal(self, name: str) -> None:
         """See `Running`."""
         if self._process is not None:
             await self._process.signal(name)
+
+
+class _PassingTail(OutputTail):
+    """Also passes the output on."""
+
+    def __init__(self, sink: Sink) -> None:
+        super().__init__()
+        self._sink = sink
+
+    async def write(self, stream: int, offset: int, chunk: bytes) -> None:
+        await super().write(stream, offset, chunk)
+        await self._sink.write(stream, offset, chunk)
+
+    def length_of(self, stream: int) -> int:
+        return self._sink.length_of(stream)
+
+    async def note_gap(self, stream: int, offset: int) -> None:
+        await self._sink.note_gap(stream, offset)

@@ -147,6 +147,14 @@ class Services:
         return b"".join(said)
 
 
+def refuse_links_over_volumes(service: Service, image: Mapping[str, Any]) -> None:
+    """ExecutionError if a link would replace a `VOLUME` of the image, which the engine always mounts."""
+    for link in service.links:
+        if any(f"{one}/".startswith(f"{link.target}/") for one in (image.get("Config") or {}).get("Volumes") or ()):
+            reason = f"its image has a VOLUME in {link.target}; mount ./{link.source}, or each of its files, below that"
+            raise ExecutionError(FailureClass.FAILURE, reason)
+
+
 def archive_of_links(service: Service) -> bytes:
     """A tar with the links of a service into the workspace, to be unpacked at the root."""
     packed = io.BytesIO()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.containers import own_check, service_command, service_failure, words_of
@@ -21,12 +21,15 @@ from pistage.agent.runtimes.common.contract import (
 )
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
+from pistage.background import running
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service
 
 #: Of a service's command.
 KEY: Final = "service"
 _READY: Final = "service:"  # note, before the name of a container
+#: After this time the next check begins, as in Docker. The one that hangs may still succeed.
+_CHECK_HANGS_S: Final = 30.0
 
 
 class SupervisedService(ABC):
@@ -90,12 +93,24 @@ class SupervisedService(ABC):
     async def _wait_until_healthy(self, check: HealthCheck, words: list[str], start_period_s: float) -> None:
         """Only the pipeline's own `retries` count, and as in an engine not in the image's start period."""
         uncounted = int(start_period_s / check.interval_s) if check.interval_s else 0
-        for _ in range(uncounted + max(1, check.retries)) if check.command else itertools.count():
-            await asyncio.sleep(check.interval_s)
-            if await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail()) == 0:
-                return
+        codes: asyncio.Queue[int] = asyncio.Queue(1)  # a second check that ends waits for its turn
+
+        async def ask() -> None:
+            code = await self.check(f"check-{os.urandom(6).hex()}", words, said := OutputTail())
             self._of_check = said.text
-            await self._refuse_if_ended()
+            await codes.put(code)
+
+        failures = 0
+        async with AsyncExitStack() as checks:
+            while not check.command or failures < uncounted + max(1, check.retries):
+                await asyncio.sleep(check.interval_s)
+                await checks.enter_async_context(running(ask()))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_CHECK_HANGS_S):
+                        if await codes.get() == 0:
+                            return
+                    failures += 1
+                await self._refuse_if_ended()
         raise await self._failure("is not healthy")
 
     async def _failure(self, what: str) -> ExecutionError:

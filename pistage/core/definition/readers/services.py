@@ -34,6 +34,7 @@ _NAME = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 _PORT = re.compile(r"(?:([0-9]{1,5}):)?([0-9]{1,5})(?:/tcp)?")
 _PORT_MAX: Final = 65_535
 _LINKS_MAX: Final = 50
+_LAST_CHECK_S: Final = 10.0  # the first check follows one interval, and must end within the time limit
 _LINK = re.compile(r"(\.|\./[^:]*):([^:]+)(?::ro)?")
 
 HEALTH: Final = level_of(
@@ -208,6 +209,7 @@ def _health(report: DocumentReport, node: Node | None) -> HealthCheck | None:
 def _check(command: str, interval_s: float | None, retries: int | None) -> HealthCheck:
     """Without `retries` there are more checks than fit into the time limit, so that alone counts."""
     interval_s = interval_s or HealthCheck(command=command).interval_s
+    interval_s = min(interval_s, limits.SERVICE_READY_TIMEOUT_S - _LAST_CHECK_S)
     if retries is None:
         retries = math.ceil(limits.SERVICE_READY_TIMEOUT_S / interval_s) + 1
     return HealthCheck(command=command, interval_s=interval_s, retries=retries)

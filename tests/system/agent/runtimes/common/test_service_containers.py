@@ -122,6 +122,20 @@ async def test_a_service_has_its_user_its_volume_and_its_limits(master: FakeMast
     assert list(map(int, master.stdout(end.attempt_id).split())) == [1000, 100 * 1024, 128 * limits.MIB, 1024**2]
 
 
+async def test_the_user_of_an_image_can_write_to_its_volume_and_its_last_words_are_told(master: FakeMaster) -> None:
+    service = Service(
+        name="db",
+        image="nonroot:1",
+        command=("sh", "-c", "touch /data/file && echo written by $(id -u); exit 3"),
+        health=HealthCheck(command="false", interval_s=0.2, retries=200),
+        mounts=(Mount(kind="volume", source="data", target="/data"),),
+    )
+    assign = await master.assign(task(script("true"), services=(service,)), volumes=(Volume(name="data"),))
+    end = await master.finished(assign)
+    await master.send(Release(run_id=assign.run_id))
+    assert end.result.reason == "service db ended with exit code 3: written by 1000"
+
+
 async def test_a_service_that_is_not_healthy_is_told_of_with_its_output_and_that_of_its_check(
     master: FakeMaster,
 ) -> None:

@@ -1,5 +1,6 @@
 """When a service that the supervisor runs is ready."""
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import nullcontext
 from unittest.mock import Mock
@@ -9,7 +10,7 @@ import pytest
 from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, ImageHealthCheck
 from pistage.agent.runtimes.supervisor.services import SupervisedService
-from pistage.core.plans.plan import HealthCheck, Service
+from pistage.core.plans.plan import FailureClass, HealthCheck, Service
 
 
 class SlowService(SupervisedService):
@@ -43,3 +44,23 @@ async def test_failed_checks_do_not_count_in_the_start_period_of_the_image(
     with nullcontext() if is_patient else pytest.raises(ExecutionError, match="is not healthy"):
         await service.start()
     assert (service.checks == 10) == is_patient
+
+
+@pytest.mark.parametrize("outcome", ["second passes", "first passes late", "error"])
+async def test_a_check_that_hangs_does_not_hold_up_the_next(outcome: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    has_second = asyncio.Event()
+
+    class HangingService(SlowService):
+        async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+            self.checks = number = self.checks + 1
+            if number > 1:
+                has_second.set()
+            await (has_second if (number == 1) == (outcome == "first passes late") else asyncio.Event()).wait()
+            if outcome == "error":
+                raise ExecutionError(FailureClass.LOST, "its container is gone")
+            return 0
+
+    monkeypatch.setattr("pistage.agent.runtimes.supervisor.services._CHECK_HANGS_S", 0.001)
+    with pytest.raises(ExecutionError, match="is gone") if outcome == "error" else nullcontext():
+        await HangingService(Service(name="db", image="db"), "s0", Mock(read=lambda _: None)).start()
+    assert (task := asyncio.current_task()) and not task.cancelling()

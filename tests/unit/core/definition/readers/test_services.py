@@ -84,11 +84,13 @@ def test_a_step_that_looks_for_a_service_on_localhost_is_warned_of(
     assert codes == ["service-not-on-localhost"] * is_warned
 
 
-@pytest.mark.parametrize("health", ["ask", "{command: ask}", "{command: ask, interval: 7s}"])
+@pytest.mark.parametrize(
+    "health", ["ask", "{command: ask}", "{command: ask, interval: 7s}", "{command: ask, interval: 2m}"]
+)
 def test_without_retries_the_checks_outlast_the_time_limit(health: str) -> None:
     check = service(f"health: {health}").health
     assert check is not None
-    assert check.interval_s * check.retries > limits.SERVICE_READY_TIMEOUT_S
+    assert check.interval_s * check.retries > limits.SERVICE_READY_TIMEOUT_S > check.interval_s
 
 
 def test_services_and_shared_memory_are_reserved() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import astuple, dataclass, replace
 from typing import Final
 
@@ -45,10 +45,12 @@ def declared_for_tests(read: Read) -> DeclaredForTests:
             extras=tuple(name for name in names if name in extras),
             groups=tuple(name for name in names if name in groups),
             files=tuple(file for file in files if read(file) is not None),
+            packages=_plain(one for name in names for one in _listed_for(name, project, read("setup.py") or "")),
         )
         if any(astuple(found)):
             return found
-    return replace(found, packages=_tox_packages(read("tox.ini") or ""))
+    tox = _list_at(project, "tool", "tox", "env_run_base", "deps") + _tox_packages(read("tox.ini") or "")
+    return replace(found, packages=_plain(tox))
 
 
 def parsed(loads: Callable[[str], object], text: str | None) -> object:
@@ -66,9 +68,31 @@ def table_at(document: object, *keys: str) -> dict[str, object]:
     return document if isinstance(document, dict) else {}
 
 
-def _tox_packages(text: str) -> tuple[str, ...]:
-    """The plain requirements among the `deps` of all environments: none with a condition or a substitution."""
+def _list_at(document: object, *keys: str) -> list[object]:
+    found = table_at(document, *keys[:-1]).get(keys[-1])
+    return found if isinstance(found, list) else []
+
+
+def _listed_for(name: str, project: object, setup: str) -> Iterator[object]:
+    """What Hatch, PDM, Rye, uv and setuptools have under that name, in lists of their own."""
+    tool = table_at(project, "tool")
+    for environment in (name, f"hatch-{name}", *(["default"] if name == "dev" else [])):
+        for key in ("dependencies", "extra-dependencies"):
+            yield from _list_at(tool, "hatch", "envs", environment, key)
+    yield from _list_at(tool, "pdm", "dev-dependencies", name)
+    yield from _list_at(tool, "rye", f"{name}-dependencies") + _list_at(tool, "uv", f"{name}-dependencies")
+    if name == "dev" and (listed := re.search(r"(?ms)\btests_require *= *\[(.*?)] *(?:[,)#]|$)", setup)):
+        yield from (text for _, text in re.findall(r"""#.*|(["'])(.*?)\1""", listed[1]))
+
+
+def _plain(requirements: Iterable[object]) -> tuple[str, ...]:
+    """Those without a condition or a substitution."""
+    texts = (one for one in requirements if isinstance(one, str))
+    return tuple(dict.fromkeys(shlex.quote(one) for one in texts if re.fullmatch(r"(?a)\w[-\w.,*<>=!~\[\] ]*", one)))
+
+
+def _tox_packages(text: str) -> list[object]:
+    """The `deps` of all environments."""
     section = text.partition("[testenv]\n")[2].partition("\n[")[0]
     deps = re.search(r"(?m)^deps *=(.*(\n[ \t].*)*)", section)
-    lines = (line.partition("#")[0].strip() for line in (deps[1].splitlines() if deps else ()))
-    return tuple(shlex.quote(one) for one in lines if re.fullmatch(r"(?a)\w[-\w.,*<>=!~\[\] ]*", one))
+    return [line.partition("#")[0].strip() for line in (deps[1].splitlines() if deps else ())]

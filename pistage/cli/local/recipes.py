@@ -115,10 +115,39 @@ def bundler(read: Read) -> Recipe:
     )
 
 
+def composer(read: Read) -> Recipe:
+    has_pest = "pestphp/pest" in table_at(parsed(json.loads, read("composer.json")), "require-dev")
+    is_configured = any(read(f"phpunit.{ending}") for ending in ("xml", "xml.dist", "dist.xml"))
+    return Recipe(
+        image="composer:2",
+        install=("composer install --no-interaction",),
+        install_cache="/tmp/cache",
+        locks=("composer.lock",),
+        test=(
+            f"vendor/bin/{'pest' if has_pest else 'phpunit'} --log-junit junit.xml{'' if is_configured else ' tests'}",
+        ),
+        reports=_REPORT,
+    )
+
+
 def _python(read: Read, install: list[str], test: str, cached: str, locks: tuple[str, ...] = ()) -> Recipe:
     found = re.match(r"3\.[0-9]{1,2}\b", read(".python-version") or "")
-    image = f"python:{found[0] if found else '3.13'}"
+    image = f"python:{found[0] if found else _allowed_python(read)}"
     return Recipe(image=image, install=tuple(install), install_cache=cached, locks=locks, test=(test,), reports=_REPORT)
+
+
+def _allowed_python(read: Read) -> str:
+    """3.13, or the nearest version that the project allows: installers refuse any other."""
+    found = re.search(r"""(?m)^(?:requires-)?python *= *["'](.*?)["']""", read("pyproject.toml") or "")
+    minor = 13
+    for sign, number, patch in re.findall(r"([<>=~^!]*) *3\.([0-9]{1,2})(\.[0-9*]+)?", found[1] if found else ""):
+        if sign.startswith("<"):
+            minor = min(minor, int(number) - 1)  # an image has the newest patch, which even `<=` excludes
+        elif sign in {"", "==", "~"} or (sign == "~=" and patch):
+            minor = int(number)
+        elif sign != "!=":
+            minor = max(minor, int(number))
+    return f"3.{minor}"
 
 
 CARGO: Final = Recipe(
@@ -146,12 +175,4 @@ MAVEN: Final = Recipe(
     build_cache="~/.m2/repository",
     test=("mvn --batch-mode --no-transfer-progress verify",),
     reports="junit: '**/target/*-reports/TEST-*.xml'",
-)
-COMPOSER: Final = Recipe(
-    image="composer:2",
-    install=("composer install --no-interaction",),
-    install_cache="/tmp/cache",
-    locks=("composer.lock",),
-    test=("vendor/bin/phpunit --log-junit junit.xml",),
-    reports=_REPORT,
 )

@@ -50,12 +50,15 @@ _ROWS: Final[tuple[_Row, ...]] = (
     ("java", "gradlew", "", recipes.GRADLE),
     ("java", "pom.xml", "", recipes.MAVEN),
     ("ruby", "Gemfile", "", recipes.bundler),
-    ("php", "composer.json", "", recipes.COMPOSER),
+    ("php", "composer.json", "", recipes.composer),
 )
+_RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"  # of a Makefile, with that among its targets
 #: For projects that have none of those, whose tools a Makefile would need.
 _LAST_ROWS: Final[tuple[_Row, ...]] = (
-    ("make", "Makefile", "test *:", Recipe(image="gcc:14", build=("make",), test=("make test",))),
-    ("make", "Makefile", "check *:", Recipe(image="gcc:14", build=("make",), test=("make check",))),
+    *(
+        ("make", "Makefile", _RULE.format(target), Recipe(image="gcc:14", build=("make",), test=(f"make {target}",)))
+        for target in ("test", "check", "tests")
+    ),
     ("make", "Makefile", "", Recipe(image="gcc:14", build=("make",))),
 )
 _ANY: Final = FirstTask("test", "", "alpine", ("ls", 'echo "write the commands that test this project here"'))

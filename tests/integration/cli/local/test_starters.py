@@ -49,6 +49,14 @@ CHOICES = [
     ({"package.json": '{"scripts": {"build": "tsc"}}', "pnpm-lock.yaml": ""}, "pnpm run build"),
     ({"Gemfile": "", ".rspec": ""}, "bundle exec rspec"),
     ({"Makefile": "all:\n\tcc a.c\ncheck: all\n"}, "make check"),
+    ({"Makefile": "test := a\nall check tests: b\n"}, "make check"),
+    ({"setup.py": "setup(tests_require=[\n'a[b]', # 'c'\n'd'], name='e')"}, "pip install -e . 'a[b]' d pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.hatch.envs.default]\ndependencies = ['a']"}, "pip install -e . a pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.pdm.dev-dependencies]\ntest = ['a', 1]"}, "pip install -e . a pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.uv]\ndev-dependencies = ['a']"}, "pip install -e . a pytest"),
+    ({"pyproject.toml": f"{PROJECT}[tool.tox.env_run_base]\ndeps = ['a']"}, "pip install -e . a pytest"),
+    ({"composer.json": "{}", "phpunit.xml.dist": "<phpunit/>"}, "vendor/bin/phpunit --log-junit junit.xml"),
+    ({"composer.json": '{"require-dev": {"pestphp/pest": "3"}}'}, "vendor/bin/pest --log-junit junit.xml tests"),
     ({}, "ls"),
 ]
 
@@ -72,6 +80,10 @@ def test_the_content_of_a_file_chooses_the_commands(files: dict[str, str], comma
     [
         ({"setup.py": "", ".python-version": "3.12.4\n"}, "python:3.12"),
         ({"setup.py": "", ".python-version": "my-venv\n"}, "python:3.13"),
+        ({"pyproject.toml": f"{PROJECT}requires-python = '>=3.9, <3.12'"}, "python:3.11"),
+        ({"pyproject.toml": f"{PROJECT}requires-python = '>=3.14'"}, "python:3.14"),
+        ({"pyproject.toml": f"{PROJECT}requires-python = '~=3.12.0'"}, "python:3.12"),
+        ({"pyproject.toml": "[tool.poetry.dependencies]\npython = '^3.9'"}, "python:3.13"),
         ({"package.json": "", ".nvmrc": "v20.11.0\n"}, "node:20"),
         ({"package.json": "", ".nvmrc": "lts/*\n"}, "node:22"),
     ],

@@ -14,6 +14,8 @@ from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneE
 _IMAGES = ("busybox", "java-pipeline:1.0.1", "nonroot:1")
 #: Debian with real toolchains, for nightly tests. Ask for all of them: then the runtime `oci` needs one archive.
 REAL = tuple(f"pistage-real-{name}:1" for name in ("debian", "python", "node", "go", "gcc", "postgres"))
+#: The same with Rust, Java, Ruby and PHP.
+REAL_TOOLS = "pistage-real-tools:1"
 
 
 async def _missing(more: tuple[str, ...]) -> str | None:
@@ -22,7 +24,7 @@ async def _missing(more: tuple[str, ...]) -> str | None:
         await engine.connect()
         for image in _IMAGES + more:
             if await engine.image(image) is None:
-                return f"the engine has no image {image}: scripts/engine {'real-images' if image in REAL else 'images'}"
+                return f"the engine has no image {image}: scripts/engine {'real-' if '-real-' in image else ''}images"
     except (EngineGoneError, EngineError) as error:
         return f"no engine answers ({error}): eval $(scripts/engine start)"
     finally:

@@ -1,6 +1,6 @@
 """Small projects go through `init` and `import` with real toolchains: they pass, and fail when their code is broken.
 
-Only the names of images are changed in the files that are written. Steps fetch their packages over the network.
+Only the names of images and the call of Corepack are changed in the files. Steps fetch their packages over the network.
 """
 
 import os
@@ -10,10 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from pistage.cli.local.starters import STARTERS
 from pistage.cli.root import execute
 from tests.support.agent.runtimes.oci import oci_settings
 from tests.support.cli.projects import PROJECTS, Project
-from tests.support.engine import REAL, require_engine
+from tests.support.cli.toolchains import TOOLCHAINS
+from tests.support.engine import REAL, REAL_TOOLS, require_engine
 from tests.support.git.server import WorkingTree
 
 pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/integration/cli/local/test_starters.py")]
@@ -51,13 +53,16 @@ def call(capfd: pytest.CaptureFixture[str]) -> Call:
     return lambda *words: (execute(words), "".join(capfd.readouterr()))
 
 
-def write_pipeline(verb: str, project: Project, call: Call) -> None:
+def write_pipeline(verb: str, project: Project, call: Call, image: str = "") -> None:
     WorkingTree(Path.cwd()).commit(project.files)
+    for name, text in project.files.items():
+        Path(name).chmod(0o755 if text.startswith("#!") else 0o644)
     code, printed = call(verb)
     assert code == 0, printed
     file = Path(".pistage/ci.yaml")
-    text = re.sub(r"(?m)(?<=image: ).*", lambda found: f"pistage-real-{IMAGES[found[0]]}:1", file.read_text())
-    file.write_text(text)
+    text = re.sub(r"(?m)(?<=image: ).*", lambda found: image or f"pistage-real-{IMAGES[found[0]]}:1", file.read_text())
+    # Corepack needs signatures, which mirrors of npm may lack. The image has pnpm and Yarn instead.
+    file.write_text(text.replace("corepack enable", "true"))
 
 
 def run(project: Project, call: Call, runtime: str, *, is_broken: bool) -> str:
@@ -73,12 +78,24 @@ def run(project: Project, call: Call, runtime: str, *, is_broken: bool) -> str:
 
 @pytest.mark.parametrize("name", ["python", "node", "go", "c"])
 def test_the_file_of_init_blames_a_broken_test_and_keeps_its_cache(name: str, runtime: str, call: Call) -> None:
-    project = PROJECTS[name]
-    write_pipeline("init", project, call)
+    write_pipeline("init", PROJECTS[name], call)
+    run_red_and_green(PROJECTS[name], call, runtime)
+
+
+@pytest.mark.parametrize("runtime", ["docker"], indirect=True)
+@pytest.mark.parametrize("marker", TOOLCHAINS)
+def test_every_other_template_of_init_does_so_too(marker: str, runtime: str, call: Call) -> None:
+    assert {one.marker for one in STARTERS} - TOOLCHAINS.keys() == {"package.json", "go.mod", "poetry.lock"}
+    require_engine(REAL_TOOLS)
+    write_pipeline("init", TOOLCHAINS[marker], call, REAL_TOOLS)
+    run_red_and_green(TOOLCHAINS[marker], call, runtime)
+
+
+def run_red_and_green(project: Project, call: Call, runtime: str) -> None:
     # Red comes first: what the second run finds in the cache was stored by a run that failed.
     for is_broken, cache, tests in ((True, "miss", "1 passed, 1 failed"), (False, "hit", "2 passed")):
         printed = run(project, call, runtime, is_broken=is_broken)
-        assert not project.has_cache or f"cache {name}-install: {cache}" in printed, printed
+        assert not project.has_cache or set(re.findall(r"cache \w+-\w+: (hit|miss)", printed)) == {cache}, printed
         code, shown = call("show", "CI")
         assert code == 0 and (re.search(f"tests +{tests}", shown) or not project.has_report), shown
 

@@ -235,6 +235,8 @@ def verified(content: bytes, digest: str) -> bytes:
 def _user_of(text: str) -> str:
     """USER[:GROUP] without an empty part, which an unset variable leaves in `USER $UID:$GID`."""
     user, _, group = text.partition(":")
+    if user.isdigit():  # /etc/passwd has the number without leading zeros
+        user = user.lstrip("0") or "0"
     return f"{user or 0}:{group}" if group else user
 
 

@@ -381,7 +381,10 @@ class _Tree:
             return
         elif member.islnk():
             self._link(member, parent, name)
-            return
+            if stat.S_ISLNK(os.lstat(name, dir_fd=parent).st_mode):
+                return
+            # As in engines, the last header of a file gives it its owner and mode.
+            fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW, dir_fd=parent)
         else:
             raise _refused(member, "which is not a file, directory or link")
         try:

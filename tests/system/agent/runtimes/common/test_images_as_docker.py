@@ -157,8 +157,8 @@ async def test_a_manifest_is_read_as_go_reads_it(judges: Judges, usual: str, wri
     assert await judges.agreed()
 
 
-@pytest.mark.parametrize(("written", "user"), [("app:", "app"), (":77", "0:77"), (":", "")])
-async def test_an_empty_part_of_the_user_is_the_default(judges: Judges, written: str, user: str) -> None:
+@pytest.mark.parametrize(("written", "user"), [("app:", "app"), (":77", "0:77"), (":", ""), ("0120", "120")])
+async def test_the_user_has_no_empty_part_or_leading_zero(judges: Judges, written: str, user: str) -> None:
     judges.image(f'"config": {{"User": "{written}"}}')
     assert (await judges.store.ensure("test", f"{judges.registry.address}/case", None)).configuration.user == user
 

@@ -58,12 +58,13 @@ def test_files_keep_owners_modes_times_links_and_capabilities(tmp_path: Path) ->
     attributes = {"security.capability": NET_RAW.decode("utf-8", "surrogateescape"), "security.selinux": "x"}
     attributes |= {OPAQUE: "y", "trusted.overlay.redirect": "/etc", "user.overlay.opaque": "y"}
     headers = {f"SCHILY.xattr.{name}": value for name, value in attributes.items()}
+    of_ping = {"mode": 0o4755, "uid": 7, "gid": 8, "mtime": 2000, "pax_headers": headers}
     tar = tar_of(
         entry("./", mode=0o777),
         entry("bin/", mode=0o2500, gid=5, mtime=1000),
         entry("etc/", pax_headers={key: value for key, value in headers.items() if "overlay" in key}),
-        entry("/bin/ping", b"ping", mode=0o4755, uid=7, gid=8, mtime=2000, pax_headers=headers),
-        link("bin/pong", "bin/ping", tarfile.LNKTYPE),
+        entry("/bin/ping", b"ping", **of_ping),
+        entry("bin/pong", kind=tarfile.LNKTYPE, linkname="bin/ping", **of_ping),
         entry("pipe", kind=tarfile.FIFOTYPE, uid=9),
         entry("caf\udce9" * 40, kind=tarfile.SYMTYPE, linkname="/nowhere", uid=3),
     )
@@ -75,6 +76,12 @@ def test_files_keep_owners_modes_times_links_and_capabilities(tmp_path: Path) ->
     assert os.getxattr(top / "bin/ping", "security.capability") == NET_RAW
     assert not [name for path in ("etc", "bin/ping") for name in os.listxattr(top / path) if "overlay" in name]
     assert (top / "pipe").is_fifo() and (top / ("caf\udce9" * 40)).lstat().st_uid == 3
+
+
+def test_the_header_of_a_hard_link_sets_the_owner_and_mode_of_its_file(tmp_path: Path) -> None:
+    tar = tar_of(entry("a", b"kept", mode=0o600), entry("b", kind=tarfile.LNKTYPE, linkname="a", mode=0o755, uid=7))
+    assert (unpacked(tmp_path, tar).refusal, tree_of(tmp_path)) == ("", {"a": b"kept", "b": b"kept"})
+    assert ((tmp_path / "a").stat().st_mode & 0o777, (tmp_path / "a").stat().st_uid) == (0o755, 7)
 
 
 def test_devices_are_left_out_but_for_the_whiteouts_of_an_overlay(tmp_path: Path) -> None:
@@ -103,6 +110,7 @@ def test_a_sparse_file_counts_with_its_holes(tmp_path: Path) -> None:
         ([link("up", "../outside"), link("hard", "up/kept", tarfile.LNKTYPE)], "not a file of this layer"),
         ([link("up", "../outside/kept"), entry("up", b"new", mode=0o777)], ""),
         ([link("up", "../outside"), entry("up/", mode=0o777), entry("up/new")], ""),
+        ([link("up", "../outside/kept"), link("hard", "up", tarfile.LNKTYPE)], ""),
         ([entry("x" * 300)], "too long"),
         ([entry("a/" * 300 + "b")], "directories deep"),
         ([entry("big", pax_headers={"comment": "x" * 2**21})], "has a header of"),

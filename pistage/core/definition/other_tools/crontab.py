@@ -14,7 +14,8 @@ from pistage.value import Frozen
 
 _VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)[ \t]*=(.*)")
 _ENTRY: Final = re.compile(r"(@\w+|(?:[\d*]\S*[ \t]+){3}\S+[ \t]+\S+)[ \t]+(.+)")
-_USERS: Final = frozenset({"root", "nobody", "www-data", "postgres", "mysql", "daemon"})
+#: These reveal a system crontab. `mysql` and `daemon` do not, because they are also commands that cron runs.
+_USERS: Final = frozenset({"root", "nobody", "www-data", "postgres"})
 _OF_CRON: Final = ("SHELL", "CRON_TZ", "MAILTO", "MAILFROM", "RANDOM_DELAY")
 _NO_NAMES: Final = re.compile(r"(?:.*/)?(?:cd|test|\[|nice|ionice|flock|timeout|env|sudo|(?:ba)?sh|python3?|php|node|)")
 

@@ -222,7 +222,7 @@ def _pnpm(step: ActionStep) -> str:
         raise NotConvertedError("write the commands of 'run_install' as 'run'")
     step.ignore("cache")
     return f"npm install --global {_requirement('pnpm', '@', version)}\n" + (
-        "pnpm install\n" if install == "true" else ""
+        "pnpm recursive install\n" if install == "true" else ""
     )
 
 
@@ -236,6 +236,8 @@ def _golangci_lint(step: ActionStep) -> str:
     step.ignore("skip-cache skip-pkg-cache skip-build-cache install-mode github-token")
     if not re.fullmatch(r"latest|v[12]\.[\d.]+", version := step.text("version") or "latest"):
         raise NotConvertedError("write the commands that install and run this version")
+    if any(re.match(r"golang:1\.(?:1?\d|20)\b", step.job.images.get(job, "")) for job in step.scope.jobs):
+        raise NotConvertedError("building it needs Go 1.21 or newer: run it in the image golangci/golangci-lint")
     is_first = version.startswith("v1") or (version == "latest" and re.match(r"v[1-6]\b", step.version))
     package = f"github.com/golangci/golangci-lint{'' if is_first else '/v2'}/cmd/golangci-lint@{version}"
     run = f'"$(go env GOPATH)/bin/golangci-lint" run {step.source("args")}'

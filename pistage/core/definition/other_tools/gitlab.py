@@ -48,6 +48,10 @@ _HINTS: Final = {
 }
 _STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
 _ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
+#: Where a script sets a variable. `NAME=$NAME` only passes on a value from elsewhere.
+_ASSIGNED: Final = re.compile(
+    r'\b(?:for|read(?: -r)?) +([A-Z]\w*)|\b([A-Z]\w{0,99})=(?!"\$\{?\2\}?"|\$(?:\2\b|\{\2\})(?!:))'
+)
 _UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
 #: An artifact begins at the directory that its paths share. With this one they share none, so they stay whole.
 _WHOLE_PATHS: Final = ".keep-whole-paths"
@@ -59,7 +63,7 @@ class _Job(Mutable):
     variables: JobVariables
     task: Draft = field(default_factory=dict)
     stage: int = 0
-    exports: list[str] = field(default_factory=list)  # assignments that need a shell
+    exports: dict[str, str] = field(default_factory=dict)  # assignments that need a shell, by variable
     is_optional: bool = False  # it waits for a person, and later stages do not wait for it
 
 
@@ -235,7 +239,7 @@ def _set_variables(job: _Job) -> None:
         else:
             parts = job.variables.parts(job.variables.written[name], (name,))
             word = "".join(re.sub(r'[\\$`"]', r"\\\g<0>", plain) + (one and f"${{{one}}}") for plain, one in parts)
-            job.exports.append(f'export {name}="{word}"')
+            job.exports[name] = f'export {name}="{word}"'
     job.task["checkout"] = job.variables.written.get("GIT_STRATEGY") not in {"none", "empty"} and checkout
 
 
@@ -243,12 +247,12 @@ def _add_step(job: _Job, name: str, lines: list[str], **keys: object) -> None:
     """A variable that nothing sets is one of the project's settings. It is taken for a secret if its name says so."""
     if not lines:
         return
-    script = "".join(f"{line.rstrip(chr(10))}\n" for line in (*job.exports, *lines))
+    script = "".join(f"{line.rstrip(chr(10))}\n" for line in (*job.exports.values(), *lines))
     step: Draft = {"name": name, "run": escaped(script), **keys}
     job.task.setdefault("steps", []).append(step)
     check_script(script)
-    assigned = re.findall(r"\b(?:for|read(?: -r)?) +([A-Z]\w*)|\b([A-Z]\w{0,99})=", script)
-    known = {*job.variables.written, *job.variables.matrix, *(one or other for one, other in assigned)}
+    assigned = {one or other for one, other in _ASSIGNED.findall(script)}
+    known = (job.variables.written.keys() - job.exports.keys()) | job.variables.matrix | assigned
     for variable, has_default in dict.fromkeys(re.findall(r"(?<!\\)\$\{?([A-Z][A-Z0-9_]*)\b(:?[-=+])?", script)):
         if variable in known or is_of_system(variable) or is_set_by(Compat.GITLAB, variable):
             continue
@@ -282,6 +286,9 @@ def _add_services(job: _Job, node: Node) -> None:
         service = {"image": image, "env": job.task.get("env", {}) | own, "health": health_of(image)}
         service["command"] = [escaped(word) for word in as_texts(said and said.get("command"))]
         job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
+        if missing := ", ".join(name for name in job.exports if name not in own):
+            hint = "if it needs them, set them in its 'env' or 'secrets'"
+            job.variables.conversion.change(item, f"the service '{hosts[0]}' does not get {missing}: {hint}")
         if not service["health"]:
             job.variables.conversion.change(item, f"steps do not wait for the port of '{hosts[0]}': give it a 'health'")
 

@@ -201,7 +201,7 @@ def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
 
 
 def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -> JobRule:
-    """`only` and `except`. Without them and without `workflow`, a job is not in pipelines of merge requests."""
+    """`only` and `except`. The default refs are branches and tags, unless `workflow` stands in for `only`."""
     parts: dict[str, list[str]] = {}
     for key in ("only", "except"):
         node = job.get(key)
@@ -212,10 +212,10 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
         )
         refs, tests = as_texts(said.get("refs") if said else node), as_texts(said and said.get("variables"))
         parts[key] = [either(map(_ref, refs))] if refs else []
+        if key == "only" and not refs and (node is not None or not has_workflow):
+            parts[key].append(negated(_IS_MERGE))
         parts[key] += [either(map(variables.condition, tests))] if tests else []
     only = job.get("only")
-    if only is None and not has_workflow:
-        parts["only"].append(negated(_IS_MERGE))
     paths = _changes(only.get("changes") if isinstance(only, MapNode) else None)
     return JobRule(condition=both([*parts["only"], negated(either(parts["except"]))]), paths=paths)
 

@@ -240,3 +240,14 @@ def test_a_service_stays_on_localhost_and_is_asked_over_tcp() -> None:
     written = converted(text).text
     assert "image: postgres:{{ .matrix.v }}" in written
     assert all(one in written for one in ("ports: ['5432']", "health: pg_isready -h 127.0.0.1", "shm_size: 1g"))
+
+
+@pytest.mark.parametrize(("go", "is_todo"), [("1.9", True), ("1.20.3", True), ("1.21", False), ("stable", False)])
+def test_golangci_lint_needs_a_go_that_can_download_a_newer_one(go: str, is_todo: bool) -> None:
+    steps = f"{{uses: actions/setup-go@v5, with: {{go-version: '{go}'}}}}, {{uses: golangci/golangci-lint-action@v6}}"
+    assert ("Go 1.21" in said(workflow(steps))) is is_todo
+
+
+def test_pnpm_installs_the_packages_of_subdirectories_too() -> None:
+    step = "{uses: pnpm/action-setup@v4, with: {version: 9, run_install: true}}"
+    assert "pnpm recursive install" in converted(workflow(step)).text

@@ -1,5 +1,8 @@
 """A converted pipeline of GitLab, or crontab, means what the original does, or has a `todo`."""
 
+import json
+from random import Random
+
 import pytest
 
 from pistage.core.definition import lint
@@ -16,6 +19,7 @@ MERGES = "\nmr: {script: x, only: [merge_requests]}"
     [
         ("", "main topic tag"),
         ("only: [tags, main]", "main tag"),
+        ("only: {variables: [$A == 'b']}", "main topic tag"),
         ("except: ['/^(top|x)/']", "main tag"),
         ("only: {refs: [branches], variables: [$A == 'b']}", "main topic"),
         ("rules: [{if: $CI_COMMIT_TAG, when: never}, {when: on_success}]", "main topic merge"),
@@ -30,6 +34,32 @@ def test_a_job_runs_for_the_events_that_it_does_at_gitlab(keys: str, expected: s
     events = {"main": {}, "topic": {"branch": "topic"}, "tag": of_tag("v1"), "merge": of_pull_request()}
     ran = [name for name, facts in events.items() if "a" in what_runs(text, default_branch="main", **facts)]
     assert ran == expected.split()
+
+
+def _condition(random: Random, depth: int) -> tuple[str, bool]:
+    """An expression of `rules:if`, and whether it holds for a push to `topic` with `A: b`."""
+    if depth:
+        (a, x), (b, y), (c, z) = (_condition(random, depth - 1) for _ in range(3))
+        return random.choice([(f"({a} || {b} && {c})", x or (y and z)), (f"(({a} || {b}) && {c})", (x or y) and z)])
+    name, value = random.choice([("$A", "b"), ("$CI_COMMIT_BRANCH", "topic"), ("$CI_COMMIT_TAG", None)])
+    word = random.choice(["b", "top", "topic"])
+    tests = {
+        name: bool(value),
+        f"{name} == null": value is None,
+        f"'{word}' == {name}": word == value,
+        f"{name} =~ /^{word.upper()}/i": (value or "").startswith(word),
+        f"{name} !~ /{word}$/": not (value or "").endswith(word),
+    }
+    return random.choice(list(tests.items()))
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_the_first_rule_that_holds_decides(seed: int) -> None:
+    random = Random(seed)
+    rules = [(*_condition(random, depth), random.choice(["never", "on_success"])) for depth in (1, 1, 0)]
+    written = json.dumps([{"if": source, "when": when} for source, _, when in rules])
+    ran = what_runs(f"image: i\nvariables: {{A: b}}\na: {{script: x, rules: {written}}}", branch="topic")
+    assert ("a" in ran) is next((when != "never" for _, holds, when in rules if holds), False)
 
 
 def test_includes_extends_references_and_defaults_are_put_together() -> None:
@@ -79,6 +109,8 @@ def test_a_matrix_sets_variables() -> None:
         ("script: x, trigger: other", "'trigger'"),
         ("script: x, novel: 1", "'novel'"),
         ("script: echo $TARGET", "nothing in this file sets $TARGET"),
+        ("script: make TARGET=$TARGET", "nothing in this file sets $TARGET"),
+        ("script: x, variables: {TARGET: $TARGET}", "nothing in this file sets $TARGET"),
         ("script: echo $CI_JOB_TOKEN", "$CI_JOB_TOKEN"),
         ("script: x, services: ['docker:dind']", "no Docker engine"),
         ("script: x, rules: [{exists: [a]}]", "'exists'"),
@@ -101,6 +133,21 @@ def test_what_has_no_equivalent_is_a_todo(keys: str, todo: str) -> None:
 
 def test_a_variable_of_the_settings_that_looks_like_a_secret_is_one() -> None:
     assert converted("a: {image: i, script: 'f $DEPLOY_TOKEN ${FLAGS:-}'}").secrets == ("deploy-token",)
+
+
+def test_a_secret_that_is_passed_on_under_its_own_name_is_one() -> None:
+    script = 'NPM_TOKEN="$NPM_TOKEN" A=${A:-1} B="$B -O2" f $A $B'
+    text = f"a: {{image: i, variables: {{API_TOKEN: $API_TOKEN}}, script: '{script}'}}"
+    assert converted(text).secrets == ("api-token", "npm-token") and not said(text)
+
+
+def test_variables_that_do_not_reach_a_service_are_named() -> None:
+    text = "a: {image: i, script: x, services: [postgres], variables: {A: b, POSTGRES_DB: t_$CI_COMMIT_SHA}}"
+    assert "'postgres' does not get POSTGRES_DB:" in said(text, "changed")
+
+
+def test_a_program_with_the_name_of_a_user_makes_no_system_crontab() -> None:
+    assert "  mysql -e 'flush logs'" in converted("0 2 * * * mysql -e 'flush logs'").text
 
 
 def test_each_line_of_a_crontab_is_a_pipeline_with_the_variables_above_it() -> None:

@@ -272,7 +272,7 @@ def _cache(step: ActionStep) -> None:
 
 def _upload(step: ActionStep) -> None:
     step.ignore("compression-level overwrite")
-    written = re.sub(r"\$\{\{.*?\}\}", "*", source := step.source("name") or "artifact")
+    written = re.sub(r"\$\{\{.{0,500}?\}\}", "*", source := step.source("name") or "artifact")
     is_alone = len(step.job.scope.jobs) == 1
     if is_alone and "*" in written and "github." not in source:
         written = step.scope.text(source)

@@ -193,7 +193,7 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     name = name or ("" if scope.step["run"].strip().startswith(first) else first)
     with suppress(NotConvertedError):
         name = replace(scope, step={}).text(name)
-    name = re.sub(r"\$\{\{(?:[^{}]*matrix\.([\w-]+) *|.*?)\}\}", lambda found: (found[1] or "…").upper(), name)
+    name = re.sub(r"\$\{\{(?:[^{}]*matrix\.([\w-]+) *|.{0,500}?)\}\}", lambda found: (found[1] or "…").upper(), name)
     return shortened("".join(char for char in name if char.isprintable()), 100) or None
 
 

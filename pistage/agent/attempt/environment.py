@@ -74,6 +74,7 @@ def step_environment(
         known["PISTAGE_SCHEDULED_AT"] = moment.isoformat(timespec="seconds").replace("+00:00", "Z")
     if step.compat is not None:
         own = compat_variables(step.compat, assign.git, known) | own
+        known.pop("CI", None)  # both systems let a file override it
     return environment_of(replace(step, env=own)) | known
 
 

@@ -72,3 +72,10 @@ def test_nothing_is_overwritten_and_a_todo_does_not_run(call: Call) -> None:
     code, printed = call("import")
     assert code == 2 and "a.yaml already exists" in printed and "c.yml cannot be read" in printed
     assert Path(".pistage/a.yaml").read_text() == "mine" and Path(".pistage/b.yaml").exists()
+
+
+def test_a_workflow_can_set_the_variable_ci(call: Call) -> None:
+    steps = "{run: echo saw $CI}, {run: echo saw $CI, env: {CI: false}}"
+    Path(".github/workflows/ci.yml").write_text(workflow(steps))
+    assert call("import")[0] == 0
+    assert seen_in(call("run", *HOST)[1]) == ["false", "true"]

@@ -40,13 +40,20 @@ static void tell_number(unsigned long long value, char after) {
     tell_bytes(at, text + sizeof text - at);
 }
 
-/* MODE SIZE SECONDS NANOSECONDS PATH, and a link's target, each of the last two with a 0 after it. */
+/* MODE SIZE SECONDS NANOSECONDS,INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS PATH, and a link's target, each of the
+ * last two with a 0 after it.
+ */
 static void tell_file(int directory, const char *name, const char *path, const struct file *file) {
     static char target[4097];
     tell_number(file->mode, ' ');
     tell_number(file->size, ' ');
     tell_number(file->seconds < 0 ? 0 : file->seconds, ' ');
-    tell_number(file->nanoseconds, ' ');
+    tell_number(file->nanoseconds, ',');
+    tell_number(file->inode, ',');
+    tell_number(file->user, ',');
+    tell_number(file->group, ',');
+    tell_number(file->ctime_seconds, ',');
+    tell_number(file->ctime_nanoseconds, ' ');
     tell_bytes(path, length_of(path) + 1);
     if ((file->mode & 0170000) != 0120000) return;
     long length = read_link(directory, name, target, sizeof target - 1);

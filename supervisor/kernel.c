@@ -218,6 +218,11 @@ int describe(int directory, const char *name, struct file *file) {
     file->size = found[5];
     file->seconds = found[14];
     file->nanoseconds = ((unsigned *)found)[30];
+    file->inode = found[4];
+    file->user = ((unsigned *)found)[5];
+    file->group = ((unsigned *)found)[6];
+    file->ctime_seconds = found[12];
+    file->ctime_nanoseconds = ((unsigned *)found)[26];
     return error;
 }
 

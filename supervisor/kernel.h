@@ -41,6 +41,7 @@ struct file {                   /* what is known of one: kind and mode, bytes, a
     unsigned mode, nanoseconds;
     unsigned long long size;
     long long seconds;
+    unsigned inode, user, group, ctime_seconds, ctime_nanoseconds;      /* in 32 bits, as in the index of Git */
 };
 
 struct heard {                  /* as a descriptor of signals gives it */

@@ -32,7 +32,17 @@ class FileKind(IntEnum):
     LINK = 2
 
 
-class BundleEntry(Frozen):
+class Inode(Frozen, kw_only=False):
+    """What Git compares, beside size and modification time, to tell that a file is unchanged."""
+
+    number: int
+    user: int
+    group: int
+    ctime_s: int
+    ctime_fraction_ns: int
+
+
+class BundleEntry(Frozen, not_compared="inode"):
     """A file, directory or symbolic link. Its `path` is relative; bytes that are no UTF-8 are surrogates in it."""
 
     path: str
@@ -42,6 +52,7 @@ class BundleEntry(Frozen):
     size: int = 0
     target: str = ""  # of a link
     is_growing: bool = False  # for who reads the file: its first `size` bytes are enough. It is not stored
+    inode: Inode | None = None  # of a file that was found in a file tree. It is not stored
 
 
 class FileBlock(Frozen, kw_only=False):

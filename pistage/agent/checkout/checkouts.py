@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from pistage.agent.checkout.files import CheckoutFiles, refusal
+from pistage.agent.checkout.index import refresh_indexes
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.server_source import FetchAccess, ServerSource
@@ -112,6 +113,8 @@ class Checkouts:
             if entries:
                 async with aclosing(files.contents(entries)) as contents:
                     await tree.write(entries, contents)
+            if choose is None:
+                await refresh_indexes(files, entries, tree, has_mounts=bool(mounted))
         except PistageError as error:
             raise ExecutionError(FailureClass.PULL, error.message) from None
         except OSError as error:

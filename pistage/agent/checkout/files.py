@@ -42,6 +42,7 @@ class CheckoutFiles:
         self.scratch = scratch
         self.size = 0
         self.remarks: list[str] = []  # how the checkout differs from a clone, for people
+        self.repositories: dict[str, str] = {}  # their object formats, by prefix
         self._bytes_max = bytes_max
         self._entries: dict[str, BundleEntry] = {}
         self._contents: dict[str, str | bytes] = {}  # the name of a file, or the bytes
@@ -109,6 +110,15 @@ class CheckoutFiles:
                 self._add(BundleEntry(path=place, size=entry.size))
                 self._contents[place] = content
         return pointers
+
+    def read(self, path: str) -> bytes:
+        """The content of a file that was added."""
+        return b"".join(_parts_of(self._contents[path]))
+
+    def overwrite(self, path: str, content: bytes) -> None:
+        """Give a file another content of the same size."""
+        assert len(content) == self._entries[path].size, "its entry stays valid"
+        self._contents[path] = content
 
     def _add(self, entry: BundleEntry) -> None:
         parent = entry.path.rpartition("/")[0]

@@ -108,7 +108,8 @@ async def write_history(git: RunGit, history: History, directory: Path) -> None:
     await git(
         "pack-objects", "--revs", "--quiet", "--delta-base-offset", "--window=0", f"{directory}/pack", stdin=asked
     )
-    await git("read-tree", history.staged or history.commit, variables={"GIT_INDEX_FILE": f"{directory}/index"})
+    variables = {"GIT_INDEX_FILE": f"{directory}/index", "GIT_INDEX_VERSION": "2"}  # which `refresh_indexes` reads
+    await git("read-tree", history.staged or history.commit, variables=variables)
 
 
 def add_history(
@@ -134,6 +135,7 @@ def add_history(
     if history.boundary:
         files.add_text(f"{top}/shallow", "".join(f"{one}\n" for one in history.boundary))
     files.add_file(f"{top}/index", directory / "index")
+    files.repositories[place.prefix] = object_format(tip)
     for ending in ("pack", "idx"):  # by one name, so that they replace what an interrupted checkout has left
         (made,) = directory.glob(f"pack-*.{ending}")
         files.add_file(f"{top}/objects/pack/pack-{tip}.{ending}", made)

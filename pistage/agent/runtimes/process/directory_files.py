@@ -14,7 +14,7 @@ from pistage.agent.runtimes.process.directory_contents import ContentReader, Con
 from pistage.agent.runtimes.process.open_directories import OpenDirectories, Place, explained
 from pistage.background import run_in_thread
 from pistage.core.paths.selection import Selection
-from pistage.wire.bundles import BundleEntry, FileKind
+from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
 _KINDS: Final = {stat.S_IFREG: FileKind.FILE, stat.S_IFDIR: FileKind.DIRECTORY, stat.S_IFLNK: FileKind.LINK}
 
@@ -112,4 +112,5 @@ def _entry(path: str, above: int, name: str, known: os.stat_result) -> BundleEnt
         mtime_ns=known.st_mtime_ns,
         size=known.st_size if kind is FileKind.FILE else 0,
         target=os.readlink(name, dir_fd=above) if kind is FileKind.LINK else "",
+        inode=Inode(known.st_ino, known.st_uid, known.st_gid, *divmod(known.st_ctime_ns, 10**9)),
     )

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Protocol
 from pistage.agent.runtimes.common.contract import STDERR, FileChangedError, refuse_too_many
 from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, in_order
 from pistage.core.paths.selection import Selection
-from pistage.wire.bundles import BundleEntry, FileKind
+from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
 _KINDS: Final = {0o100000: FileKind.FILE, 0o040000: FileKind.DIRECTORY, 0o120000: FileKind.LINK}
 _WORDS_MAX: Final = 1_000  # paths in one command
@@ -126,7 +126,7 @@ class ListedTree(ABC):
 
     def _entry(self, row: bytes, target: bytes) -> tuple[str, BundleEntry | None]:
         *numbers, name = row.split(b" ", 4)
-        mode, size, seconds, nanoseconds = (int(number, 16) for number in numbers)
+        mode, size, seconds, nanoseconds, *inode = (int(number, 16) for number in b",".join(numbers).split(b","))
         path = name.decode("utf-8", "surrogateescape").removeprefix(self._top).strip("/")
         kind = _KINDS.get(mode & 0o170000)
         if kind is None:
@@ -138,6 +138,7 @@ class ListedTree(ABC):
             mtime_ns=seconds * 1_000_000_000 + nanoseconds,
             size=size if kind is FileKind.FILE else 0,
             target=target.decode("utf-8", "surrogateescape"),
+            inode=Inode(*inode) if inode else None,  # a container may have the supervisor of an older agent
         )
 
 

@@ -16,6 +16,8 @@ from tests.support.master.repositories import a_push
 from tests.support.nightly import seeds
 
 QUESTIONS = (
+    "diff-index HEAD",  # before any command refreshes the index
+    "diff-files",
     "describe",
     "describe --tags --always --dirty",
     "describe --tags --exact-match",
@@ -139,6 +141,7 @@ async def test_a_local_run_answers_as_its_tree_with_everything_staged(tmp_path: 
         edit(tree, chance)
     facts = GitFacts(repository="", event=GitEvent.LOCAL, commit=commit, branch="main", directory=str(tree.directory))
     made: Workspace = await CheckingOut(tmp_path, GitRemote(url=""), tree.directory)(facts, depth=50)
+    assert made.git("diff-files") == ""
     tree.git("add", "-A")
     questions = ("ls-files --stage", "status --porcelain", "diff", "diff --cached --no-color", "tag -n --merged")
     assert answers(made.directory, questions) == answers(tree.directory, questions)

@@ -53,7 +53,7 @@ async def test_a_process_begins_in_the_checkout(
 ) -> None:
     await start_agent(runtime)
     steps = (
-        script('cat link; git status -s; git rev-parse HEAD; echo "$CI $PISTAGE_GIT_COMMIT"'),
+        script('cat link; git diff-files; git status -s; git rev-parse HEAD; echo "$CI $PISTAGE_GIT_COMMIT"'),
         script("true", id="2"),
     )
     end = await master.run(checked_out(*steps), git=a_push(commit=commit))
@@ -126,6 +126,21 @@ async def test_it_is_open_to_all_only_if_a_step_needs_that(
     assert master.stdout(end.attempt_id, "2").strip() == modes
     _, entries = master.files.read(master.artifacts_of(end.attempt_id)["out"].bundle)
     assert [entry.mode for entry in entries] == [0o644, 0o755]
+
+
+@pytest.mark.engine
+@pytest.mark.usefixtures("agent_with_images")
+@pytest.mark.parametrize("user", [None, "1000:5"])
+async def test_the_index_matches_the_files_and_hides_no_edit(
+    master: FakeMaster, server: CheckoutServer, user: str | None
+) -> None:
+    prices = server.repository("prices")
+    (prices.directory / "link").symlink_to("a")
+    commit = prices.commit({name: name for name in "abcde"} | {"empty": "", "new\nline\udcff": "1"})
+    edits = "git diff-index --exit-code HEAD; cp -p e a; git diff-files --name-only; sleep 1; git add a; mv b c"
+    step = script(f"{edits}; cp -p e d; git diff-files --name-only", user=user)
+    end = await master.run(checked_out(step, image="alpine/git"), git=a_push(commit=commit))
+    assert master.stdout(end.attempt_id) == b"a\nb\nc\nd\n", (end.result, master.stderr(end.attempt_id))
 
 
 @pytest.mark.kubernetes

@@ -1,0 +1,74 @@
+"""The stat data in the indexes of a checkout. Without them, `git diff-index` reports every file as modified."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import struct
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing
+from typing import Final
+
+from pistage.agent.checkout.files import CheckoutFiles
+from pistage.agent.runtimes.common.file_trees import FileTree
+from pistage.background import run_in_thread
+from pistage.core.paths.selection import Selection
+from pistage.wire.bundles import BundleEntry, FileKind
+
+# See gitformat-index(5).
+_HEADER: Final = struct.Struct(">4sII")  # signature, version, entries
+_STAT: Final = struct.Struct(">10I")  # ctime and mtime (s, ns), device, inode, mode, user, group, size
+_FLAGS_BYTES: Final = 2
+_VERSION: Final = 2
+_INDEX: Final = ".git/index"
+_TICK_S: Final = 0.01  # by which the times of files can lag behind the clock
+
+
+async def refresh_indexes(
+    files: CheckoutFiles, written: Sequence[BundleEntry], tree: FileTree, *, has_mounts: bool
+) -> None:
+    """Write each index again, with the stat data that its files have in the workspace.
+
+    An index keeps the time of its files. Git then takes them as "racily clean" and compares their contents, so it also
+    finds an edit of the same size in the same second.
+    """
+    if has_mounts:  # which may be too large to list; Docker cannot be asked for names that are not UTF-8
+        found = await tree.look_at(
+            [one.path for one in written if one.path.encode(errors="ignore").decode() == one.path]
+        )
+    else:
+        found = (await tree.find(Selection(["**"]))).entries
+    by_path, paths = {one.path: one for one in found}, set[str]()
+    for prefix, algorithm in files.repositories.items():
+        path = prefix + _INDEX
+        index = await run_in_thread(files.read, path)
+        files.overwrite(path, await run_in_thread(_with_stat_data, index, algorithm, prefix, by_path))
+        paths |= {path, f"{prefix}.git"}  # with the directory, a runtime need not look for it
+    if entries := [one for one in written if one.path in paths]:
+        async with aclosing(files.contents(entries)) as contents:
+            await tree.write(entries, contents)
+    # Git compares whole seconds. If a file was written in a later second than its mtime says, a step that writes the
+    # index and then replaces the file with `cp -p`, both within that second, would leave no trace.
+    late = (one.inode.ctime_s for one in found if one.size and one.inode and one.inode.ctime_s > one.mtime_ns // 10**9)
+    await asyncio.sleep(min(1, max(late, default=0) + 1 - time.time()) + _TICK_S)
+
+
+def _with_stat_data(index: bytes, algorithm: str, prefix: str, found: Mapping[str, BundleEntry]) -> bytes:
+    _, version, count = _HEADER.unpack_from(index)
+    if version != _VERSION:
+        return index
+    hash_bytes = hashlib.new(algorithm, usedforsecurity=False).digest_size
+    body, at = bytearray(index[:-hash_bytes]), _HEADER.size
+    for _ in range(count):
+        name_at = at + _STAT.size + hash_bytes + _FLAGS_BYTES
+        end = index.index(0, name_at)
+        file = found.get(prefix + os.fsdecode(index[name_at:end]))
+        if file is not None and (inode := file.inode) is not None and file.kind is not FileKind.DIRECTORY:
+            times = (inode.ctime_s, inode.ctime_fraction_ns, *divmod(file.mtime_ns, 10**9))
+            mode, size = _STAT.unpack_from(index, at)[6], file.size or len(os.fsencode(file.target))
+            numbers = (*times, 0, inode.number, mode, inode.user, inode.group, size)
+            _STAT.pack_into(body, at, *(one & 0xFFFFFFFF for one in numbers))
+        at = end + 8 - (end - at) % 8  # entries are padded
+    return bytes(body) + hashlib.new(algorithm, body, usedforsecurity=False).digest()

@@ -100,6 +100,7 @@ class Checkouts:
             await together(source.collect(assign, git, checkout, files), tree.home())
             if users is not StepUsers.NOBODY:
                 files.add_text(ANY_OWNER_FILE, ANY_OWNER)
+                files.share_repositories()
             # The time is the present one, as after a clone: build tools compare it with that of files from a cache.
             is_open, mounted = users is StepUsers.OTHERS, mounted_directories(assign.task)
             entries = await run_in_thread(

@@ -88,6 +88,15 @@ class CheckoutFiles:
         size = os.stat(kept).st_size  # noqa: PTH116 - a Path for each of many files takes longer than the call
         self._add(BundleEntry(path=path, mode=0o755 if is_executable else 0o644, size=size))
 
+    def share_repositories(self) -> None:
+        """Let every user write to what Git creates in each `.git`."""
+        for prefix in self.repositories:
+            path = f"{prefix}.git/config"
+            self.size -= self._entries.pop(path).size
+            self.add_text(path, os.fsdecode(self.read(path)) + "[core]\n\tsharedRepository = 0666\n")
+            for name in ("COMMIT_EDITMSG", "FETCH_HEAD"):  # Git creates these without regard to the setting
+                self.add_text(f"{prefix}.git/{name}", "")
+
     def add_lfs_objects(self, prefix: str, paths: Iterable[str]) -> list[str]:
         """Add these files of the repository at `prefix` to its `.git` too, from where Git restores them.
 

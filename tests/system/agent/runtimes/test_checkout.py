@@ -143,6 +143,19 @@ async def test_the_index_matches_the_files_and_hides_no_edit(
     assert master.stdout(end.attempt_id) == b"a\nb\nc\nd\n", (end.result, master.stderr(end.attempt_id))
 
 
+@pytest.mark.engine
+@pytest.mark.usefixtures("agent_with_images")
+@pytest.mark.parametrize("other", ["1001", "0"])
+async def test_each_user_can_commit_and_fetch(master: FakeMaster, commit: str, other: str) -> None:
+    work = """u=$(id -u); git config user.name $u; git config user.email $u@example.org
+        for n in $(seq 50); do echo $u $n >src/$u-$n; done
+        git add -A; git commit -qm $u; git tag -am $u by/$u; git fetch -q . HEAD; git reset -q
+        git log --format=%an -2"""
+    steps = script("true", user="1000"), script(work, id="2", user=other), script(work, id="3", user="1000")
+    end = await master.run(checked_out(*steps, image="alpine/git"), git=a_push(commit=commit))
+    assert master.stdout(end.attempt_id, "3").decode() == f"1000\n{other}\n", master.stderr(end.attempt_id, "3")
+
+
 @pytest.mark.kubernetes
 async def test_a_pod_begins_in_the_checkout_and_hands_on_variables_whoever_its_users_are(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, commit: str

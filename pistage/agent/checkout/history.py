@@ -123,7 +123,8 @@ def add_history(
     head = f"ref: {BRANCHES}{branch or 'main'}" if branch or not history.commit else history.commit
     files.add_text(f"{top}/HEAD", f"{head}\n")
     tip = history.commit or history.staged
-    files.add_text(f"{top}/config", _configuration(tip, replace(place, branch=branch), submodules))
+    tracking = place.default_branch if place.prefix else branch  # a submodule is detached after its clone
+    files.add_text(f"{top}/config", _configuration(tip, replace(place, branch=tracking), submodules))
     refs = _refs_of(history, place, branch) if history.commit else {}
     if place.url and REMOTE_BRANCHES + place.default_branch in refs:
         files.add_parents(f"{top}/{REMOTE_BRANCHES}HEAD")

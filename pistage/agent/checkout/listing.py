@@ -15,6 +15,7 @@ DIRECTORY: Final = "040000"
 EXECUTABLE: Final = "100755"
 LINK: Final = "120000"
 SUBMODULE: Final = "160000"
+_TRUE: Final = frozenset({"true", "yes", "on", "1", ""})  # a key without a value is true
 
 
 class TreeEntry(NamedTuple):
@@ -32,6 +33,7 @@ class Submodule(Frozen):
     name: str
     path: str
     url: str
+    is_shallow: bool = False
 
 
 def tree_entries(listed: bytes) -> list[TreeEntry]:
@@ -55,7 +57,12 @@ def submodules_in(listed: bytes) -> list[Submodule]:
             name, _, setting = key.removeprefix("submodule.").rpartition(".")
             sections[name][setting] = value
     return [
-        Submodule(name=name, path=one["path"].rstrip("/"), url=one["url"])
+        Submodule(
+            name=name,
+            path=one["path"].rstrip("/"),
+            url=one["url"],
+            is_shallow=one.get("shallow", "no").lower() in _TRUE,
+        )
         for name, one in sections.items()
         if "path" in one and "url" in one and one.get("update") != "none"
     ]

@@ -138,7 +138,7 @@ class Mirror:
             await self.empty()
             await self.git("init", "--quiet", "--bare", "--template=", f"--object-format={object_format(commit)}")
         await run_in_thread(self._remove_leftovers)
-        known = await self._known(commit, depth)
+        known = await self.known(commit, depth)
         if known is not None and depth:
             return known
         # A ref tells the server what is here, and keeps it. Commits share 256 names, so old ones go in the end.
@@ -152,12 +152,13 @@ class Mirror:
             await self._fetch(
                 remote, 0, *_EVERYTHING, *_refs_of(pull_request)
             )  # some servers give only what has a name
-        if (known := await self._known(commit, depth)) is None:
+        if (known := await self.known(commit, depth)) is None:
             reason = "the server does not have this commit with its history: a force push may have removed it"
             raise GitError(Code.NOT_FOUND, reason)
         return known
 
-    async def _known(self, commit: str, depth: int) -> History | None:
+    async def known(self, commit: str, depth: int) -> History | None:
+        """The history without a fetch; None if the mirror lacks some of it."""
         cut = cut_commits(self.repository / "shallow")
         try:
             found = await history_of(self.git, commit, depth, cut, (REMOTE_BRANCHES, TAGS))

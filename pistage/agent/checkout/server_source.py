@@ -9,7 +9,7 @@ from typing import Final
 
 from pistage.agent.checkout import listing
 from pistage.agent.checkout.files import CheckoutFiles, refusal
-from pistage.agent.checkout.history import CheckoutPlace, History, add_history, is_commit_name
+from pistage.agent.checkout.history import REMOTE_BRANCHES, CheckoutPlace, History, add_history, is_commit_name
 from pistage.agent.checkout.last_checkout import LastCheckout
 from pistage.agent.checkout.listing import Submodule, TreeEntry
 from pistage.agent.checkout.mirror import Mirror, RedirectError, UnreachableError
@@ -19,7 +19,7 @@ from pistage.agent.output.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.file_trees import shown
 from pistage.background import run_in_thread
-from pistage.core.plans.git import TAGS, Checkout, GitFacts
+from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.submodule_urls import is_same_server, redirected_url, submodule_url
 from pistage.errors import PistageError
@@ -41,6 +41,7 @@ class _Part(Frozen):
     """One repository of a checkout. `url` is "" for that of the run; `redirects` are the addresses that it led to."""
 
     commit: str
+    depth: int
     prefix: str = ""
     url: str = ""
     branch: str = ""
@@ -72,7 +73,12 @@ class ServerSource:
             raise refusal("that is not the name of a commit")
         number = None if git.pull_request is None else git.pull_request.number
         top = _Part(
-            commit=git.commit, branch=git.branch, tag=git.tag, pull_request=number, default_branch=git.default_branch
+            commit=git.commit,
+            depth=checkout.depth,
+            branch=git.branch,
+            tag=git.tag,
+            pull_request=number,
+            default_branch=git.default_branch,
         )
         work = _Collection(checkout, files, [top])
         for part in work.parts:  # which grow by their submodules
@@ -132,14 +138,27 @@ async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutA
 async def _check_out(
     work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote
 ) -> tuple[History, NamedRefs, list[TreeEntry]]:
-    history = await mirror.history(remote, part.commit, work.checkout.depth, part.pull_request)
-    refs = await _fetch_refs(work, part, mirror, remote) if work.checkout.depth or part.url else NamedRefs.of(b"")
+    history = await _fetch_history(work, part, mirror, remote)
+    refs = await _fetch_refs(work, part, mirror, remote) if part.depth or part.url else NamedRefs.of(b"")
     history = await mirror.with_refs(remote, history, refs)
+    if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):  # a submodule has its default branch
+        history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
     entries = await run_in_thread(listing.tree_entries, listed)
     work.files.refuse_unless_room(len(entries), sum(entry.size for entry in entries))  # before anything is written
     await LastCheckout(mirror).move_to(history, entries)
     return history, refs, entries
+
+
+async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> History:
+    """While the server is away, a shallow checkout takes the history of a submodule as the mirror has it."""
+    try:
+        return await mirror.history(remote, part.commit, part.depth, part.pull_request)
+    except UnreachableError as error:
+        may_be_old = work.checkout.depth and not isinstance(error, RedirectError)
+        if may_be_old and (known := await mirror.known(part.commit, part.depth)) is not None:
+            return known
+        raise
 
 
 async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> NamedRefs:
@@ -169,7 +188,8 @@ async def _follow_submodules(
     for submodule in await mirror.submodules(part.commit):
         if (commit := commits.pop(submodule.path, None)) is not None:
             url = urls[submodule.name] = _url_of(submodule, parent, forge, work.allowed if access.stranger else None)
-            work.parts.append(_Part(commit=commit, prefix=f"{part.prefix}{submodule.path}/", url=url))
+            depth = work.checkout.depth if submodule.is_shallow else 0
+            work.parts.append(_Part(commit=commit, depth=depth, prefix=f"{part.prefix}{submodule.path}/", url=url))
     if len(work.parts) > 1 + _SUBMODULES_MAX:
         raise refusal(f"it has more than {_SUBMODULES_MAX} submodules")
     return urls

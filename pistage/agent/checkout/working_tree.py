@@ -44,18 +44,20 @@ class WorkingTreeSource:
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         if git.commit and not is_commit_name(git.commit):
             raise refusal("that is not the name of a commit")
-        waiting = [(CheckoutPlace(branch=git.branch, default_branch=git.default_branch), git.commit)]
-        for place, commit in waiting:  # which grow by their submodules
+        waiting = [(CheckoutPlace(branch=git.branch, default_branch=git.default_branch), git.commit, checkout.depth)]
+        for place, commit, depth in waiting:  # which grow by their submodules
             tree = _Tree(self._top / place.prefix, self._timeout_s)
-            for path in await _add_repository(files, tree, place, commit, checkout):
+            submodules = await _add_repository(files, tree, place, commit, replace(checkout, depth=depth))
+            for path, is_shallow in submodules.items():
                 head = await _Tree(tree.top / path, self._timeout_s).git("rev-parse", "--revs-only", "HEAD")
-                waiting.append((CheckoutPlace(prefix=f"{place.prefix}{path}/"), head.decode().strip()))
+                below = CheckoutPlace(prefix=f"{place.prefix}{path}/")
+                waiting.append((below, head.decode().strip(), checkout.depth if is_shallow else 0))
 
 
 async def _add_repository(
     files: CheckoutFiles, tree: _Tree, place: CheckoutPlace, commit: str, checkout: Checkout
-) -> list[str]:
-    """Add the files and the `.git` of one repository, and return the paths of the submodules that are to follow."""
+) -> dict[str, bool]:
+    """Add the files and the `.git` of one repository, and return by path whether its submodules are shallow."""
     listed = await tree.listing()
     copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
     scratch = Path(tempfile.mkdtemp(dir=files.scratch))
@@ -78,7 +80,7 @@ async def _add_repository(
     ):
         if paths:
             files.remarks.append(f"the checkout lacks {what.format(_some(place.prefix, sorted(paths)))}")
-    return sorted(there)
+    return {path: any(one.is_shallow for one in named if one.path == path) for path in sorted(there)}
 
 
 class _Listing(Frozen):

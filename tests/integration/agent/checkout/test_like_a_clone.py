@@ -90,8 +90,9 @@ async def test_a_checkout_answers_as_a_clone(
         assert "/tags/" in ref or made.read(f".git/{ref}") == (clone / ".git" / ref).read_text()
 
 
+@pytest.mark.parametrize(("depth", "shallow"), [(0, "false"), (1, "false"), (1, "true")])
 async def test_submodules_answer_as_in_a_clone(
-    tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
+    tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, *, depth: int, shallow: str
 ) -> None:
     library = server.repository("library.git")
     (server.root / "library").symlink_to(library.directory)
@@ -100,13 +101,30 @@ async def test_submodules_answer_as_in_a_clone(
     library.commit({"a": "2"})
     from_files = ("-c", "protocol.file.allow=always")
     prices.git(*from_files, "submodule", "add", "-q", "../library.git", "lib")
+    prices.git("config", "-f", ".gitmodules", "submodule.lib.shallow", shallow)
     commit = prices.commit()
-    library.commit({"a": "3"})
-    prices.git(*from_files, "clone", "-q", "--recurse-submodules", str(prices.directory), str(tmp_path / "clone"))
-    made = await check_out(commit, depth=0, has_submodules=True)
-    questions = ("submodule status", "status --short", "-C lib describe", "-C lib rev-parse origin/HEAD origin/main")
+    if shallow == "false":
+        library.commit({"a": "3"})
+    how = ("--recurse-submodules", *([f"--depth={depth}"] if depth else []))
+    prices.git(*from_files, "clone", "-q", *how, f"file://{prices.directory}", str(tmp_path / "clone"))
+    made = await check_out(commit, depth=depth, has_submodules=True)
+    questions = (
+        "-C lib diff-files",
+        "submodule status",
+        "-C lib log --format=%H",
+        "status -s",
+        "-C lib show-ref",
+        "-C lib rev-parse main@{upstream}",
+    )
     assert answers(made.directory, questions) == answers(tmp_path / "clone", questions)
     assert made.git("config", "submodule.lib.url") == f"{server.url}/library.git"
+    facts = GitFacts(repository="", event=GitEvent.LOCAL, commit=commit, directory=str(prices.directory))
+    local = await CheckingOut(tmp_path, GitRemote(url=""), prices.directory)(facts, depth=depth, has_submodules=True)
+    assert local.git("-C", "lib", "log") == made.git("-C", "lib", "log")
+    if depth:
+        server.login = ("bot", "another")
+        mirrored = await check_out(commit, depth=depth, has_submodules=True)
+        assert answers(mirrored.directory, questions) == answers(tmp_path / "clone", questions)
 
 
 def edit(tree: WorkingTree, chance: Random) -> None:

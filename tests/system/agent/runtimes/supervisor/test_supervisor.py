@@ -162,14 +162,16 @@ def test_a_spool_is_read_from_beyond_what_32_bits_count(inside: Inside) -> None:
 def test_files_are_listed_without_following_links_and_read_only_as_they_were_found(inside: Inside) -> None:
     script = r"""
         : >/.pistage/ready; mkdir -p a/b; echo text >a/b/file; ln -s /etc a/link; truncate -s 5G large
-        touch -d @1000000000.123456789 a/b/file; chmod 640 a/b/file
+        touch -d @1000000000.123456789 a/b/file; chmod 640 a/b/file; stat -c '%i %u %g %.9Z' a/b/file
         "$@" list all /data/a/b /none </dev/null | tail -zn +2 | tr '\0' '\n'
         "$@" list these /none /data/a/link /data/large </dev/null | tr '\0' '\n' | cut -d' ' -f1,2,5
         printf '5 1000000000 123456789 /data/a/b/file\0%s' '5 1000000000 1 /data/a/b/file' >rows
         printf '\0' >>rows; "$@" contents /data/rows </dev/null 2>&1; echo " $?"; [ -e rows ] || HOME=/my/home "$@" who
     """
-    listed = "81a0 5 3b9aca00 75bcd15 /data/a/b/file\n\n"
-    assert inside(script).splitlines() == [
+    known, *lines = inside(script).splitlines()
+    inode = ",".join(f"{int(one) & 0xFFFFFFFF:x}" for one in known.replace(".", " ").split())
+    listed = f"81a0 5 3b9aca00 75bcd15,{inode} /data/a/b/file\n\n"
+    assert lines == [
         *listed.splitlines(),
         "a1ff 4 /data/a/link",
         "/etc",

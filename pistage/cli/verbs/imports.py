@@ -16,6 +16,7 @@ import click
 from pistage.cli.local.tree_paths import DIRECTORY, required_top, top_above
 from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
+from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 
 
@@ -84,16 +85,21 @@ def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str,
 def _text_of(name: str) -> str:
     try:
         with sys.stdin.buffer if name == "-" else Path(name).open("rb") as stream:
-            return stream.read(limits.DOCUMENT_BYTES_MAX + 1).decode()
-    except (OSError, UnicodeDecodeError) as error:
-        raise PistageError(Code.USAGE, f"cannot read {name}: {getattr(error, 'strerror', 'it is not UTF-8')}") from None
+            content = stream.read(limits.DOCUMENT_BYTES_MAX + 1)
+        if len(content) > limits.DOCUMENT_BYTES_MAX:
+            raise PistageError(Code.INVALID, f"{name} is too large to be converted", hint="split it up")
+        return decode_text(content)
+    except OSError as error:
+        raise PistageError(Code.USAGE, f"cannot read {name}: {error.strerror}") from None
+    except NoTextError as error:
+        raise PistageError(Code.USAGE, f"line {error.line} of {name} {error.message}", hint=error.hint) from None
 
 
 def _file_in(top: Path, path: str) -> str | None:
     """A file that the original refers to. It cannot name one outside of its working tree."""
     with suppress(PistageError, OSError, ValueError, RuntimeError):
         file = (top / path).resolve()
-        if file.is_relative_to(top) and file.is_file() and file.stat().st_size <= limits.DOCUMENT_BYTES_MAX:
+        if file.is_relative_to(top) and file.is_file():
             return _text_of(str(file))
     return None
 

@@ -182,8 +182,8 @@ MUTANTS = (
         "refused-one-too-late",
         "a group that refuses what is too much takes one too many",
         "runs.concurrency",
-        "> concurrency.limit:",
-        "> concurrency.limit + 1:",
+        "] > concurrency.limit",
+        "] > concurrency.limit + 1",
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
